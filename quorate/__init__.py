@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from quorate.lease import Lease
     from quorate.lock import Lock
     from quorate.replicated.classes import Replicated
-    from quorate.replicated.consumers import consume
     from quorate.replicated.containers import Counter, Table
     from quorate.replicated.indexes import Index
     from quorate.replicated.instances import delete_instance, instance_name, list_instances
     from quorate.replicated.methods import command, query
     from quorate.replicated.queues import FailedItem, Queue
-    from quorate.replicated.singletons import singleton
+    from quorate.replicated.workers.consumers import consume
+    from quorate.replicated.workers.singletons import singleton
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
     from storage.kv.messages.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
@@ -174,7 +174,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
 
         return api
     if name == "singleton":
-        from quorate.replicated import singletons
+        from quorate.replicated.workers import singletons
 
         return singletons
     if name == "Replicated":
@@ -182,7 +182,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
 
         return classes
     if name == "consume":
-        from quorate.replicated import consumers
+        from quorate.replicated.workers import consumers
 
         return consumers
     if name in ("FailedItem", "Queue"):

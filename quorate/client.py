@@ -107,9 +107,9 @@ class Client(TransportClient):
         super()._reset()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._copies: dict[str, Any] = {}
-        """The local copies of replicated objects, by prefix (replicated/local_copy.py)."""
+        """The local copies of replicated objects, by prefix (replicated/following/local_copy.py)."""
         self._feeds: dict[str, Any] = {}
-        """What tells watched queries of changes, by prefix (replicated/change_feed.py)."""
+        """What tells watched queries of changes, by prefix (replicated/following/change_feed.py)."""
 
     def _spawn(self, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
         """Start a task that `close` cancels.  It may outlive its caller, so by default its context is empty."""

@@ -114,12 +114,12 @@ def spawn(client: Client, work: Coroutine[Any, Any, T], context: Context | None 
 
 
 def copies_of(client: Client) -> dict[str, Any]:
-    """The client's local copies of replicated objects, by prefix (replicated/local_copy.py)."""
+    """The client's local copies of replicated objects, by prefix (replicated/following/local_copy.py)."""
     return client._copies
 
 
 def feeds_of(client: Client) -> dict[str, Any]:
-    """What tells the client's watched queries of changes, by prefix (replicated/change_feed.py)."""
+    """What tells the client's watched queries of changes, by prefix (replicated/following/change_feed.py)."""
     return client._feeds
 
 

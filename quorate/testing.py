@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING, Final, Self
 from quorate.client import Client
 from quorate.machine_check import check_state_machine as check_state_machine
 from quorate.memory import MemoryClient as MemoryClient
-from quorate.replicated.costs import RequestCount as RequestCount
-from quorate.replicated.costs import count_requests as count_requests
+from quorate.replicated.calls.costs import RequestCount as RequestCount
+from quorate.replicated.calls.costs import count_requests as count_requests
 from storage.state_machine import StateMachine
 from transport.system import require_posix
 from transport.system.open_files import raise_open_files

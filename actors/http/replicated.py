@@ -1,7 +1,7 @@
 """The handlers under /v1/replicated: classes, instances, fields and rows, as people read them.
 
 They show this server's own copy, and only the keys that the caller may read.  No class is known here, so the type of a
-table's keys is guessed from their spelling (quorate/replicated/layout.py).
+table's keys is guessed from their spelling (quorate/replicated/encoding/layout.py).
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from commands.backups.restore_keys import HAS_KEYS, check_cluster, check_level, 
 from commands.backups.restore_upload import Cluster
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
-from quorate.replicated.links import decoded
+from quorate.replicated.calls.links import decoded
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import STAGING_LEVEL
 from storage.backup.upload import Survey

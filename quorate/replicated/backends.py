@@ -15,15 +15,15 @@ from quorate.client import Client
 from quorate.errors import LeaseLost
 from quorate.internals import async_client
 from quorate.memory import AsyncMemoryClient, MemoryClient, is_lost_in, memory_of
-from quorate.replicated.call import CLAIM_LOST, Outcome
-from quorate.replicated.change_feed import until_changed
-from quorate.replicated.client_loop import submit
-from quorate.replicated.costs import is_counted
-from quorate.replicated.fence import FENCE, ClaimFence, current_guard
-from quorate.replicated.runner import run_in_store, runner_of
-from quorate.replicated.stale import read_stale, read_stale_async
-from quorate.replicated.store_source import StoreSource
-from quorate.replicated.transaction import Transaction
+from quorate.replicated.calls.call import CLAIM_LOST, Outcome
+from quorate.replicated.calls.client_loop import submit
+from quorate.replicated.calls.costs import is_counted
+from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
+from quorate.replicated.calls.runner import run_in_store, runner_of
+from quorate.replicated.following.change_feed import until_changed
+from quorate.replicated.following.stale import read_stale, read_stale_async
+from quorate.replicated.transactions.store_source import StoreSource
+from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import SyncClient
 from transport.client.blocking import CLOSED
 from transport.client.errors import OutcomeUnknown, Unreachable

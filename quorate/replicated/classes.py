@@ -17,8 +17,8 @@ from quorate.client import Client
 from quorate.memory import client_in_real_time
 from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.containers import Table
+from quorate.replicated.encoding.layout import instance_prefix, path_segment
 from quorate.replicated.fields import Field, make_field
-from quorate.replicated.layout import instance_prefix, path_segment
 from quorate.replicated.methods import Method
 from quorate.replicated.rows import ABSENT
 from quorate.sync_client import SyncClient

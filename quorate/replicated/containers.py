@@ -11,11 +11,11 @@ from datetime import timedelta
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
-from quorate.replicated.index_layout import Declared, declared
-from quorate.replicated.layout import KeyCodec
+from quorate.replicated.encoding.index_layout import Declared, declared
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import ABSENT, Rows
-from quorate.replicated.transaction import prefix_end
-from quorate.replicated.values import ValueCodec
+from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.protocol import NUMBER_MAX
 from transport.client.errors import BadRequest
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any, TypeVar, get_args, get_origin
 
 from quorate.replicated.containers import Container, Counter, Table, declared_indexes, is_view_of, open_view
-from quorate.replicated.index_layout import Declared, IndexLayout
+from quorate.replicated.encoding.index_layout import Declared, IndexLayout
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.indexes import open_indexed
-from quorate.replicated.layout import KeyCodec
 from quorate.replicated.queues import Queue, QueueReference
 from quorate.replicated.rows import ABSENT, Rows
-from quorate.replicated.values import ValueCodec
 from storage.kv.state.indexes import INDEXES_MAX
 
 

@@ -1,7 +1,8 @@
 """Indexes as a method sees them: `Index`, and the table that has some.
 
 A run's own rows are objects that it may change at any time. So each lookup puts them where their attributes say, over
-what the store has (index_reads.py). An assignment checks its own row's uniqueness, and the end of the run checks all.
+what the store has (transactions/index_reads.py). An assignment checks its own row's uniqueness, and the end of the run
+checks all.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from quorate.errors import Duplicate
 from quorate.replicated.containers import Container, Table, open_view
-from quorate.replicated.index_layout import IndexLayout
-from quorate.replicated.index_reads import Overlay, stored_index
-from quorate.replicated.layout import KeyCodec
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import ABSENT, Rows
-from quorate.replicated.transaction import prefix_end
-from quorate.replicated.values import ValueCodec
+from quorate.replicated.transactions.index_reads import Overlay, stored_index
+from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Range
 
 K = TypeVar("K")

@@ -12,12 +12,12 @@ from typing import Final
 
 from quorate.client import Client
 from quorate.replicated.backends import Backend, backend_for
-from quorate.replicated.call import Invocation
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated
-from quorate.replicated.fence import current_guard
-from quorate.replicated.layout import RESERVATIONS_KEY, instance_of, path_segment
+from quorate.replicated.encoding.layout import RESERVATIONS_KEY, instance_of, path_segment
 from quorate.replicated.methods import is_method_running
-from quorate.replicated.transaction import Transaction, prefix_end
+from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import SyncClient
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import key_bytes, prefix_span

@@ -11,16 +11,16 @@ from functools import lru_cache, partial, update_wrapper
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from quorate.replicated.backends import Backend, ClusterBackend
-from quorate.replicated.call import Invocation
+from quorate.replicated.calls.call import Invocation
 from quorate.replicated.containers import Container
+from quorate.replicated.encoding.values import SCALARS, copy_data
 from quorate.replicated.fields import Field
 from quorate.replicated.nested_query import NestedQuery
-from quorate.replicated.prefetch import Habits
 from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
 from quorate.replicated.shared_watch import identity_of
-from quorate.replicated.transaction import Transaction
-from quorate.replicated.values import SCALARS, copy_data
+from quorate.replicated.transactions.prefetch import Habits
+from quorate.replicated.transactions.transaction import Transaction
 from transport.protocol import Stale
 from transport.util.interrupts import has_interrupted
 

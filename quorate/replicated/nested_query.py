@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from quorate.replicated.encoding.values import SCALARS, nested, to_json
 from quorate.replicated.rows import ABSENT, Rows
-from quorate.replicated.values import SCALARS, nested, to_json
 
 
 class NestedQuery:

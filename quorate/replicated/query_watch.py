@@ -7,9 +7,9 @@ from contextlib import closing
 from typing import Any, Final, Generic, TypeVar
 
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
+from quorate.replicated.encoding.values import copy_data
 from quorate.replicated.shared_watch import Answer, TaskWatcher, ThreadWatcher, Watcher
-from quorate.replicated.transaction import Transaction
-from quorate.replicated.values import copy_data
+from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import run_at_once
 
 R = TypeVar("R")

@@ -13,9 +13,9 @@ from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from quorate.replicated.containers import Container
+from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import Rows
-from quorate.replicated.transaction import prefix_end
-from quorate.replicated.values import ValueCodec
+from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.state.claims import Failure, state_prefix
 from transport.telemetry.logs import with_log_text
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from quorate.replicated.alignment import has_objects
-from quorate.replicated.index_layout import IndexLayout
-from quorate.replicated.layout import KeyCodec
-from quorate.replicated.prefetch import Habits, Prefetch
-from quorate.replicated.transaction import Transaction
-from quorate.replicated.unknown_fields import Draft, Part, UnknownFields
-from quorate.replicated.values import SCALARS, ValueCodec, to_json
+from quorate.replicated.encoding.alignment import has_objects
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.unknown_fields import Draft, Part, UnknownFields
+from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
+from quorate.replicated.transactions.prefetch import Habits, Prefetch
+from quorate.replicated.transactions.transaction import Transaction
 
 if TYPE_CHECKING:
     from quorate.replicated.indexes import RunIndex

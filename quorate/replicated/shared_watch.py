@@ -33,11 +33,11 @@ from weakref import WeakValueDictionary
 
 from quorate.internals import async_client, timeout_of
 from quorate.replicated.backends import Backend, ClusterBackend
-from quorate.replicated.call import Outcome
-from quorate.replicated.client_loop import make_future, submit
-from quorate.replicated.fence import FENCE, current_guard, wait_while_held
-from quorate.replicated.transaction import Transaction
-from quorate.replicated.values import SCALARS, field_names
+from quorate.replicated.calls.call import Outcome
+from quorate.replicated.calls.client_loop import make_future, submit
+from quorate.replicated.calls.fence import FENCE, current_guard, wait_while_held
+from quorate.replicated.encoding.values import SCALARS, field_names
+from quorate.replicated.transactions.transaction import Transaction
 from quorate.watch import is_transient
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import ClientError

@@ -14,8 +14,8 @@ import pytest
 
 from quorate import Client, Replicated, SyncClient, Table, command, instance_name, query
 from quorate.internals import async_client, has_own_server
-from quorate.replicated import lanes
-from quorate.replicated.links import Link
+from quorate.replicated.calls import lanes
+from quorate.replicated.calls.links import Link
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT

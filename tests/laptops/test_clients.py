@@ -14,7 +14,7 @@ SHOP = """
 import asyncio, os, signal, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from quorate import Client, Counter, Queue, Replicated, SyncClient, command, consume, query, singleton
-from quorate.replicated import costs
+from quorate.replicated.calls import costs
 
 costs.SLOW_S = 1_000  # A busy machine causes no warning.
 name, *addresses = sys.argv[1:]

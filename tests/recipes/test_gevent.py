@@ -19,7 +19,7 @@ from gevent import monkey
 monkey.patch_all()
 import os, sys, gevent
 from quorate import SyncClient, singleton
-from quorate.replicated import costs
+from quorate.replicated.calls import costs
 from tests.support.bank import Bank
 
 costs.SLOW_S = 1_000  # A busy machine causes no warning.

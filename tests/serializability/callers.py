@@ -18,7 +18,7 @@ from unittest.mock import patch
 import msgspec
 
 from quorate import Client, SyncClient, consume
-from quorate.replicated import consumers
+from quorate.replicated.workers import consumers
 from tests.serializability.checker import DECLINED, Call
 from tests.serializability.venue import (
     CHOICES,

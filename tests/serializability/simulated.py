@@ -16,11 +16,12 @@ from typing import Any, Final
 import pytest
 
 from quorate import Client, NoLeader, OutcomeUnknown
-from quorate.replicated import call as calls
-from quorate.replicated import consumers, runner
-from quorate.replicated.batch import Batch
-from quorate.replicated.fetcher import Cache, OwnServerNotes
-from quorate.replicated.links import LoopLink
+from quorate.replicated.calls import call as calls
+from quorate.replicated.calls import runner
+from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
+from quorate.replicated.calls.links import LoopLink
+from quorate.replicated.workers import consumers
 from storage.kv.messages.protocol import Changes, decode_result
 from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore

@@ -1,6 +1,6 @@
 """Finds classes, instances, fields and queues among the keys, for the status page and the metrics.
 
-Servers know no classes. All of this follows from the layout of keys (quorate/replicated/layout.py,
+Servers know no classes. All of this follows from the layout of keys (quorate/replicated/encoding/layout.py,
 storage/kv/state/claims.py). A field's keys are counted and skipped as a range, and an answer ends after a bounded
 amount of work.
 """

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.replicated.values import ValueCodec
+from quorate.replicated.encoding.values import ValueCodec
 from storage.kv import store
 from storage.kv.messages import protocol as kv
 from tests.support.releases import VERSIONS, export

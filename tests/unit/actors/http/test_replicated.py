@@ -23,7 +23,7 @@ from actors.gateway.operations.metrics import QUEUE_SERIES_MAX
 from actors.http import backlog
 from actors.http.app import make_app
 from actors.http.replicated import readable_keys, stored_key
-from quorate.replicated.layout import KeyCodec, instance_prefix
+from quorate.replicated.encoding.layout import KeyCodec, instance_prefix
 from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
 from storage.kv.messages.commit_protocol import appended_key
 from storage.kv.messages.protocol import encode

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from quorate import Client, Counter, Queue, Replicated, Table, TooLarge, command, query
-from quorate.replicated.transaction import Transaction
+from quorate.replicated.transactions.transaction import Transaction
 
 PREFIX = "replicated/desk/default/"
 

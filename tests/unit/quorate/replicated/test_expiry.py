@@ -15,7 +15,7 @@ import pytest
 
 from actors.etcd.store_client import result_of
 from quorate import Client, Replicated, Table, command, query
-from quorate.replicated.excerpt import Excerpt, Miss
+from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.testing import MemoryClient, Servers, quorate_servers
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import encode

@@ -16,8 +16,8 @@ from uuid import UUID
 import pytest
 
 from quorate import BadRequest, Counter, NoLeader, Queue, Replicated, SyncClient, Table, TooLarge, command, query
-from quorate.replicated.layout import KeyCodec
-from quorate.replicated.transaction import Pending, Transaction
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.transactions.transaction import Pending, Transaction
 from quorate.testing import Servers
 
 PREFIX = "replicated/shop/default/"

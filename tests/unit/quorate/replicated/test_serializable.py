@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from quorate import OutcomeUnknown
-from quorate.replicated import batch, lanes, links
-from quorate.replicated import call as calls
-from quorate.replicated.fetcher import Fetcher, OwnServerNotes
-from quorate.replicated.snapshot import Snapshot
-from quorate.replicated.transaction import Pending
+from quorate.replicated.calls import batch, lanes, links
+from quorate.replicated.calls import call as calls
+from quorate.replicated.calls.fetcher import Fetcher, OwnServerNotes
+from quorate.replicated.transactions.snapshot import Snapshot
+from quorate.replicated.transactions.transaction import Pending
 from storage.kv.messages.commit_protocol import Commit, Retry
 from storage.kv.messages.protocol import Changed, encode
 from storage.kv.state.keyspace import Keyspace

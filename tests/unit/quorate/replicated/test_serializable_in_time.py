@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from quorate.replicated.batch import Batch
-from quorate.replicated.call import Call
+from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.call import Call
 from quorate.replicated.queues import Queue
-from quorate.replicated.transaction import Transaction
+from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.state import claims, timers
 from storage.kv.tables import commits
 from tests.serializability import venue

@@ -1,0 +1,296 @@
+"""Runs a batch of calls on one snapshot, and commits them together.
+
+Each call sees the writes of those before it. A call that lacks a row is stopped, and runs again after one fetch for
+the whole batch. A snapshot is *fresh* if it was fetched after all calls of the batch began. An answer or an exception
+reaches its caller only if it rests on a fresh snapshot alone, or if the commit has validated what it read.
+
+Calls may overtake each other, except for *followers*. Each is committed after the call that it follows, or is dropped.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Final
+
+from quorate.errors import Compacted, StoreFull
+from quorate.replicated.calls.call import Call, Leave
+from quorate.replicated.calls.contention import Contention
+from quorate.replicated.calls.costs import traced_for
+from quorate.replicated.calls.fetcher import Cache, Fetcher
+from quorate.replicated.calls.index_builds import prepare_index
+from quorate.replicated.calls.links import NO_DEADLINES, IndexUnready, Link, decoded, is_unknown_command
+from quorate.replicated.transactions.snapshot import Question, is_long_scan
+from quorate.replicated.transactions.transaction import Pending, Restart, encode_commit
+from quorate.sync_client import run_at_once
+from storage.kv.messages.claim_protocol import Claimed
+from storage.kv.messages.commit_protocol import BEING_DELETED, Retry
+from storage.kv.messages.protocol import Changed, encode
+from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
+from transport.protocol import ForStore
+
+_FETCHES: Final = 16
+"""A call that needs more fetches is long: restarting it for each would take quadratic time."""
+_DELETION_POLL_S: Final = 0.05
+
+
+class Batch:
+    """Calls of one instance on their way to an answer."""
+
+    def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
+        if any(call.followers for call in calls):
+            calls = [one for call in calls for one in call.with_followers()]
+        self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
+        self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)
+        self._must_refresh = False
+        self._fetch_error: BaseException | None = None
+
+    async def settle(self) -> None:
+        """End every call. It raises only what interrupts its thread or task, and the cache is then of no use."""
+        with traced_for(self._calls):
+            await self._settle()
+
+    async def _settle(self) -> None:
+        try:
+            try:
+                while self._calls_in_time():
+                    await self._attempt_or_wait()
+            finally:
+                self._cache.end_batch()
+        except (BadRequest, Refused, StoreFull, TooLarge) as error:
+            await self._split(error)
+        except ClientError as error:
+            self._fail(error)
+            return
+        if self._contention.has_reservation:
+            with suppress(ClientError):  # the reservation also ends by itself
+                await self._link.propose(ForStore(encode(self._contention.release())))
+        if self._fetcher.view.is_open:
+            await self._fetcher.view.close()
+
+    def settle_long(self) -> None:
+        """As `settle`, over a link that blocks: a method waits for each row, and is not restarted."""
+        self._snapshot.on_miss = self._fetch_now
+        for call in self._calls:
+            if call.runs:  # The first fetch brings all rows that the call has found so far.
+                self._snapshot.expect(call.transaction.read)
+        try:
+            run_at_once(self.settle())
+        finally:
+            self._snapshot.on_miss = None
+
+    def _open_calls(self) -> list[Call]:
+        return [call for call in self._calls if not call.is_over]
+
+    def _calls_in_time(self) -> list[Call]:
+        """End the calls that are late, and the followers that were left behind."""
+        for call in self._calls:
+            if not call.is_over and call.time_to_try <= 0:
+                call.end_as_late()
+            elif call.follows and call.follows.is_over:
+                call.end(error=Leave.ALONE)
+        return self._open_calls()
+
+    def _fail(self, error: ClientError) -> None:
+        """End the calls with the error of a request. Only those in a commit can have an unknown outcome."""
+        unsent = error
+        if isinstance(error, OutcomeUnknown):
+            unsent = NoLeader("the cluster did not answer in time: try again; nothing was written")
+            unsent.__cause__ = error
+        for call in self._calls:
+            if call.is_sent or not call.is_over:
+                call.end(error=error if call.is_sent else unsent)
+
+    async def _split(self, error: ClientError) -> None:
+        """Find the calls that a refusal is about, by halves."""
+        calls = self._open_calls()
+        for call in self._calls:
+            if call.ending is None:
+                call.is_sent = False
+        if len(self._calls) == len(calls) == 1 and calls[0].trail.give_up_guessing():
+            await self.settle()
+        elif len(self._calls) == len(calls) == 1:
+            calls[0].end(error=error)
+        else:
+            for half in filter(None, (calls[: len(calls) // 2], calls[len(calls) // 2 :])):
+                await Batch(self._link, self._cache, half).settle()
+
+    async def _attempt_or_wait(self) -> None:
+        try:
+            await self._attempt()
+        except Compacted as error:
+            if error.revision != BEING_DELETED:
+                raise
+            self._snapshot.forget_runs()
+            await self._link.sleep(_DELETION_POLL_S)
+        except IndexUnready as unready:
+            self._cache.hot.clear()
+            self._snapshot.forget_runs()
+            await prepare_index(self._link, self._snapshot, self._open_calls(), unready.answer)
+
+    async def _attempt(self) -> None:
+        began = monotonic()
+        self._fetch_error = None
+        # A method that waits for its rows cannot move to another revision, so it must not begin on cached ones.
+        is_current = self._contention.begin_attempt() and not self._snapshot.on_miss
+        self._fetcher.begin_attempt(self._open_calls(), is_current=is_current)
+        if self._must_refresh and not is_current:
+            await self._fetcher.fetch(self._open_calls())
+            self._contention.note_refresh()
+            self._snapshot.forget_runs()
+        self._snapshot.may_guess = self._contention.may_guess
+        self._must_refresh = True
+        try:
+            calls = await self._run_all(self._next_calls())
+        except Compacted as error:
+            if error.revision == BEING_DELETED:
+                raise
+            why = "the store changes too fast for so long a call: read fewer rows"
+            self._contention.lose(self._open_calls(), Compacted(why, error.revision))
+            return
+        if calls:
+            try:
+                await self._commit(calls, monotonic() - began)
+            except TooLarge:
+                if not self._fetcher.is_unconfirmed:  # the present state may need a smaller commit
+                    raise
+                for call in calls:
+                    call.is_sent = False
+
+    def _next_calls(self) -> list[Call]:
+        """The calls of this attempt. Those that have lost only because of others go first, and without them."""
+        calls, free = self._open_calls(), dict[Call, None]()
+        for call in calls:
+            if not call.contested and (call.follows is None or call.follows in free):
+                free[call] = None
+        return [*free] or calls
+
+    async def _run_all(self, calls: list[Call]) -> list[Call]:
+        """Run the calls, and answer those that only read; returns those that are ready for a commit."""
+        waiting: dict[Call, Question | None] = dict.fromkeys(calls)
+        pending, done = Pending(), list[Call]()
+        for fetches in range(_FETCHES + 1):
+            waiting = self._run_each(waiting, pending, done)
+            if self._fetcher.is_fresh:
+                done = self._answer_readers(done)
+            if fetches == _FETCHES or (not waiting and self._fetcher.is_settled(done)):
+                break
+            if not await self._fetcher.fetch(self._open_calls()):
+                self._snapshot.guessed.clear()
+                waiting, done, pending = dict.fromkeys(calls), [], Pending()
+        # Calls that depend on each other get on by one for each fetch. Those that are left go into the next commit.
+        if not done:
+            for call in waiting:
+                call.end_as_long()
+        return done
+
+    def _run_each(
+        self, waiting: dict[Call, Question | None], pending: Pending, done: list[Call]
+    ) -> dict[Call, Question | None]:
+        """Run each call once, and add those that finish to `done`; returns the others, each with what it missed."""
+        stopped: dict[Call, Question | None] = {}
+        chained: Question | None = None
+        calls = iter(waiting)
+        # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
+        may_foresee = len(self._calls) > 1
+        for call in calls:
+            if (ahead := call.follows) and not (ahead in stopped or (ahead in done and ahead.transaction.writes)):
+                call.end(error=Leave.ALONE)
+                continue
+            if may_foresee and call.foresee(self._snapshot, pending):
+                stopped[call] = None
+                continue
+            if not call.is_over and self._run(call, pending):
+                if ahead in stopped:  # It has run only so that one fetch brings the rows of both.
+                    stopped[call] = None
+                else:
+                    call.transaction.keep()
+                    done.append(call)
+                continue
+            if self._fetch_error:
+                raise self._fetch_error
+            if call.is_over:
+                continue
+            missed, earlier = self._snapshot.missed[-1], waiting[call]
+            is_chained = call.transaction.saw_pending
+            # A key made of the time or of chance is another one in each run, so no fetch ever satisfies the call.
+            if is_long_scan(missed) or (call.trail.is_in_vain and earlier and earlier not in self._snapshot.used):
+                self._snapshot.missed.pop()
+                call.end_as_long()
+                continue
+            stopped[call] = None if is_chained else missed
+            if is_chained and missed == chained:
+                return stopped | dict.fromkeys(calls)  # they would most likely stop at the same row
+            chained = missed if is_chained else None
+        return stopped
+
+    def _run(self, call: Call, pending: Pending) -> bool:
+        if not call.run(self._snapshot, pending):
+            return False
+        if call.transaction.writes or not call.transaction.saw_pending:
+            return True
+        # A reader goes before the batch if it can. Otherwise a query of `len` would make all inserts conflict.
+        after = call.transaction, call.value, call.error
+        if not call.run(self._snapshot, Pending()):
+            return False
+        if call.transaction.writes:
+            call.transaction, call.value, call.error = after
+        return True
+
+    def _answer_readers(self, calls: list[Call]) -> list[Call]:
+        others = []
+        for call in calls:
+            if call.transaction.writes or call.transaction.saw_pending:
+                others.append(call)
+            else:
+                call.end(self._snapshot.revision)
+        return others
+
+    def _fetch_now(self) -> None:
+        """Fetch from inside a method. What ends that, also a signal's exception, goes past the method to its caller."""
+        if self._fetch_error or self._calls[0].is_over:
+            raise Restart
+        began = monotonic()
+        try:
+            run_at_once(self._fetcher.fetch(self._open_calls()))
+        except BaseException as error:
+            self._fetch_error = error
+            raise Restart from None
+        finally:
+            self._calls[0].running_s -= monotonic() - began
+
+    async def _commit(self, calls: list[Call], took_s: float) -> None:
+        snapshot, runs = self._snapshot, [call.transaction for call in calls]
+        commit = partial(encode_commit, runs, snapshot, snapshot.revision)
+        command = commit(self._contention.ticket(runs, took_s))
+        for call in calls:
+            call.is_sent = True
+        if any(call.is_over for call in calls):
+            # Others may have read the writes of a call whose caller has left, so all run again.
+            for call in calls:
+                call.is_sent = False
+            return
+        for call in calls:
+            call.commits += 1
+        sent = monotonic()
+        answer = await self._link.propose(ForStore(command))
+        if (runs[0].pending.expiries or self._contention.is_wide) and is_unknown_command(answer):
+            if any(runs[0].pending.expiries.values()):
+                raise Refused(NO_DEADLINES)
+            # The commit validates each row that was deleted and set again, so none can get a deadline meanwhile.
+            self._contention.narrow()
+            answer = await self._link.propose(ForStore(commit(self._contention.ticket(runs, took_s), is_old=True)))
+        result = decoded(answer, Changed | Claimed | Retry)
+        self._contention.note_commit(result, monotonic() - sent)
+        if isinstance(result, Claimed):
+            runs[0].pending.claimed = result
+        if not isinstance(result, Retry):
+            for call in calls:
+                call.end(result.revision)
+            snapshot.committed((key for run in runs for key in run.read), runs[0].pending, result.revision)
+            self._fetcher.committed(runs[0].pending, result.revision)
+            return
+        for call in calls:
+            call.is_sent, call.was_turned_back = False, True
+        await self._contention.after_loss(calls, result)

@@ -1,0 +1,348 @@
+"""`Call`: one call of a method, from its caller to its outcome.
+
+A call's caller and the driver of its batch may be two threads, and share no lock: an exception could leave one held.
+They agree through two flags. The caller sets `is_over` and then reads `is_sent`; the driver sets `is_sent` and then
+reads `is_over`. So a caller never leaves in the belief that nothing was written while its commit goes out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextvars import Context, ContextVar, copy_context
+from copy import copy
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from time import monotonic, perf_counter
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+
+from msgspec import Struct
+
+from quorate.errors import Conflict, LeaseLost
+from quorate.replicated.transactions.guesses import Trail
+from quorate.replicated.transactions.prefetch import Habits, Opening, OpeningLookup
+from quorate.replicated.transactions.snapshot import Snapshot
+from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
+from storage.kv.messages.commit_protocol import PageRequest
+from storage.kv.messages.protocol import shown
+from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
+from transport.util.interrupts import is_from_signal, is_thrown_in
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+T = TypeVar("T")
+
+_GRACE_S: Final = 0.15
+"""A caller waits this much past its time, since the error of the request itself says more than its own would."""
+
+CLAIM_LOST: Final = "the handler that makes this call does not have its item any more; nothing was written"
+
+is_in_method: Final = ContextVar("is_in_method", default=False)
+
+
+class Guard(NamedTuple):
+    """A lock's key and token. A call raises LeaseLost unless the key still has this revision."""
+
+    key: str
+    revision: int | None
+    """None for a consumer's claim, which holds as long as its key exists."""
+
+
+@dataclass(slots=True)
+class Invocation(Generic[T]):
+    """A method with its arguments, as a function of a transaction. label: as in `Desk.book`."""
+
+    run: Callable[[Transaction], T]
+    label: str
+    is_query: bool
+    habits: Habits = field(default_factory=Habits)
+    scope: str = ""
+    arguments: tuple[Any, ...] = ()
+    followers: Sequence[tuple[Invocation[Any], Guard]] = ()
+    """Calls that its commit may take along, in this order. Nobody waits for them: its writes show which it took."""
+
+    def __call__(self, transaction: Transaction) -> T:
+        """Run the method once."""
+        return self.run(transaction)
+
+
+class Outcome(Struct, Generic[T], frozen=True):
+    """A method's result, the revision at which it holds, and the run that made it."""
+
+    value: T
+    revision: int
+    transaction: Transaction
+
+
+class Leave(Enum):
+    """How a call goes on that its batch has not answered."""
+
+    ALONE = auto()
+    """In a batch of its own."""
+    LONG = auto()
+    """Alone, and in a thread that can wait for each row."""
+
+
+class Clock(Struct, eq=False):
+    """Measures waiting: it stands still while a method runs."""
+
+    stopped_at: float = 0.0
+    _stood_s: float = 0.0
+
+    def now(self) -> float:
+        """The time in seconds."""
+        return (self.stopped_at or monotonic()) - self._stood_s
+
+    def resume(self) -> None:
+        """Go on from the time at which it was stopped."""
+        if self.stopped_at:
+            self._stood_s += monotonic() - self.stopped_at
+            self.stopped_at = 0.0
+
+    def set_back(self, earlier: float) -> None:
+        """Leave out the time since an earlier reading."""
+        self._stood_s += self.now() - earlier
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Call:
+    """One call of a method, and what its latest run came to."""
+
+    method: Callable[[Transaction], Any]
+    guard: Guard | None
+    timeout_s: float
+    _clock: Clock
+    _run: Callable[[Transaction], Any] = field(init=False)
+    _limit: float = field(init=False)
+    began: float = field(init=False)
+    trail: Trail = field(init=False, default_factory=Trail)
+    context: Context = field(init=False, default_factory=copy_context)
+    transaction: Transaction = field(init=False)
+    value: Any = None
+    error: BaseException | None = None
+    ending: Outcome[Any] | BaseException | Leave | None = None
+    """What its caller gets."""
+    wake: Callable[[], object] | None = None
+    """Tells a caller that waits of the ending."""
+    is_over: bool = False
+    """Whether no batch may run or send it any more: it has ended, or its caller is leaving."""
+    is_sent: bool = False
+    """Whether it is in a commit that may have been applied."""
+    is_alone: bool = False
+    """Whether it has left its lane, so that its waiting holds up no other call."""
+    was_turned_back: bool = False
+    """Whether a commit with it has lost, or has met a reservation."""
+    label: str = "a transaction"
+    is_query: bool = False
+    fresh_revision: int | None = None
+    """A revision that the cluster had after the call began."""
+    runs: int = 0
+    fetches: int = 0
+    commits: int = 0
+    losses: int = 0
+    """How often its method began, how many fetches and commits it waited for, and how often it lost."""
+    requests: int = 0
+    """All requests of its batches."""
+    running_s: float = 0.0
+    """The time of all its runs, without the fetches inside them."""
+    span: Span | None = None
+    contested: str = ""
+    """A key over which it lost, if that is known."""
+    followers: Sequence[tuple[Invocation[Any], Guard]] = ()
+    """Those of its invocation, until a batch takes them."""
+    follows: Call | None = None
+    """The call after which it has to come, in the same commit."""
+    _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
+
+    def __post_init__(self) -> None:
+        self._run = method = self.method
+        if isinstance(method, Invocation):
+            self.label, self.is_query = method.label, method.is_query
+            self._run, self.followers = method.run, method.followers
+        self.began = monotonic()
+        self._limit = self._clock.now() + self.timeout_s
+
+    @property
+    def time_left(self) -> float:
+        """How many more seconds it may wait."""
+        return self._limit - self._clock.now()
+
+    @property
+    def time_to_try(self) -> float:
+        """How much longer a batch may try it. One that was turned back ends early, while its outcome is certain."""
+        return self.time_left - self.timeout_s / 10 if self.was_turned_back else self.time_left
+
+    @property
+    def deadline(self) -> float:
+        """When its time is over, if it only waits from here on."""
+        return monotonic() + self.time_left
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it has taken longer than its timeout, its runs included."""
+        return monotonic() > self.began + self.timeout_s
+
+    @property
+    def contested_rows(self) -> str:
+        """What it lost over, for a message."""
+        return shown(self.contested) if self.contested else "its rows"
+
+    # --- for its batch ------------------------------------------------------------------------------------------------
+
+    def with_followers(self) -> list[Call]:
+        """The call, and for its first batch also its followers."""
+        calls, followers, self.followers = [self], self.followers, ()
+        for method, guard in followers:
+            call = Call(method, guard, self.time_left, self._clock)
+            call.context, call.follows = self.context, calls[-1]
+            calls.append(call)
+        return calls
+
+    def foresee(self, snapshot: Snapshot, pending: Pending) -> bool:
+        """Before the first run: miss the row at which that run would stop. False if it has to run."""
+        method = self.method
+        if self.runs or self._foreseen or not isinstance(method, Invocation):
+            return False
+        opening = method.habits.opening
+        # A run that reads several rows of the table has to show which.
+        if opening is None or not opening.holds or opening.keys in method.habits.scattered:
+            return False
+        if isinstance(opening, OpeningLookup):
+            found = opening.page(method.scope, method.arguments)
+            # A call that has not run cannot be sent off to wait for a build.
+            if found is None or snapshot.knows(found[1]) or found[0].key in snapshot.unready:
+                return False
+            snapshot.indexes[found[0].key] = found[0]
+            snapshot.missed.append(found[1])
+            self._foreseen = opening, found[1]
+            return True
+        key = opening.key(method.scope, method.arguments)
+        if key is None or snapshot.knows(key) or key in pending.writes:
+            return False
+        snapshot.missed.append(key)
+        self._foreseen = opening, key
+        return True
+
+    def run(self, snapshot: Snapshot, pending: Pending) -> bool:
+        """Run the method once; False if it has ended or missed a row, even if it caught the Restart."""
+        if held := self.trail.resume(snapshot):
+            self.transaction, self.value, self.error = held
+            self.transaction.pending = pending  # The batch may have dropped the runs that it began among.
+            return self.trail.confirm(*held)
+        misses = len(snapshot.missed)
+        self.transaction = transaction = self.trail.begin(snapshot, pending)
+        self.error = None
+        self.runs += 1
+        context = self.context.copy()
+        context.run(is_in_method.set, True)
+        began = perf_counter()
+        try:
+            self._clock.stopped_at = monotonic()
+            if self.guard:
+                self._check_guard(self.guard, snapshot)
+            self.value = context.run(self._run, transaction)
+        except Restart:
+            return self.trail.stop(transaction)
+        except BaseException as error:
+            # A method's own exception may rest on an old row. It is validated, and dropped if the run is repeated.
+            self.error = error
+            if is_from_signal(error):
+                raise
+            if is_thrown_in(error):
+                self.end(error=error)
+                return False
+            transaction.writes.clear()
+        finally:
+            self._clock.resume()
+            self.running_s += perf_counter() - began
+        if len(snapshot.missed) != misses:
+            return self.trail.stop(transaction)
+        if self._foreseen and not (self._has_read_foreseen(snapshot) or transaction.saw_pending):
+            self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
+        return self.trail.confirm(transaction, self.value, self.error)
+
+    def _check_guard(self, guard: Guard, snapshot: Snapshot) -> None:
+        transaction = self.transaction
+        if guard.revision is not None:
+            transaction.get(guard.key)
+            if not 0 < guard.revision == snapshot.row(guard.key)[1]:
+                raise LeaseLost("the lock of this call is not held any more; nothing was written")
+        elif not self.was_turned_back and guard.key not in transaction.pending.writes:
+            transaction.held = guard.key  # saves a fetch
+        elif not transaction.count(guard.key, guard.key + "\0"):
+            raise LeaseLost(CLAIM_LOST)
+
+    def _has_read_foreseen(self, snapshot: Snapshot) -> bool:
+        assert self._foreseen
+        question = self._foreseen[1]
+        if isinstance(question, str):
+            return question in self.transaction.read
+        return question in snapshot.used or bool(snapshot.unready)
+
+    def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:
+        """Hand the latest run, or this error instead, to the caller. The first ending counts."""
+        if self.ending is None:
+            if error is None:
+                error = self.error
+            self.ending = Outcome(self.value, revision, self.transaction) if error is None else error
+        self.is_over = True
+        if self.wake:
+            self.wake()
+
+    def extend(self, seconds: float) -> None:
+        """Leave a wait out of its time."""
+        self._limit += seconds
+        self.began += seconds
+
+    def end_as_long(self) -> None:
+        """Hand the call back to its caller, to be run alone."""
+        self.end(error=Leave.LONG)
+
+    def end_as_late(self) -> None:
+        """End a call whose time is over."""
+        self.is_over = True
+        error: ClientError
+        what = f"{self.label} has waited for timeout_s={self.timeout_s:g}"
+        if self.is_sent:
+            error = OutcomeUnknown(f"{what}, and its commit has no answer: it may have been applied or not")
+        elif self.was_turned_back:
+            why = f"other writers kept changing or reserving {self.contested_rows}, and may be slow or paused"
+            error = Conflict(f"{what}: {why}. Read fewer rows, or try again; nothing was written", 0)
+        else:
+            advice = "try again, with fewer calls at once or a larger timeout_s"
+            error = NoLeader(f"{what} on the cluster or on earlier calls: {advice}; nothing was written")
+        self.end(error=error)
+
+    # --- for its caller -----------------------------------------------------------------------------------------------
+
+    def review(self, *, may_leave: bool) -> None:
+        """End the call if its time is over. After half of it, leave a batch in which only other calls hold it up."""
+        left_s = self.time_left
+        if left_s < -_GRACE_S:
+            self.end_as_late()
+        elif (
+            may_leave and left_s < self.timeout_s / 2 and not (self.is_sent or self.contested or self._clock.stopped_at)
+        ):
+            self.is_over = True
+        if self.is_over and (self.ending is not None or not self.is_sent):
+            self.end(error=Leave.ALONE)
+
+    def again(self) -> Call:
+        """The call as it goes on alone. It is a copy, since its old batch may still be running this one."""
+        call = copy(self)
+        call.ending = call.wake = None
+        call.trail = Trail()
+        call.is_over = call.is_sent = False
+        call.is_alone = True
+        call._clock, call._limit = Clock(), self.deadline
+        return call
+
+    def outcome(self) -> Outcome[Any]:
+        """Return or raise what the call has come to."""
+        if isinstance(self.ending, Outcome):
+            return self.ending
+        assert isinstance(self.ending, BaseException), "the call has ended"
+        try:
+            raise self.ending
+        finally:
+            self.ending = self.error = None  # else the traceback and the call would keep each other

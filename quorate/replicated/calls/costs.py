@@ -1,0 +1,189 @@
+"""Shows what calls cost: as spans, as warnings, and as counts in a test.
+
+A warning names a method and a field, which are the program's own words. A span also names the key that its call lost
+over. Neither holds an argument or a value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import StrEnum
+from threading import RLock
+from time import perf_counter
+from types import TracebackType
+from typing import TYPE_CHECKING, Final, Self
+
+from quorate.replicated.calls.call import Call
+from transport.client.errors import ClientError
+from transport.telemetry import tracing
+from transport.telemetry.logs import logger
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+SLOW_S: Final = 1.0
+MANY_LOSSES: Final = 5
+MANY_FETCHES: Final = 20
+"""In one attempt. A batch makes fewer, so a call is not blamed for the fetches of the others."""
+
+_log = logger("quorate.calls")
+
+
+class Cause(StrEnum):
+    """Why a call was costly, and what to try."""
+
+    CONFLICTS = (
+        "other calls keep changing what it reads in {field}: read fewer rows, spread the changes over more rows, "
+        "or count with a Counter"
+    )
+    FETCHES = "it fetches its rows in many steps: read them with get_many(keys) or one range(), or read fewer in a call"
+    METHOD = (
+        "its own code took {running_s:.1f} s in all runs, and other calls of the instance may wait for it: "
+        "move slow work out of the method"
+    )
+    WAITING = "it waited for the cluster or for other calls: see `quorate status`, and look for a slow method"
+
+
+_warned: Final[dict[tuple[str, Cause], object]] = {}
+
+
+@dataclass
+class RequestCount:
+    """What the calls in a `count_requests` block have cost together.
+
+    requests: all requests to servers. These are the fetches and commits, and a few more for a long call, after a
+        conflict, or if the host's server is behind.
+    fetches: how often rows were fetched.
+    commits: how often a commit was sent.
+    runs: how often a method was started. A run that lacks a row may be repeated after the fetch.
+    """
+
+    requests: int = 0
+    fetches: int = 0
+    commits: int = 0
+    runs: int = 0
+
+
+_counts: Final[ContextVar[tuple[list[RequestCount], ...]]] = ContextVar("quorate_counts", default=())
+"""A list for each block around this code. A block empties its list at its end, also for the tasks it has started."""
+_counting: Final = RLock()  # A signal handler may make a call.
+
+
+@contextmanager
+def count_requests() -> Iterator[RequestCount]:
+    """Count the requests of the replicated calls in a block: `with count_requests() as count`.
+
+    It counts the calls of this thread or task, and of the tasks that it starts, that end within the block. Each of
+    them runs alone and with an empty cache, so earlier calls do not hide its cost. An object from `in_memory()` gives
+    the counts of a client without a server on its host. `stale` queries and `client.kv` are not counted.
+    """
+    block = [RequestCount()]
+    token = _counts.set((*_counts.get(), block))
+    try:
+        yield block[0]
+    finally:
+        block.clear()
+        _counts.reset(token)
+
+
+def is_counted() -> bool:
+    """Whether the caller is within `count_requests`."""
+    return any(_counts.get())
+
+
+class Meter:
+    """Surrounds one call in its caller, and shows its cost at the end. call: set it when a copy goes on."""
+
+    __slots__ = ("_began", "call")
+
+    def __init__(self, call: Call) -> None:
+        self.call = call
+        self._began = perf_counter()
+
+    def __enter__(self) -> Self:
+        if tracing.is_on():
+            from transport.telemetry.spans import begin_method
+
+            self.call.span = self.call.context.run(begin_method, self.call.label)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        call, took_s = self.call, perf_counter() - self._began
+        if call.span is not None:
+            from transport.telemetry.spans import end_method
+
+            end_method(call.span, _attributes(call), error)
+        for block in _counts.get():
+            for count in block:
+                with _counting:
+                    count.requests += call.requests
+                    count.fetches += call.fetches
+                    count.commits += call.commits
+                    count.runs += call.runs
+        if cause := _cause(call, took_s, error):
+            _warn(call, took_s, cause)
+
+
+def _attributes(call: Call) -> dict[str, str | int]:
+    attributes: dict[str, str | int] = {
+        "quorate.runs": call.runs,
+        "quorate.fetches": call.fetches,
+        "quorate.commits": call.commits,
+        "quorate.losses": call.losses,
+    }
+    if call.contested:
+        attributes["quorate.contested.key"] = call.contested
+    if field := _field_of(call.contested):
+        attributes["quorate.contested.field"] = field
+    return attributes
+
+
+def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | None:
+    """Why a call deserves a warning, if it does."""
+    if call.losses >= MANY_LOSSES:
+        return Cause.CONFLICTS
+    if call.fetches >= MANY_FETCHES * max(1 + call.losses, call.commits):
+        return Cause.FETCHES
+    if took_s < SLOW_S:
+        return None
+    if call.running_s > took_s / 2:
+        return Cause.METHOD
+    if call.was_turned_back:
+        return Cause.CONFLICTS
+    # An outage or an interrupt itself tells the caller why the call has waited.
+    is_told = error is not None and (isinstance(error, ClientError) or not isinstance(error, Exception))
+    return None if is_told else Cause.WAITING
+
+
+def _warn(call: Call, took_s: float, cause: Cause) -> None:
+    first = object()
+    if _warned.setdefault((call.label, cause), first) is first:
+        why = cause.format(field=_field_of(call.contested) or "its instance", running_s=call.running_s)
+        form = "%s took %.2f s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
+        _log.warning(form, call.label, took_s, call.runs, call.fetches, call.losses, why)
+
+
+def _field_of(key: str) -> str:
+    """The class's name and the field of a row, as in `desk.seats`; "" for any other key."""
+    match key.split("/", 4):
+        case ["replicated", name, _, field, *_] if field.isidentifier():
+            return f"{name}.{field}"
+    return ""
+
+
+def traced_for(calls: list[Call]) -> AbstractContextManager[None]:
+    """Within it, a request gets a span under each of these calls that waits for it, whichever task sends it."""
+    if not tracing.is_on():
+        return nullcontext()
+    from transport.telemetry.spans import on_behalf_of
+
+    def spans() -> list[Span]:
+        waiting = [call for call in calls if not call.is_over] or calls
+        return [call.span for call in waiting if call.span is not None]
+
+    return on_behalf_of(spans)

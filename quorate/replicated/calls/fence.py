@@ -1,0 +1,142 @@
+"""The lock of a singleton's work, or the claim of a consumer's handler.  Calls find it in their context."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import CancelledError, Future
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import wraps
+from threading import TIMEOUT_MAX, Timer
+from typing import Any, Final
+
+from quorate.errors import LeaseLost
+from quorate.lock import Lock
+from quorate.replicated.calls.call import CLAIM_LOST, Guard
+from quorate.replicated.calls.client_loop import make_future, wait_for
+from transport.util.text import shortened
+
+_RENEWAL_WAIT_S: Final = 0.05
+
+
+class Fence:
+    """The lock of a singleton, from when this process gets it until the work has to end."""
+
+    def __init__(self, name: str, lock: Lock) -> None:
+        self.name = name
+        self.lock = lock
+        self.guard = Guard(lock.key, lock.token)
+        self.pid = os.getpid()
+        """A forked child inherits the context, and under gevent the running work too."""
+        self.is_over = False
+        self.waits: set[Future[None]] = set()
+
+    def end(self) -> None:
+        """Refuse further calls, and wake the threads that wait in a watch."""
+        self.is_over = True
+        for future in self.waits.copy():
+            future.cancel()
+
+    def check(self) -> None:
+        """Raise LeaseLost unless this process holds the lock, by its own clock."""
+        if self.is_over or self.pid != os.getpid() or not self.lock.is_held:
+            raise LeaseLost(f"the singleton {shortened(self.name)} no longer runs in this process")
+
+    def wait(self, future: Future[None]) -> None:
+        """Block until the future is done or the fence ends."""
+        self.waits.add(future)
+        if self.is_over:
+            future.cancel()
+        try:
+            with suppress(CancelledError):
+                wait_for(future)
+        finally:
+            self.waits.discard(future)
+
+    def wait_until_over(self, timeout_s: float | None) -> bool:
+        """Whether it has ended.  False means that the lock is held, so this also waits for an overdue renewal."""
+        while not self.is_over and self.pid == os.getpid():
+            if timeout_s == 0 and self.lock.is_held:
+                return False
+            future = make_future()
+            if timeout_s is None or timeout_s > TIMEOUT_MAX:
+                self.wait(future)
+                continue
+            timer = Timer(timeout_s or _RENEWAL_WAIT_S, future.cancel)
+            timer.daemon = True
+            timer.start()
+            try:
+                self.wait(future)
+            finally:
+                timer.cancel()
+            timeout_s = 0
+        return True
+
+    def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """The function, to be called inside this fence from any thread or task."""
+
+        async def finish(rest: Awaitable[Any]) -> Any:
+            with self._entered():
+                return await rest
+
+        @wraps(function, updated=())
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self.check()
+            with self._entered():
+                result = function(*args, **kwargs)
+            return finish(result) if inspect.iscoroutine(result) else result
+
+        @wraps(function, updated=())
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return await call(*args, **kwargs)
+
+        # Schedulers and frameworks choose between a thread and a task by the kind of the function.
+        return call_async if inspect.iscoroutinefunction(function) else call
+
+    @contextmanager
+    def _entered(self) -> Iterator[None]:
+        token = FENCE.set(self)
+        try:
+            yield
+        finally:
+            FENCE.reset(token)
+
+
+class ClaimFence(Fence):
+    """A consumer's claim of an item, from when this process gets it until the handler has to end."""
+
+    def __init__(self, client: object, key: str) -> None:
+        self.client = client
+        self.guard = Guard(key, None)
+        self.pid = os.getpid()
+        self.is_over = False
+        self.waits = set()
+
+    def check(self) -> None:
+        """Raise LeaseLost once the handler has ended, or is known to have lost its item."""
+        if self.is_over or self.pid != os.getpid():
+            raise LeaseLost(CLAIM_LOST)
+
+
+FENCE: Final[ContextVar[Fence | None]] = ContextVar("quorate fence", default=None)
+
+
+def current_guard() -> Guard | None:
+    """The guard for a call that is made here; None outside of a singleton.  Raises LeaseLost without its lock."""
+    fence = FENCE.get()
+    if fence is None:
+        return None
+    fence.check()
+    return fence.guard
+
+
+def wait_while_held(future: Future[None]) -> None:
+    """Block until the future is done.  In a singleton, LeaseLost is raised as soon as it loses or gives up its lock."""
+    fence = FENCE.get()
+    if fence is None:
+        wait_for(future)
+        return
+    fence.wait(future)
+    fence.check()

@@ -1,0 +1,238 @@
+"""`Fetcher`: brings rows into a batch's snapshot, and knows whether that snapshot is fresh.
+
+With a server on the client's host, at most one fetch of an attempt leaves the host:
+
+- Commands read whatever state that server has. The snapshot is then *unconfirmed*: nothing that rests on it may reach
+  a caller before the commit has validated it, or a fresh fetch has found the cluster at the same revision.
+- Queries, and commands that have lost, begin with a fresh fetch, and read the rest there at its revision.
+
+The leader answers whatever the own server does not.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from itertools import islice
+from typing import Final
+
+from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.contention import Contender
+from quorate.replicated.calls.frozen_view import FrozenView
+from quorate.replicated.calls.links import Link
+from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
+from quorate.replicated.transactions.transaction import Pending
+from storage.kv.messages.commit_protocol import Fetch, Fetched
+from transport.client.errors import Refused, TooLarge
+from transport.protocol import LINEARIZABLE, LOCAL
+
+_HOT_QUESTIONS: Final = 32
+_COMMITS_NOTED: Final = 16
+_SKIPS_MAX: Final = 63
+_REMEMBERED_BATCHES: Final = 32
+
+
+class OwnServerNotes:
+    """What the calls of one instance have shown about reading at the own server. It affects only their speed."""
+
+    def __init__(self) -> None:
+        self._commits: deque[tuple[int, list[str], set[str]]] = deque(maxlen=_COMMITS_NOTED)
+        """The client's latest commits: the revision, the keys in order, and the prefixes that were appended to."""
+        self._fetches_again: dict[str, int] = {}
+        """For each method that was called, in how many more batches it is expected to need a second fetch."""
+        self._penalty = self._skips = 0
+
+    def is_worth_trying(self) -> bool:
+        """Whether the next batch of commands should read an old state. After losses, ever more batches do not."""
+        self._skips -= 1
+        return self._skips < 0
+
+    def note_loss(self) -> None:
+        """A commit has lost on an old state."""
+        self._skips, self._penalty = self._penalty, min(2 * self._penalty + 1, _SKIPS_MAX)
+
+    def note_commit(self, pending: Pending, revision: int, *, was_unconfirmed: bool) -> None:
+        """A commit has won."""
+        self._commits.append((revision, sorted(pending.writes), {*pending.appended.values()}))
+        if was_unconfirmed:
+            self._penalty //= 2
+
+    def lacks_write(self, query: Fetch, revision: int) -> bool:
+        """Whether this client has changed what the query asks for after that revision."""
+        for written_at, keys, prefixes in self._commits:
+            if written_at > revision:
+                for start, end in [*((key, key + "\0") for key in query.keys), *query.named_spans]:
+                    if bisect_left(keys, start) < bisect_left(keys, end) or any(map(start.startswith, prefixes)):
+                        return True
+        return False
+
+    def may_fetch_again(self, calls: list[Call]) -> bool:
+        """Whether one of these calls is the first of its method, or of one that has lately needed several fetches."""
+        left, may = self._fetches_again, False
+        for label in {call.label for call in calls}:
+            batches = left.get(label, 1)
+            left[label], may = max(0, batches - 1), may or batches > 0
+        return may
+
+    def note_fetch_again(self, calls: list[Call]) -> None:
+        """These calls need a second fetch."""
+        self._fetches_again.update((call.label, _REMEMBERED_BATCHES) for call in calls)
+
+
+class Cache:
+    """What one batch leaves to the next batch of the same instance."""
+
+    def __init__(self, scope: str) -> None:
+        self.contender = Contender(scope)
+        self.snapshot = Snapshot()
+        self.own = OwnServerNotes()
+        self.is_trusted = True
+        """False while others keep changing its rows: a fetch is then cheaper than a lost commit."""
+        self.hot: list[Question] = []
+        """What both of the last two batches read. It is fetched before it is missed."""
+        self._last_used: set[Question] = set()
+
+    def end_batch(self) -> None:
+        """Note what is hot, and drop what is over the limits."""
+        used = self.snapshot.used
+        self.hot = [*islice(used & self._last_used, _HOT_QUESTIONS)]
+        self._last_used = used if len(used) <= 1_024 else set()
+        self.snapshot.trim()
+
+
+class Fetcher:
+    """The fetches of one batch."""
+
+    def __init__(self, link: Link, cache: Cache) -> None:
+        self._link, self._cache, self._snapshot = link, cache, cache.snapshot
+        self.view = FrozenView(link)
+        self.is_fresh = False
+        """Whether the snapshot was fetched after all calls of the batch began."""
+        self.is_unconfirmed = False
+        """Whether the snapshot is what the own server had, however old that is."""
+        self._has_own_server = self._may_be_old = self._is_current = False
+        self._is_at_own_revision = False
+        self._attempts = 0
+
+    def begin_attempt(self, calls: list[Call], *, is_current: bool = False) -> None:
+        """Have the next fetch move on. Only the first attempt of commands may read an old state.
+
+        is_current: whether rivals leave the cached rows alone, so that commands need not fetch them.
+        """
+        own = self._cache.own
+        if self.is_unconfirmed:
+            own.note_loss()
+        self._attempts += 1
+        self._is_current = is_current
+        self.is_fresh = self.is_unconfirmed = self._is_at_own_revision = False
+        self._has_own_server = self._link.has_own_server()
+        self._may_be_old = (
+            self._has_own_server
+            and self._attempts == 1
+            and not any(call.is_query for call in calls)
+            and not is_current
+            and own.is_worth_trying()
+        )
+        if self._has_own_server and self._attempts == 1 and self._snapshot.on_miss and calls:
+            self._resume(calls[0])
+
+    def _resume(self, call: Call) -> None:
+        """A query that has turned out to be long has made its trip already, and goes on at that revision."""
+        if call.is_query and call.fresh_revision is not None:
+            self._snapshot.learn(Fetch([], [], []), Fetched([], [], [], call.fresh_revision))
+            self.is_fresh = True
+
+    def is_settled(self, calls: list[Call]) -> bool:
+        """Whether these calls, which lack no row, need no further fetch."""
+        if self.is_fresh:
+            return True
+        if self.is_unconfirmed:
+            # Those that write nothing go into the commit too: to confirm them first would cost the others a trip.
+            return any(call.transaction.writes for call in calls) and not self._unchecked_guesses(calls)
+        is_blind = not (self._snapshot.used or self._snapshot.guessed)
+        is_trusted = self._is_current or (self._cache.is_trusted and not self._may_be_old)
+        return (is_blind or is_trusted) and all(call.transaction.writes for call in calls)
+
+    def _unchecked_guesses(self, calls: list[Call]) -> list[str]:
+        """The replaced rows that are only taken to be absent. A local read is cheaper than a lost commit."""
+        if not self._is_at_own_revision:
+            return []
+        return [key for call in calls for key in call.transaction.guessed if not self._snapshot.knows(key)]
+
+    def committed(self, pending: Pending, revision: int) -> None:
+        """Note a commit that has won."""
+        if self._has_own_server:
+            self._cache.own.note_commit(pending, revision, was_unconfirmed=self.is_unconfirmed)
+        self.is_unconfirmed = False
+
+    async def fetch(self, calls: list[Call]) -> bool:
+        """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
+        for call in calls:
+            call.fetches += 1
+        if self._snapshot.on_miss:
+            self.view.note_long_fetch()
+        try:
+            return await self._fetch(calls)
+        except (Refused, TooLarge):
+            if not self._snapshot.give_up_prefetching():
+                raise
+        return await self._fetch(calls)
+
+    async def _fetch(self, calls: list[Call]) -> bool:
+        if self.is_unconfirmed and not self._snapshot.missed:
+            self._snapshot.missed += self._unchecked_guesses(calls)
+        if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
+            return await self._fetch_more(calls)
+        if self._may_be_old and (holds := await self._fetch_unconfirmed(calls)) is not None:
+            return holds
+        return await self._fetch_fresh(calls)
+
+    def _first_query(self) -> Fetch:
+        snapshot = self._snapshot
+        return fetch_of(
+            [*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot, *snapshot.expected], None
+        )
+
+    async def _fetch_unconfirmed(self, calls: list[Call]) -> bool | None:
+        """Move to the own server's present; None if that is of no use."""
+        snapshot = self._snapshot
+        self._may_be_old = False
+        if not snapshot.missed and not any(call.transaction.writes for call in calls):
+            return None
+        query = self._first_query()
+        answer = await self.view.ask_own(query, LOCAL)
+        if answer is None or self._cache.own.lacks_write(query, answer.revision):
+            # The cache is then the better guess, if it lacks no row.
+            self.is_unconfirmed = not snapshot.missed and (answer is not None or self._cache.is_trusted)
+            return self.is_unconfirmed or None
+        self.is_unconfirmed = self._is_at_own_revision = True
+        return snapshot.learn(query, answer)
+
+    async def _fetch_fresh(self, calls: list[Call]) -> bool:
+        """Move to the cluster's present, in one trip between hosts."""
+        snapshot, query, answer = self._snapshot, self._first_query(), None
+        # The leader answers sooner. But the own server has to catch up for its answer, and can then serve the rest.
+        if self._has_own_server and (self.is_unconfirmed or self._cache.own.may_fetch_again(calls)):
+            answer = await self.view.ask_own(query, LINEARIZABLE)
+        answer = answer or await self.view.ask_leader(query)
+        # A run on an old state may have read more than this fetch can compare.
+        is_outdated = self.is_unconfirmed and answer.revision != snapshot.revision
+        holds = snapshot.learn(query, answer)
+        if snapshot.used or snapshot.guessed:
+            self._cache.is_trusted = holds
+        for call in calls:
+            call.fresh_revision = answer.revision
+        self.is_fresh, self.is_unconfirmed, self._may_be_old = True, False, False
+        return holds and not is_outdated
+
+    async def _fetch_more(self, calls: list[Call]) -> bool:
+        """Fetch at the snapshot's revision, which names the same state on every server."""
+        snapshot, answer = self._snapshot, None
+        query = fetch_of([*snapshot.missed, *snapshot.expected], snapshot.revision)
+        if self._has_own_server:
+            self._cache.own.note_fetch_again(calls)
+            # A method that waits for this row cannot move to another revision.
+            if self.is_unconfirmed and not snapshot.on_miss and self._cache.own.lacks_write(query, snapshot.revision):
+                return await self._fetch_fresh(calls)
+            answer = await self.view.ask_own(query, LOCAL) or await self.view.ask_own(query, LINEARIZABLE)
+        return snapshot.learn(query, answer or await self.view.ask_leader(query))

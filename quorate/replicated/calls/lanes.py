@@ -1,0 +1,246 @@
+"""Lanes: the calls of one instance wait in a lane while a batch is under way, and then form the next batch.
+
+A batch of several calls is driven by a thread, greenlet or task of the lane's own. A caller runs no method but its own,
+so an exception that is aimed at a caller can end only that caller's call.
+
+An exception can still skip any line here. So a lane has no lock, and nobody relies on being woken. The right to drive
+is a lease, which the next call takes over once it has run out, and waiting calls are reviewed at every tick. Two
+batches at once are safe: each has a cache of its own, and the store validates both.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import threading
+from collections import deque
+from contextlib import suppress
+from itertools import islice
+from time import monotonic
+from types import MethodType
+from typing import Any, Final
+
+from quorate.client import Client
+from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.call import Call, Clock, Leave
+from quorate.replicated.calls.fetcher import Cache
+from quorate.replicated.calls.links import BlockingLink, LoopLink
+from quorate.sync_client import SyncClient, run_at_once
+from transport.client.errors import ClientError, OutcomeUnknown
+from transport.util.interrupts import is_from_signal
+
+BATCH_CALLS_MAX: Final = 256
+LEASE_MAX_S: Final = 1.0
+"""How long a batch holds up the next one: this long, or a quarter of the timeout if that is less."""
+LONG_CALLS_MAX: Final = 16
+"""The long calls of an event loop that get a thread at once."""
+_TICK_S: Final = 0.1
+
+
+class _Lane:
+    """The waiting calls, and the cache. To have the cache is to have the lease."""
+
+    def __init__(self, scope: str, timeout_s: float) -> None:
+        self.clock = Clock()
+        self._scope, self._lease_s = scope, min(timeout_s / 4, LEASE_MAX_S)
+        self._waiting: deque[Call] = deque()
+        self._cache = Cache(scope)
+        self._free = [self._cache]
+        """The cache while nobody drives. One `pop` both tests for it and takes it."""
+        self._lease_end = 0.0
+
+    def _take(self) -> Cache | None:
+        now = self.clock.now()
+        if self._free:
+            self._lease_end = now + self._lease_s
+            try:
+                return self._free.pop()
+            except IndexError:
+                return None
+        if now < self._lease_end:
+            return None
+        self._lease_end = now + self._lease_s
+        cache = self._cache = Cache(self._scope)
+        return cache
+
+    def _give_back(self, cache: Cache, *, is_whole: bool) -> None:
+        if self._cache is cache:
+            if not is_whole:
+                cache = self._cache = Cache(self._scope)
+            self._free = [cache]
+
+    def _next_batch(self, cache: Cache, calls: list[Call]) -> bool:
+        """Renew the lease, and move the next calls into `calls`; False if this driver is done."""
+        if self._cache is cache:
+            self._lease_end = self.clock.now() + self._lease_s
+            with suppress(IndexError):  # In one step, so that each call is always in one of the two.
+                calls.extend(islice(iter(self._waiting.popleft, None), BATCH_CALLS_MAX))
+        return bool(calls)
+
+    def _rescue(self, calls: list[Call]) -> None:
+        """Save the calls of a batch whose driver was interrupted."""
+        for call in reversed(calls):
+            if call.is_sent or call.ending is not None:
+                call.end(error=OutcomeUnknown("this call's commit was interrupted: it may have been applied or not"))
+            else:
+                self._waiting.appendleft(call)
+
+
+class ThreadLane(_Lane):
+    """The lane of threads, or of the greenlets of one hub. A call that finds it free runs in its caller's thread."""
+
+    def __init__(self, scope: str, timeout_s: float, hub: Any) -> None:
+        super().__init__(scope, timeout_s)
+        self._hub = hub
+        self._lone_caller = 0
+
+    def settle(self, client: SyncClient, call: Call) -> None:
+        """Block until the call has an ending."""
+        caller = threading.get_ident()
+        if self._lone_caller == caller:
+            self._lease_end = 0.0  # A signal's handler cannot wait for the call that it has interrupted.
+        if (cache := self._take()) is None:
+            self._wait(client, call)
+            return
+        is_whole = False
+        try:
+            self._lone_caller, calls = caller, [call]
+            run_at_once(Batch(BlockingLink(client, calls), cache, calls).settle())
+            is_whole = True
+        finally:
+            self._lone_caller = 0
+            self._give_back(cache, is_whole=is_whole)
+            if self._waiting:
+                self._start_driver(client)
+
+    def _wait(self, client: SyncClient, call: Call) -> None:
+        ended = threading.Lock()
+        ended.acquire()
+        call.wake = lambda: _release(ended)
+        self._waiting.append(call)
+        while call.ending is None:
+            self._start_driver(client)
+            if not ended.acquire(timeout=_TICK_S):
+                call.review(may_leave=True)
+
+    def _start_driver(self, client: SyncClient) -> None:
+        if self._waiting and (cache := self._take()):
+            try:
+                _thread.start_new_thread(self._drive, (client, cache))
+            except RuntimeError as error:  # No thread is to be had, as at exit. The calls go on alone.
+                if is_from_signal(error):
+                    raise
+                self._give_back(cache, is_whole=False)
+                with suppress(IndexError):
+                    while True:
+                        self._waiting.popleft().end(error=Leave.ALONE)
+
+    def _drive(self, client: SyncClient, cache: Cache) -> None:
+        calls: list[Call] = []
+        try:
+            while self._next_batch(cache, calls := []):
+                run_at_once(Batch(BlockingLink(client, calls), cache, calls).settle())
+            self._give_back(cache, is_whole=True)
+            self._start_driver(client)  # for a call that came just now
+        except BaseException as error:
+            if self._hub and (is_from_signal(error) or not calls):
+                # Signals reach any greenlet. Like the hub, this one passes their exceptions to the main greenlet.
+                self._hub.loop.run_callback(self._hub.handle_system_error, type(error), error)
+            elif calls:
+                _blame(calls, error)
+            self._rescue(calls)
+            self._give_back(cache, is_whole=False)
+            self._start_driver(client)
+
+
+class LoopLane(_Lane):
+    """The lane of the tasks of one event loop. They share its clock: while a method runs, none of them can go on."""
+
+    def __init__(self, scope: str, timeout_s: float, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(scope, timeout_s)
+        self.long_calls = asyncio.Semaphore(LONG_CALLS_MAX)
+        self.open_calls: dict[Call, None] = {}
+        """The calls whose tasks wait, oldest first."""
+        self._loop = loop
+        self._drivers: set[asyncio.Task[None]] = set()
+        self._next_tick = 0.0
+
+    def join(self, client: Client | SyncClient, call: Call) -> asyncio.Future[None]:
+        """Queue a call; the future is done when it has an ending. Its task then takes it out of `open_calls`."""
+        ended: asyncio.Future[None] = self._loop.create_future()
+        call.wake = MethodType(_resolve, ended)  # one object, where a closure has three
+        self.open_calls[call] = None
+        self._waiting.append(call)
+        if self._free:
+            self._start_driver(client)
+        if call.began >= self._next_tick:
+            self._tick_soon(client)
+        return ended
+
+    def _start_driver(self, client: Client | SyncClient) -> None:
+        if self._waiting and (cache := self._take()):
+            self._drivers = {task for task in self._drivers if not task.done()}
+            self._drivers.add(self._loop.create_task(self._drive(client, cache), name="quorate calls"))
+
+    async def _drive(self, client: Client | SyncClient, cache: Cache) -> None:
+        calls: list[Call] = []
+        try:
+            while self._next_batch(cache, calls := []):
+                began = self.clock.now()
+                await Batch(LoopLink(client, calls), cache, calls).settle()
+                is_busy = len(calls) == BATCH_CALLS_MAX and not isinstance(calls[-1].ending, ClientError)
+                calls.clear()  # Each call is then freed as its task makes the next, and the garbage collector rests.
+                await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
+                if is_busy and self._cache is cache:
+                    # The lane works at full speed. A large `gather` must not fail for its own length.
+                    self.clock.set_back(began)
+            self._give_back(cache, is_whole=True)
+        except GeneratorExit:
+            raise  # The loop has gone, and its tasks cannot be woken.
+        except BaseException as error:
+            self.clock.resume()
+            # A loop passes on only these. Any other exception goes to a task, as it would without batches.
+            is_for_loop = isinstance(error, KeyboardInterrupt | SystemExit | asyncio.CancelledError)
+            is_blamed = not is_for_loop and _blame([*calls, *self._waiting], error)
+            self._rescue(calls)
+            self._give_back(cache, is_whole=False)
+            if not is_blamed:
+                raise
+            self._start_driver(client)
+
+    def _tick_soon(self, client: Client | SyncClient) -> None:
+        self._next_tick = monotonic() + 0.9 * _TICK_S  # a timer may ring a little early
+        self._loop.call_later(_TICK_S, self._tick, client)
+
+    def _tick(self, client: Client | SyncClient) -> None:
+        if self.open_calls and monotonic() >= self._next_tick:
+            self._tick_soon(client)
+        self._start_driver(client)
+        for call in self.open_calls:
+            if call.time_left > call.timeout_s / 2:
+                break
+            # Tasks may be many thousands, and a long queue would not get shorter if each went alone.
+            call.review(may_leave=call.was_turned_back)
+
+
+def _release(lock: threading.Lock) -> None:
+    if lock.locked():
+        lock.release()
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    # A signal's handler can cancel the future at any line, also right after a test of `done()`.
+    with suppress(asyncio.InvalidStateError):
+        future.set_result(None)
+
+
+def _blame(calls: list[Call], error: BaseException) -> bool:
+    """End one call with an error of its driver, so that the error is neither lost nor met for ever.
+
+    It is the call whose method was running, or else the first.
+    """
+    for call in sorted(calls, key=lambda call: call.error is not error):
+        if not call.is_over:
+            call.end(error=error)
+            return True
+    return False

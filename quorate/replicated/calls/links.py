@@ -1,0 +1,181 @@
+"""`Link`: how a batch reaches the cluster, from a task or from a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Final
+
+from quorate.client import Client
+from quorate.internals import async_client, has_own_server, read_own, read_own_blocking
+from quorate.key_value import result_of
+from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.client_loop import submit
+from quorate.replicated.transactions.store_source import finish_builds
+from quorate.sync_client import SyncClient
+from storage.kv.messages.commit_protocol import Fetched, Unindexed
+from storage.kv.messages.protocol import Failed, decode_result
+from transport.client.entered_loop import rest_loops
+from transport.client.errors import BadRequest, OutcomeUnknown, Refused
+from transport.frozen_texts import NOT_A_COMMAND
+
+_REQUEST_MIN_S: Final = 0.1
+"""A commit that had no time for its answer would only make the outcome unknown."""
+
+_FETCH_ANSWERS: Final[Any] = Fetched | Unindexed
+
+_Request = Callable[..., Any]
+"""A call of a client, which takes `timeout_s`."""
+
+NO_DEADLINES: Final = (
+    "a ttl_s or a delay_s needs a cluster of level 4: upgrade every server, then see `quorate status`; "
+    "nothing was written"
+)
+
+
+class Link(ABC):
+    """The way to the cluster for these calls. A request may take as long as one of them still waits."""
+
+    def __init__(self, client: Any, calls: list[Call]) -> None:
+        self._client, self._calls = client, calls
+
+    async def read(self, query: bytes) -> bytes:
+        """The linearizable answer to a query."""
+        answer: bytes = await self._send(self._client.read, query, self._begin_request())
+        return answer
+
+    def has_own_server(self) -> bool:
+        """Whether there is a server on this host."""
+        return has_own_server(self._client)
+
+    async def read_own(self, query: bytes, consistency: str) -> bytes | None:
+        """The answer of that server; None if it gives none soon."""
+        ask = read_own_blocking if isinstance(self._client, SyncClient) else read_own
+        request = partial(ask, self._client, consistency=consistency)
+        answer: bytes | None = await self._send(request, query, self._begin_request())
+        return answer
+
+    async def propose(self, command: bytes) -> bytes:
+        """The result of a command."""
+        result: bytes = await self._send(self._client.propose, command, self._begin_request())
+        return result
+
+    async def sleep(self, seconds: float) -> None:
+        """Let time pass, but no more than the calls have."""
+        await self._sleep(min(seconds, self._timeout_s()))
+
+    def _begin_request(self) -> float:
+        """Count a request for each call; returns how long it may take."""
+        for call in self._calls:
+            call.requests += 1
+        return self._timeout_s()
+
+    def _timeout_s(self) -> float:
+        return max([_REQUEST_MIN_S, *[call.time_left for call in self._calls if not call.is_over]])
+
+    @abstractmethod
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any: ...
+
+    @abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...
+
+
+class LoopLink(Link):
+    """A link that never blocks the running loop, and needs no thread."""
+
+    def __init__(self, client: Client | SyncClient, calls: list[Call]) -> None:
+        super().__init__(async_client(client), calls)
+        self._is_on_own_loop = self._client is not client
+
+    def _timeout_s(self) -> float:
+        """The calls of a loop have one clock, so the youngest has the most time."""
+        return max(_REQUEST_MIN_S, next((call.time_left for call in reversed(self._calls) if not call.is_over), 0))
+
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
+        if not self._is_on_own_loop:
+            return await request(body, timeout_s=timeout_s)
+        try:
+            work = partial(request, body, timeout_s=timeout_s)
+            return await asyncio.wrap_future(submit(self._client, work, copy_context()))  # The context has the spans.
+        finally:
+            rest_loops()
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+
+class BlockingLink(Link):
+    """A link over a SyncClient. Its coroutines block their thread, and so end in one step."""
+
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
+        return request(body, timeout_s=timeout_s)
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+
+
+class ThreadLink(BlockingLink):
+    """A link over a Client, for a thread other than that of its loop."""
+
+    def __init__(self, client: Client, calls: list[Call], loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(client, calls)
+        self._loop = loop
+
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
+        work: Coroutine[Any, Any, Any] = request(body, timeout_s=timeout_s)
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s + self._calls[0].timeout_s)
+        except (TimeoutError, RuntimeError, CancelledError):
+            raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
+
+
+class StoreLink(BlockingLink):
+    """A link to a store in this process, which answers as a leader on another host would."""
+
+    def has_own_server(self) -> bool:
+        """Never."""
+        return False
+
+    async def propose(self, command: bytes) -> bytes:
+        """The result of a command."""
+        result: bytes = await self._send(self._client.apply, command, self._begin_request())
+        return result
+
+    async def _send(self, request: _Request, body: bytes, _timeout_s: float, /) -> Any:
+        finish_builds(self._client)
+        return request(body)
+
+
+def is_unknown_command(result: bytes) -> bool:
+    """Whether the store has refused a command because the cluster's level is too low for it."""
+    with suppress(ValueError):
+        failed = decode_result(result)
+        return isinstance(failed, Failed) and failed.is_unknown_command
+    return False
+
+
+class IndexUnready(Exception):  # noqa: N818 - no error: the batch makes the index, waits for it, or does without
+    """A fetch has asked an index that cannot answer."""
+
+    def __init__(self, answer: Unindexed) -> None:
+        self.answer = answer
+
+
+def decoded(result: bytes, kind: Any) -> Any:
+    """The answer to a fetch or a commit, which must be of this kind."""
+    try:
+        answer = result_of(result, _FETCH_ANSWERS if kind is Fetched else kind)
+    except BadRequest as error:
+        if not str(error).startswith(NOT_A_COMMAND):
+            raise
+    else:
+        if isinstance(answer, Unindexed):
+            raise IndexUnready(answer)
+        return answer
+    raise Refused("replicated classes need a cluster of level 3: upgrade every server, then see `quorate status`")

@@ -1,0 +1,143 @@
+"""`Runner`: takes a call from a thread or a task to its outcome.
+
+A call first goes through its instance's lane (lanes.py), where it shares a batch with others. If it is long, or others
+hold it up, it comes back unanswered and goes on alone. No method runs on a SyncClient's own thread, where it would hold
+up the renewal of leases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
+from contextvars import copy_context
+from functools import lru_cache
+from math import inf
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from msgspec import Struct
+
+from quorate.client import Client
+from quorate.internals import connection_of, timeout_of
+from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.call import Call, Clock, Guard, Leave, Outcome, is_in_method
+from quorate.replicated.calls.costs import Meter, is_counted
+from quorate.replicated.calls.fetcher import Cache
+from quorate.replicated.calls.lanes import LoopLane, ThreadLane
+from quorate.replicated.calls.links import BlockingLink, LoopLink, StoreLink, ThreadLink
+from quorate.replicated.transactions.transaction import Transaction
+from quorate.sync_client import SyncClient, run_at_once
+from storage.kv.store import KeyValueStore
+from transport.system.greenlets import hub_of_caller
+from transport.util.interrupts import has_interrupted
+
+T = TypeVar("T")
+
+CACHED_INSTANCES_MAX: Final = 128
+
+
+class _Lanes:
+    """The lanes of one client, for one connection to its cluster in one process."""
+
+    def __init__(self, connection: object, timeout_s: float) -> None:
+        self.connection = connection
+
+        def new_lane(kind: type[ThreadLane | LoopLane], scope: str, home: Any) -> Any:
+            return kind(scope, timeout_s, home)
+
+        # A lane that is dropped finishes its calls all the same.
+        self.of_commands = lru_cache(CACHED_INSTANCES_MAX)(new_lane)
+        self.of_queries = lru_cache(CACHED_INSTANCES_MAX)(new_lane)
+        """Queries have lanes of their own: they need a fetch that commands can do without, and wait for no commit."""
+
+
+_lanes: WeakKeyDictionary[Client | SyncClient, _Lanes] = WeakKeyDictionary()
+
+
+def runner_of(client: Client | SyncClient) -> Runner:
+    """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
+    if is_in_method.get() and not has_interrupted(Call.run.__code__):
+        raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
+    connection = os.getpid(), connection_of(client)
+    if is_counted():  # Neither a cache nor another call may hide what this one costs.
+        return Runner(client, _Lanes(connection, timeout_of(client)))
+    lanes = _lanes.get(client)
+    if lanes is None or lanes.connection != connection:
+        lanes = _lanes[client] = _Lanes(connection, timeout_of(client))
+    return Runner(client, lanes)
+
+
+class Runner(Struct):
+    """Runs methods as transactions. scope: the prefix of the instance's keys."""
+
+    _client: Client | SyncClient
+    _lanes: _Lanes
+
+    def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:
+        """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
+        client = self._client
+        if not isinstance(client, SyncClient):
+            raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
+        call = Call(method, guard, timeout_of(client), Clock())
+        lane_of = self._lanes.of_queries if call.is_query else self._lanes.of_commands
+        lane: ThreadLane = lane_of(ThreadLane, scope, hub_of_caller())
+        with Meter(call) as meter:
+            try:
+                lane.settle(client, call)
+                while isinstance(way := call.ending, Leave):
+                    meter.call = call = call.again()
+                    calls = [call]
+                    batch = Batch(BlockingLink(client, calls), Cache(scope), calls)
+                    batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
+            finally:
+                call.is_over = True
+            return call.outcome()
+
+    async def run_async(
+        self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None
+    ) -> Outcome[T]:
+        """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
+        client = self._client
+        lane_of = self._lanes.of_queries if getattr(method, "is_query", False) else self._lanes.of_commands
+        lane: LoopLane = lane_of(LoopLane, scope, asyncio.get_running_loop())
+        call = first = Call(method, guard, timeout_of(client), lane.clock)
+        with Meter(call) as meter:
+            try:
+                await lane.join(client, call)
+                while isinstance(way := call.ending, Leave):
+                    meter.call = call = call.again()
+                    calls = [call]
+                    if way is Leave.LONG:
+                        await self._settle_long(call, Cache(scope), lane.long_calls)
+                    else:
+                        await Batch(LoopLink(client, calls), Cache(scope), calls).settle()
+            finally:
+                call.is_over = True
+                lane.open_calls.pop(first, None)
+            return call.outcome()
+
+    async def _settle_long(self, call: Call, cache: Cache, threads: asyncio.Semaphore) -> None:
+        """Run a task's long call in a thread of its own: the loop's default pool is the program's."""
+        client, calls, loop = self._client, [call], asyncio.get_running_loop()
+        link = BlockingLink(client, calls) if isinstance(client, SyncClient) else ThreadLink(client, calls, loop)
+        async with AsyncExitStack() as stack:
+            with suppress(TimeoutError):  # Other long calls may delay this one, but not make it fail.
+                async with asyncio.timeout(call.time_left / 2):
+                    await stack.enter_async_context(threads)
+            pool = ThreadPoolExecutor(1, "quorate long call")
+            stack.callback(pool.shutdown, wait=False)
+            await loop.run_in_executor(pool, copy_context().run, Batch(link, cache, calls).settle_long)
+
+
+def run_in_store(store: KeyValueStore, method: Callable[[Transaction], T], scope: str) -> Outcome[T]:
+    """Call a method on a store in this process, with the requests that a new client would make."""
+    call = Call(method, None, inf, Clock())
+    with Meter(call) as meter:
+        run_at_once(Batch(StoreLink(store, [call]), Cache(scope), [call]).settle())
+        while isinstance(call.ending, Leave):
+            meter.call = call = call.again()
+            Batch(StoreLink(store, [call]), Cache(scope), [call]).settle_long()
+        return call.outcome()

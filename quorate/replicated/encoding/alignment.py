@@ -1,0 +1,276 @@
+"""Lays a value beside its JSON: which object was written to, or read from, which place.
+
+A *tree* is parsed JSON.  A *place* is a name in a JSON object or an index in an array.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+import msgspec
+import msgspec.inspect
+
+from quorate.replicated.encoding.values import SCALARS, ValueCodec, field_names, to_json
+
+_SEQUENCES = (list, tuple, set, frozenset, deque)
+_COLLECTIONS = (dict, *_SEQUENCES)
+
+parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
+"""The tree of some JSON.  A number keeps all its digits."""
+
+
+class Envelope(dict[str, Any]):
+    """The fields of a record, which its serializer writes one level down."""
+
+
+def canonical(tree: Any) -> bytes:
+    """A form of a tree that does not depend on any order."""
+    if isinstance(tree, dict):
+        return b"{%b}" % b",".join(sorted(to_json(name) + canonical(item) for name, item in tree.items()))
+    return b"[%b]" % b",".join(sorted(map(canonical, tree))) if isinstance(tree, list) else to_json(tree)
+
+
+def content_of(value: Any, tree: Any) -> bytes:
+    """A form of a value's tree that does not depend on the order of its sets.  The order of a list counts."""
+    value = unwrapped(value)
+    if isinstance(value, set | frozenset):
+        return canonical(tree)
+    inner = children(value, tree) if isinstance(tree, dict | list) else None
+    if inner is None:
+        return to_json(tree)
+    return b"(%b)" % b",".join(to_json(place) + content_of(item, tree[place]) for place, item in inner.items())
+
+
+def has_surplus(stored: Any, known: Any) -> bool:
+    """Whether one tree has a name, at any depth, that the other lacks."""
+    return not set(_paths(stored, ())) <= set(_paths(known, ()))
+
+
+def _paths(tree: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    if isinstance(tree, dict):
+        for name, item in tree.items():
+            yield (*path, name)
+            yield from _paths(item, (*path, name))
+    elif isinstance(tree, list):
+        for item in tree:
+            yield from _paths(item, path)
+
+
+def is_record(value: Any) -> bool:
+    """Whether a value can have unknown fields of its own."""
+    kind: Any = type(value)
+    return isinstance(value, dict) or (field_names(kind) is not None and not _is_root_model(kind))
+
+
+def _is_root_model(kind: Any) -> bool:
+    return getattr(kind, "__pydantic_root_model__", False)
+
+
+def members(record: Any) -> dict[Any, Any]:
+    """The values of a record's fields, by their names in Python."""
+    if isinstance(record, dict):
+        return dict(record)
+    kind: Any = type(record)
+    found = {name: getattr(record, name, None) for name in field_names(kind) or ()}
+    return found | (getattr(record, "__pydantic_extra__", None) or {})
+
+
+def parts_of(value: Any) -> list[Any]:
+    """A value, and every record and collection in it.  Commands call this for each row, so it skips what it can."""
+    found = [value]
+    leaves: list[Any] = []
+    for part in found:
+        kind: Any = type(part)
+        if (names := _deep_fields(kind)) is not None:
+            for name in names:
+                if _has_parts(type(item := getattr(part, name, None))):
+                    found.append(item)
+        elif isinstance(part, _COLLECTIONS):
+            items = part.values() if isinstance(part, dict) else part
+            kinds: set[Any] = set(map(type, items))
+            if len(kinds) == 1 and _deep_fields(*kinds) == ():
+                leaves += items
+            elif not kinds <= SCALARS:
+                found += [item for item in items if _has_parts(type(item))]
+    return found + leaves
+
+
+@lru_cache(maxsize=1024)
+def _deep_fields(kind: Any) -> tuple[str, ...] | None:
+    """The fields of a record's class that may hold a record or a collection; None for any other class."""
+    names = field_names(kind)
+    if names is None:
+        return None
+    try:
+        declared = get_type_hints(kind)
+    except (NameError, TypeError):
+        return names
+    return tuple(name for name in names if not any(declared.get(name) is scalar for scalar in SCALARS))
+
+
+def has_objects(value: Any, objects: list[Any]) -> bool:
+    """Whether a value still consists of the very objects that `parts_of` has listed."""
+    present = parts_of(value)
+    return len(present) == len(objects) and all(map(operator.is_, present, objects))
+
+
+def _can_have_parts(kind: Any) -> bool:
+    return issubclass(kind, _COLLECTIONS) or field_names(kind) is not None
+
+
+_has_parts: Callable[[Any], bool] = lru_cache(maxsize=1024)(_can_have_parts)
+
+
+@lru_cache(maxsize=1024)
+def wire_names(kind: Any) -> dict[str, str]:
+    """The name in Python for each name in a record's JSON."""
+    names = field_names(kind) or ()
+    return dict(zip(getattr(kind, "__struct_encode_fields__", names), names, strict=True))
+
+
+@lru_cache(maxsize=1024)
+def constants(kind: Any) -> list[Any]:
+    """The defaults and the `Literal` values of a class.  Records that have nothing to do with each other share them."""
+    if hasattr(kind, "model_fields"):
+        fields = kind.model_fields.values()
+        return [item for field in fields for item in (field.default, *_literals(field.annotation))]
+    try:
+        described = getattr(msgspec.inspect.type_info(kind), "fields", ())
+    except (TypeError, NameError):
+        return []  # Only a Pydantic model can hold this class.
+    types = [member for field in described for member in getattr(field.type, "types", [field.type])]
+    values = [item for member in types if isinstance(member, msgspec.inspect.LiteralType) for item in member.values]
+    return [*values, *(field.default for field in described)]
+
+
+def _literals(annotation: Any) -> list[Any]:
+    if get_origin(annotation) is Literal:
+        return list(get_args(annotation))
+    return [item for argument in get_args(annotation) for item in _literals(argument)]
+
+
+def children(value: Any, tree: Any) -> dict[Any, Any] | None:
+    """The object that was written to each place of `tree`, which is the value's JSON.
+
+    A place that a serializer has made up has None.  The result is None if a serializer has changed the whole form.
+    """
+    kind: Any = type(value)
+    if isinstance(tree, list):
+        if isinstance(value, msgspec.Struct):
+            tag = () if value.__struct_config__.tag is None else (None,)
+            return dict(zip(range(len(tree)), (*tag, *msgspec.structs.astuple(value)), strict=False))
+        return _written_items(list(value), tree) if isinstance(value, _SEQUENCES) else None
+    if isinstance(value, dict):
+        named = {key if type(key) is str else _written_key(key): item for key, item in value.items()}
+        return {name: named.get(name) for name in tree}
+    if not is_record(value):
+        return None
+    names, held = wire_names(kind), members(value)
+    found = {name: held.get(names.get(name, name)) for name in tree}
+    for name, item in tree.items():
+        if isinstance(item, dict) and names.get(name, name) not in held and item and item.keys() <= held.keys():
+            found[name] = Envelope({field: held[field] for field in item})
+    return found
+
+
+def omitted(record: Any, tree: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
+    """The records that a record's JSON leaves out since they equal a default, each with its own tree."""
+    kind: Any = type(record)
+    names, held = wire_names(kind), members(record)
+    if any(isinstance(item, dict | list) and name not in names and name not in held for name, item in tree.items()):
+        return {}  # A serializer may have written them under other names.
+    missing = {name: held[field] for name, field in names.items() if name not in tree}
+    with suppress(TypeError, ValueError, msgspec.MsgspecError):
+        return {
+            name: (item, parse(to_json(item))) for name, item in missing.items() if any(map(is_record, parts_of(item)))
+        }
+    return {}  # An excluded field need not have a JSON form.
+
+
+def unwrapped(value: Any) -> Any:
+    """A Pydantic `RootModel` is written as its one field."""
+    while _is_root_model(type(value)):
+        value = value.root
+    return value
+
+
+def _written_key(key: Any) -> str | None:
+    try:
+        name: str = next(iter(parse(to_json({key: None}))))
+    except (TypeError, msgspec.MsgspecError):
+        return None
+    return name
+
+
+def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
+    """Items are written in their order, unless a serializer sorts them."""
+    if len(items) != len(tree):
+        return None
+    try:
+        own = [to_json(item) for item in items] if any(isinstance(item, dict | list) for item in tree) else []
+    except (TypeError, ValueError, msgspec.MsgspecError):
+        own = []  # Only the model around them can write them.
+    written = [to_json(item) for item in tree] if own else []
+    if own != written and sorted(own) == sorted(written):
+        waiting: dict[bytes, deque[Any]] = defaultdict(deque)
+        for raw, item in zip(own, items, strict=True):
+            waiting[raw].append(item)
+        items = [waiting[raw].popleft() for raw in written]
+    return dict(enumerate(items))
+
+
+def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: list[Any]) -> list[Any] | None:
+    """The stored tree that each item of a collection was read from; None if that cannot be known.
+
+    A set has its own order, and a validator may sort or filter a list.
+    """
+    if known == stored or not any(isinstance(item, dict | list) for item in known):
+        return known
+    is_set = isinstance(value, set | frozenset)
+    in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
+    if in_order and len(known) == 1:
+        return stored
+    own = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
+    kinds, contents = {kind for kind, _ in own}, set(own)
+    # A tree may give no item when it is read alone: it is generic, has a random default, or a validator changes it.
+    readings = [{(kind, read_as(kind, tree)) for kind in kinds} & contents for tree in stored]
+    if in_order and all(
+        own[index] in reading if reading else _agree(stored[index], known[index])
+        for index, reading in enumerate(readings)
+    ):
+        return stored
+    sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
+    for tree, reading in zip(stored, readings, strict=True):
+        for content in reading or {own[index] for index, item in enumerate(known) if _agree(tree, item)}:
+            sources[content].append(tree)
+    found = [sources[content] for content in own]
+    if any(not trees or any(tree != trees[0] for tree in trees) for trees in found):
+        return None
+    return [trees[0] for trees in found]
+
+
+def read_as(kind: Any, tree: Any) -> bytes | None:
+    """What this code writes for a tree that it has read as a class; None if it cannot read it."""
+    try:
+        return to_json(_codec(kind).decode(to_json(tree), ""))
+    except Exception:  # A validator may raise anything for a tree that was meant for another class.
+        return None
+
+
+@lru_cache(maxsize=1024)
+def _codec(kind: Any) -> ValueCodec:
+    return ValueCodec(kind, kind.__name__)
+
+
+def _agree(stored: Any, known: Any) -> bool:
+    """Whether two trees are the same in the places that both have.  An array may be a set."""
+    if isinstance(stored, dict) and isinstance(known, dict):
+        return all(_agree(stored[name], known[name]) for name in stored.keys() & known.keys())
+    if isinstance(stored, list) and isinstance(known, list):
+        return all(map(_agree, stored, known)) or all(any(_agree(old, item) for old in stored) for item in known)
+    return bool(stored == known)

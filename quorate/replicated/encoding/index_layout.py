@@ -1,0 +1,223 @@
+"""`IndexLayout`: what an index on some attributes means for one type of record.
+
+The servers know only JSON. So the attributes become a definition (storage/kv/messages/index_entries.py), with their
+places in a row's JSON, their order and their defaults. Values become the text of an entry, which the servers derive
+from the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from datetime import date, datetime
+from difflib import get_close_matches
+from enum import Enum
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect as described
+
+from quorate.replicated.encoding.layout import enum_base
+from quorate.replicated.encoding.values import real_class, to_json
+from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part
+
+Declared = dict[tuple[str, ...], bool]
+"""The attributes of each index of a table, and whether it is unique."""
+
+_DATE: Final = real_class(date)
+_DATETIME: Final[type[datetime]] = real_class(datetime)
+_CLASSES: Final[dict[type, type]] = {
+    described.StrType: str,
+    described.IntType: int,
+    described.BoolType: bool,
+    described.UUIDType: UUID,
+    described.DateType: _DATE,
+    described.DateTimeType: _DATETIME,
+}
+_PYDANTIC_CLASSES: Final = {
+    "EmailStr": str,
+    **dict.fromkeys(("PastDate", "FutureDate"), _DATE),
+    **dict.fromkeys(("AwareDatetime", "PastDatetime", "FutureDatetime"), _DATETIME),
+}
+_ORDERS: Final[dict[type, Any]] = {UUID: "uuid", _DATETIME: "datetime"}
+_RECORDS: Final = (described.StructType, described.DataclassType, described.TypedDictType, described.NamedTupleType)
+
+
+def declared(unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tuple[str, ...]]) -> Declared:
+    """The arguments of `Table(...)`."""
+    found: Declared = {}
+    for argument, given in (("index", index), ("unique", unique)):
+        # A tuple could mean one index or several.
+        if isinstance(given, str | tuple):
+            raise TypeError(f'{argument} takes a list, as in ["email"] or [("team", "name")], not {given!r:.80}')
+        for one in given:
+            names = one if isinstance(one, tuple) else (one,)
+            if not names or not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
+                raise TypeError(f"an index is an attribute's name or a tuple of different ones, not {one!r:.80}")
+            found[names] = argument == "unique"
+    return found
+
+
+class _Attribute(NamedTuple):
+    name: str
+    kind: Any
+    """The class of its values."""
+    part: Part
+
+
+class IndexLayout:
+    """One index of a table. Raises TypeError if rows of this type cannot have it. `table` names the table in errors."""
+
+    def __init__(self, row_type: Any, names: tuple[str, ...], table: str, *, is_unique: bool) -> None:
+        self.names, self.is_unique = names, is_unique
+        self.label = f"{table}.by({', '.join(map(repr, names))})"
+        records = _options(described.type_info(row_type))
+        self._attributes = [_attribute(records, name, table) for name in names]
+        try:
+            self.definition = Definition([one.part for one in self._attributes])
+        except ValueError as error:
+            raise TypeError(f"{self.label}: {error}") from None
+        self.has_time = any(one.kind is _DATETIME for one in self._attributes)
+        """Whether values that are equal to Python may differ here, as in the hour that repeats in autumn."""
+        _, kind, (self._place, _, _) = self._attributes[0]
+        self._plain_kind = kind if len(names) == 1 and kind in (str, int) and isinstance(self._place, str) else None
+        """The class of the values that need no conversion."""
+        self.values_of: Callable[[Any], Any] = attrgetter(*names)
+        """A record's value in this index: that of its attribute, or a tuple for several."""
+        if isinstance(records[0], described.TypedDictType):
+            self.values_of = lambda row: row.get(names[0]) if len(names) == 1 else tuple(map(row.get, names))
+
+    def counts_as_unique(self, value: Any) -> bool:
+        """Whether only one row may have this value. As in SQL, any number may have None."""
+        if len(self.names) == 1:
+            return value is not None and value is not msgspec.UNSET
+        return all(part is not None and part is not msgspec.UNSET for part in value)
+
+    def parts(self, value: Any, *, may_be_short: bool = False) -> tuple[Any, ...]:
+        """The values of the attributes in a value of the index."""
+        size = len(self.names)
+        if size == 1:
+            return (value,)
+        if not isinstance(value, tuple) or len(value) > size or (len(value) < size and not may_be_short):
+            shorter = " or fewer" if may_be_short else "; for the first parts use range(prefix=...)"
+            raise TypeError(f"{self.label}: {value!r:.80} is not a tuple of {size}{shorter}")
+        return value
+
+    def entry(self, value: Any) -> str:
+        """The text that the entries of the rows with this value begin with."""
+        if type(value) is self._plain_kind and (entry := self.definition.entry_of_tree({self._place: value})):
+            return entry
+        return self._text(self.parts(value))
+
+    def bound(self, value: Any) -> str:
+        """The text of a range's start or stop, which may be the first parts of a tuple."""
+        parts = self.parts(value, may_be_short=True)
+        if any(isinstance(part, str) and len(part) > TEXT_CHARS_MAX for part in parts):
+            raise ValueError(f"{self.label} is in order only in the first {TEXT_CHARS_MAX} characters of a text")
+        return self._text(parts)
+
+    def prefix(self, prefix: Any) -> str:
+        """The text that all entries with this prefix begin with."""
+        if len(self.names) > 1:
+            return self._text(self.parts(prefix, may_be_short=True))
+        if self._attributes[0].kind is not str:
+            raise TypeError(f"{self.label}: a prefix is the start of a str, or the first parts of a tuple")
+        return self.bound(prefix)[:-1]
+
+    def _text(self, parts: tuple[Any, ...]) -> str:
+        return self.definition.text([*map(self._as_json, self._attributes, parts)])
+
+    def _as_json(self, attribute: _Attribute, value: Any) -> Any:
+        kind = attribute.kind
+        if value is None or value is msgspec.UNSET:
+            return None
+        if type(value) is kind and kind in (str, int, bool):
+            return value
+        if isinstance(value, Enum) and (isinstance(value, kind) or kind in (str, int)):
+            value = value.value
+        # Pydantic's `use_enum_values` leaves an enum's value in the record.
+        kind = enum_base(kind) or kind
+        # To Python a bool is an int, and a datetime is a date.
+        is_alike = isinstance(value, bool) == (kind is bool) and isinstance(value, _DATETIME) == (kind is _DATETIME)
+        if not (is_alike and isinstance(value, kind)) or isinstance(value, Enum):
+            expected = f"{attribute.name} of type {attribute.kind.__name__}"
+            raise TypeError(f"{self.label}: expected {expected}, got {value!r:.80}")
+        return value if kind in (str, int, bool) else msgspec.json.decode(to_json(value))
+
+
+def _options(kind: Any) -> list[Any]:
+    """The members of a union, without their metadata."""
+    if isinstance(kind, described.Metadata):
+        return _options(kind.type)
+    return [one for member in kind.types for one in _options(member)] if hasattr(kind, "types") else [kind]
+
+
+def _attribute(records: list[Any], name: str, table: str) -> _Attribute:
+    found = [_attribute_of(record, name, table) for record in records]
+    if any(one != found[0] for one in found):
+        raise TypeError(f"{table}: all classes of its rows must store {name!r} alike, with one type and default")
+    return found[0]
+
+
+def _attribute_of(record: Any, name: str, table: str) -> _Attribute:
+    model: Any = (
+        record.cls if isinstance(record, described.CustomType) and hasattr(record.cls, "model_fields") else None
+    )
+    if not isinstance(record, _RECORDS) and (model is None or model.__pydantic_root_model__):
+        raise TypeError(f"{table}: only a table of records, such as dataclasses, can have an index")
+    names = [*model.model_fields] if model else [field.name for field in record.fields]
+    if name not in names:
+        close = get_close_matches(name, names, 1)
+        hint = f"did you mean {close[0]!r}?" if close else f"it stores {', '.join(names)}"
+        raise TypeError(f"{table}: {record.cls.__name__} has no field {name!r} to index; {hint}")
+    label = f"{table}: {record.cls.__name__}.{name}"
+    field = _model_field(model, name, label) if model else record.fields[names.index(name)]
+    kind = _class_of(field.type, label)
+    place: str | int = field.encode_name
+    if isinstance(record, described.NamedTupleType) or getattr(record, "array_like", False):
+        place = names.index(name) + (getattr(record, "tag_field", None) is not None)
+    default = None  # A row that lacks the field cannot be read, or reads differently each time.
+    if field.default is not msgspec.NODEFAULT:
+        default = to_json(None if field.default is msgspec.UNSET else field.default)
+    elif not field.required and field.default_factory is msgspec.NODEFAULT:
+        default = b"null"
+    return _Attribute(name, kind, Part(place, _ORDERS.get(kind, "plain"), default))
+
+
+def _model_field(model: Any, name: str, label: str) -> described.Field:
+    """A field of a Pydantic model, as msgspec would describe it. Rows have its name, and not its alias."""
+    field, decorators = model.model_fields[name], model.__pydantic_decorators__
+    if (
+        field.exclude
+        or decorators.model_serializers
+        or any({name, "*"} & {*one.info.fields} for one in decorators.field_serializers.values())
+        or any(type(one).__name__.endswith("Serializer") for one in field.metadata)
+    ):
+        raise TypeError(f"{label} is excluded or has a serializer, so the servers cannot index it")
+    try:
+        kind = described.type_info(field.annotation)
+    except TypeError:
+        kind = described.AnyType()
+    if field.default_factory or field.is_required():
+        return described.Field(name, name, kind)
+    return described.Field(name, name, kind, required=False, default=field.default)
+
+
+def _class_of(kind: Any, label: str) -> Any:
+    classes: set[Any] = set()
+    for option in _options(kind):
+        if isinstance(option, described.LiteralType):
+            classes.update(type(value) for value in option.values if value is not None)
+        elif isinstance(option, described.EnumType):
+            classes.add(enum_base(option.cls) and option.cls)
+        elif isinstance(option, described.CustomType):
+            custom = real_class(option.cls)
+            if custom.__module__.startswith("pydantic."):
+                custom = _PYDANTIC_CLASSES.get(custom.__name__)
+            classes.add(custom if custom in _CLASSES.values() else None)
+        elif not isinstance(option, described.NoneType):
+            classes.add(_CLASSES.get(type(option)))
+    if len(classes) != 1 or None in classes:
+        raise TypeError(f"{label} cannot be indexed; use a str, int, bool, UUID, date, datetime or enum, or None too")
+    return classes.pop()

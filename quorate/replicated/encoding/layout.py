@@ -1,0 +1,197 @@
+"""The keys of a replicated class.  This is a stored format: it must never change.
+
+    replicated/NAME/INSTANCE/FIELD        a plain field or a counter
+    replicated/NAME/INSTANCE/FIELD/KEY    a row of a table or a queue
+
+A table's keys are written so that the store sorts them as Python does.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import UTC, date, datetime
+from enum import Enum
+from operator import call
+from typing import Any, NewType, get_args, get_origin
+from urllib.parse import quote, unquote
+from uuid import UUID
+
+from msgspec import convert
+
+from quorate.replicated.encoding.values import real_class
+
+RESERVATIONS_KEY = "~turns"
+"""Follows an instance's prefix."""
+
+_DIGITS = 20
+_INT_END: int = 10**_DIGITS
+_SEPARATOR = "#"
+_ESCAPED = re.compile("[\0-%]")
+"""In a tuple's parts.  Every character that remains sorts after the separator."""
+
+
+def instance_prefix(name: str, instance: str) -> str:
+    """The prefix of all keys of an instance.  No instance's prefix starts with that of another."""
+    return f"replicated/{path_segment(name, 'a class')}/{path_segment(instance, 'an instance')}/"
+
+
+def instance_of(prefix: str) -> str:
+    """The name of the instance that a key or a prefix belongs to."""
+    return unquote(prefix.split("/", 3)[2])
+
+
+def path_segment(name: object, of: str) -> str:
+    """A name as one segment of a key."""
+    if not isinstance(name, str):
+        raise TypeError(f"the name of {of} is a str, not {type(name).__name__}")
+    if not name:
+        raise ValueError(f"the name of {of} must not be empty")
+    # HTTP clients remove "." and ".." from a path.
+    return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="@")
+
+
+def _str_text(key: str) -> str:
+    if not key.isascii():
+        key.encode()  # Refuses a lone surrogate.
+    # The store would read U+FFFD and "x80" as one byte (storage/kv/messages/keys.py), which sorts elsewhere.
+    return key.replace("\ufffd", "\ufffd!")
+
+
+def _int_text(key: int) -> str:
+    if abs(key) >= _INT_END:
+        raise ValueError(f"an int key has at most {_DIGITS} digits")
+    return f"{key:0{_DIGITS}d}" if key >= 0 else f"-{_INT_END + key:0{_DIGITS}d}"
+
+
+def _datetime_text(key: datetime) -> str:
+    if key.utcoffset() is None:
+        raise ValueError("a datetime key needs a time zone; try datetime.now(UTC)")
+    return key.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+_FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
+    str: (_str_text, lambda text: text.replace("\ufffd!", "\ufffd")),
+    int: (_int_text, lambda text: int(text[1:]) - _INT_END if text.startswith("-") else int(text)),
+    UUID: (str, UUID),
+    real_class(date): (date.isoformat, date.fromisoformat),
+    real_class(datetime): (_datetime_text, datetime.fromisoformat),
+}
+
+_PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
+    str: ("[&-\ufffc]*", str),
+    int: (f"[0-9]{{{_DIGITS}}}", int),
+    UUID: ("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", lambda text: convert(text, UUID)),
+    date: ("[0-9]{4}-[0-9]{2}-[0-9]{2}", date.fromisoformat),
+    datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
+}
+"""Texts without escapes that are written back as they are, and how to read them.  They need no other check."""
+_NEVER_PLAIN = "(?!)", str
+
+
+def enum_base(kind: Any) -> type | None:
+    """`str` or `int` for an enum whose values all have that type."""
+    if not (isinstance(kind, type) and issubclass(kind, Enum)):
+        return None
+    bases = {type(member.value) for member in kind.__members__.values()}
+    return bases.pop() if bases in ({str}, {int}) else None
+
+
+def _enum_format(kind: Any, base: type) -> tuple[Callable[[Any], str], Callable[[str], Any]]:
+    write, read = _FORMATS[base]
+    return lambda member: write(member.value), lambda text: kind(read(text))
+
+
+class KeyCodec:
+    """Turns the keys of one table into text and back.  `label` names the table in errors."""
+
+    def __init__(self, annotation: Any, label: str) -> None:
+        self._label = label
+        self._is_str = annotation is str
+        self._is_int = annotation is int
+        self._is_tuple = get_origin(annotation) is tuple
+        parts = get_args(annotation) if self._is_tuple else (annotation,)
+        self._types: list[Any] = [
+            real_class(part.__supertype__ if isinstance(part, NewType) else part) for part in parts
+        ]
+        self._formats = _FORMATS | {kind: _enum_format(kind, base) for kind in self._types if (base := enum_base(kind))}
+        if not parts or any(kind not in self._formats for kind in self._types):
+            raise TypeError(
+                f"{label}: a key is a str, int, UUID, date, datetime, an enum of str or of int, or a tuple of them, "
+                f"not {annotation}"
+            )
+        plain = [_PLAIN.get(kind, _NEVER_PLAIN) for kind in self._types]
+        self._is_plain = re.compile(_SEPARATOR.join(pattern for pattern, _ in plain)).fullmatch
+        self._readers = [reader for _, reader in plain]
+
+    def encode(self, key: Any) -> str:
+        """The text of a whole key."""
+        if self._is_str and type(key) is str and key.isascii():
+            return key
+        if self._is_int and type(key) is int and 0 <= key < _INT_END:
+            return str(key).zfill(_DIGITS)
+        if not self._is_tuple:
+            return self._part(self._types[0], key)
+        if not isinstance(key, tuple) or len(key) != len(self._types):
+            raise TypeError(f"{self._label}: a key is a tuple of {len(self._types)}, not {key!r:.80}")
+        return self._joined(key)
+
+    def encode_prefix(self, prefix: Any) -> str:
+        """The text that all keys with this prefix start with."""
+        if self._is_tuple and isinstance(prefix, tuple) and len(prefix) < len(self._types):
+            return self._joined(prefix) + _SEPARATOR if prefix else ""
+        if not self._is_tuple and self._types[0] is str:
+            return self.encode(prefix)
+        raise TypeError(f"{self._label}: a prefix is the start of a str key, or a tuple shorter than a tuple key")
+
+    def encode_bound(self, bound: Any) -> str:
+        """The text of a range's start or stop. The first parts of a tuple sort before all keys that have them."""
+        if self._is_tuple and isinstance(bound, tuple) and len(bound) < len(self._types):
+            return self.encode_prefix(bound)
+        return self.encode(bound)
+
+    def decode(self, row: str, start: int = 0) -> Any:
+        """The key whose text is `row[start:]`.  Raises TypeError if no key has exactly this text."""
+        text = row[start:]
+        if self._is_str and "\ufffd" not in text:
+            return text
+        if self._is_int and len(text) == _DIGITS and text.isascii() and text.isdigit():
+            return int(text)
+        try:
+            if self._is_plain(text):
+                if self._is_tuple:
+                    return tuple(map(call, self._readers, text.split(_SEPARATOR)))
+                return self._readers[0](text)
+            key = self._parsed(text)
+            # "7" reads as an int too, but a lookup of 7 would not find that row.
+            if self.encode(key) == text:
+                return key
+        except (ValueError, OverflowError):
+            pass
+        raise TypeError(
+            f"{self._label}: the stored key {row!r} has another type or spelling than this table's keys; "
+            f"remove it with the table's delete_stored({text!r}), or use a new table"
+        )
+
+    def _parsed(self, text: str) -> Any:
+        if not self._is_tuple:
+            return self._formats[self._types[0]][1](text)
+        parts = zip(self._types, text.split(_SEPARATOR), strict=True)
+        return tuple(self._formats[kind][1](unquote(part)) for kind, part in parts)
+
+    def _joined(self, parts: tuple[Any, ...]) -> str:
+        texts = map(self._part, self._types, parts)
+        return _SEPARATOR.join(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", text) for text in texts)
+
+    def _part(self, kind: type, key: Any) -> str:
+        # To Python a bool is an int, and a datetime is a date.
+        if type(key) is not kind and (
+            not isinstance(key, kind)
+            or isinstance(key, bool)
+            or isinstance(key, datetime) != issubclass(kind, datetime)
+        ):
+            raise TypeError(f"{self._label}: expected a key of type {kind.__name__}, got {key!r:.80}")
+        try:
+            return self._formats[kind][0](key)
+        except (ValueError, OverflowError) as error:
+            raise ValueError(f"{self._label}: {error}") from None

@@ -1,0 +1,557 @@
+"""Keeps the fields that other code has stored when this code rewrites a row.
+
+Unknown fields belong to the object that was decoded, as in Protocol Buffers.  When a row is read, its value is laid
+beside the stored JSON, and each record gets a `Part` that holds what it did not decode.  When a row is written, its
+value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the one
+whose place it takes.  If the owner of a field is in doubt, the command is refused.
+
+A `TypedDict` drops unknown keys too, so a dict counts as a record here.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap, Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any
+
+import msgspec
+
+from quorate.replicated.encoding.alignment import (
+    Envelope,
+    canonical,
+    children,
+    constants,
+    content_of,
+    has_surplus,
+    is_record,
+    members,
+    omitted,
+    parse,
+    parts_of,
+    read_as,
+    stored_items,
+    unwrapped,
+    wire_names,
+)
+from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
+
+
+@dataclass(slots=True, eq=False)
+class Part:
+    """A record or a collection as it was read."""
+
+    value: Any
+    known: Any
+    """Its JSON as this code writes it."""
+    stored: Any
+    fields: dict[Any, Any] = field(default_factory=dict)
+    """The unknown fields by name, or by position in a record that is stored as an array."""
+    inner: dict[Any, Part] = field(default_factory=dict)
+    held: dict[Any, Any] = field(default_factory=dict)
+    """The objects in a record's fields, which a copy of the record shares."""
+    is_opaque: bool = False
+    """There are unknown fields in it whose records cannot be told, so it can only be kept as it is."""
+    records: list[Any] = field(default_factory=list)
+    """The records in an opaque part."""
+    has_unknown: bool = False
+    """At any depth."""
+
+    def own_fields(self) -> dict[Any, Any]:
+        """The unknown fields, with those in the record's envelope."""
+        envelopes = (inner.fields for inner in self.inner.values() if isinstance(inner.value, Envelope))
+        return dict(ChainMap(self.fields, *envelopes))
+
+
+@dataclass(slots=True)
+class Draft:
+    """A row that is about to be written."""
+
+    key: str
+    codec: ValueCodec
+    value: Any
+    raw: bytes
+    before: Part | None
+    """What the store has at the key."""
+    displaced: list[Any]
+    """The values that the run has overwritten at the key."""
+    was_deleted: bool
+
+
+class _DoubtError(Exception):
+    """Nobody can know whose some unknown fields are."""
+
+
+_COPIED = "change that record in place, or remove, move and replace records in separate commands"
+_IN_PLACE = "read the row and change it in place within the command, or `del` it first to drop those fields"
+
+
+class UnknownFields(msgspec.Struct, eq=False):
+    """The unknown fields of all rows that one run has read.
+
+    lists_all: list the objects of each row, also before any unknown field is found. That is slow, and mostly in vain.
+    """
+
+    lists_all: bool
+    found: bool = False
+    has_skipped: bool = False
+    """Whether it has left out the objects of a row, and so cannot `merge`."""
+    _read: list[list[Any]] = []
+    """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
+    _parts: dict[int, Part] = {}
+    _in_opaque: set[int] = set()
+
+    def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, Part | None]:
+        """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
+        part = None if stored == known else self.replaced(value, stored, known)
+        if not (self.found or self.lists_all):
+            self.has_skipped = True
+            return None, None
+        objects = parts_of(value)
+        self._read.append(objects)
+        if part is not None:
+            self._register(part)
+        return objects, part
+
+    def replaced(self, value: Any, stored: bytes, known: bytes) -> Part | None:
+        """The part of a value that is overwritten unseen, if it has unknown fields."""
+        if stored == known:
+            return None
+        stored_tree, known_tree = parse(stored), parse(known)
+        if canonical(stored_tree) == canonical(known_tree):
+            return None  # Another process orders a set differently.
+        part = _find(value, known_tree, stored_tree)
+        self.found |= part.has_unknown
+        return part if part.has_unknown else None
+
+    def merge(self, drafts: list[Draft], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
+        """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
+        alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in drafts)) for item in objects}
+        were_read = {id(item) for objects in self._read for item in objects}
+        merge = _Merge(self._parts, self._in_opaque, were_read, alive)
+        plans = [(draft, merge.plan(draft)) for draft in drafts]
+        merge.refuse_stray_copies()
+        merge.refuse_moved_equals()
+        return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
+
+    def _register(self, part: Part) -> None:
+        if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
+            first = self._parts.setdefault(id(part.value), part)
+            if (first.has_unknown or part.has_unknown) and first.stored != part.stored:
+                self._in_opaque.add(id(part.value))  # A validator has given one object for two records.
+        self._in_opaque.update(map(id, part.records))
+        for inner in part.inner.values():
+            self._register(inner)
+
+
+def _find(value: Any, known: Any, stored: Any) -> Part:
+    """Lay a value beside its stored JSON."""
+    value = unwrapped(value)
+    part = Part(value, known, stored, held=members(value) if is_record(value) else {})
+    if type(known) is not type(stored) or not isinstance(known, dict | list):
+        return part
+    inner = children(value, known)
+    places: Any = stored
+    if inner is not None and isinstance(known, list) and not is_record(value):
+        places = stored_items(value, inner, known, stored)
+    if inner is None or places is None:
+        records = _records_in(value)
+        were_merged = bool(records) and isinstance(value, set | frozenset) and len(known) < len(stored)
+        if were_merged or has_surplus(stored, known):
+            part.is_opaque, part.has_unknown, part.records = True, True, records
+        return part
+    kind: Any = type(value)
+    names = wire_names(kind)
+    if isinstance(known, dict):
+        part.fields = {name: item for name, item in stored.items() if name not in known and name not in names}
+        for name, (item, tree) in omitted(value, known).items():
+            if name in stored:
+                part.inner[name] = _find(item, tree, stored[name])
+    elif is_record(value):
+        part.fields = dict(list(enumerate(stored))[_array_length(value) :])
+    for place, item in inner.items():
+        is_stored = place in places if isinstance(places, dict) else place < len(places)
+        if is_stored and isinstance(known[place], dict | list):
+            part.inner[place] = _find(item, known[place], places[place])
+    part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
+    return part
+
+
+def _records_in(value: Any) -> list[Any]:
+    return [item for item in parts_of(value)[1:] if is_record(item)]
+
+
+def _array_length(record: Any) -> int:
+    return len(record.__struct_fields__) + (record.__struct_config__.tag is not None)
+
+
+@dataclass(slots=True)
+class _Addition:
+    """The unknown fields of `part` go to `tree`, the new JSON of `value`."""
+
+    part: Part
+    value: Any
+    tree: Any
+
+
+class _Merge:
+    """Finds the owners of unknown fields in the rows that a command writes."""
+
+    def __init__(self, parts: dict[int, Part], in_opaque: set[int], were_read: set[int], alive: set[int]) -> None:
+        self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
+        self._inherited: set[Part] = set()
+        self._new: list[tuple[Draft, Any, Part | None]] = []
+        """The records that the method made, and the part that each inherits."""
+        self._unplaced: list[tuple[Draft, Any, Any]] = []
+        """Those that inherit nothing, each with its JSON."""
+
+    def plan(self, draft: Draft) -> tuple[Any, list[_Addition]]:
+        """A row's new JSON, and what to add to it."""
+        tree, additions = parse(draft.raw), list[_Addition]()
+        before = draft.before
+        for value in map(unwrapped, draft.displaced):
+            if id(value) in self._were_read:
+                before = self._parts.get(id(value))
+        try:
+            self._visit(draft, draft.value, tree, before, additions)
+        except _DoubtError as doubt:
+            raise _refusal(draft, str(doubt)) from None
+        return tree, additions
+
+    def refuse_stray_copies(self) -> None:
+        """A record may be a copy of one that is gone, and then the fields of that one would be lost or swapped."""
+        gone: dict[tuple[type, Any, int], list[Part]] = defaultdict(list)
+        for part in self._parts.values():
+            if part.own_fields() and id(part.value) not in self._alive:
+                for name, item in part.held.items():
+                    if _is_telling(item, part.value):
+                        gone[type(part.value), name, id(item)].append(part)
+        for draft, record, inherited in self._new if gone else ():
+            if inherited is not None and _is_made_from(record, inherited):
+                continue
+            for name, item in members(record).items():
+                for part in gone.get((type(record), name, id(item)), ()):
+                    if inherited is not None:
+                        is_doubt = _is_made_from(record, part) and part.own_fields() != inherited.own_fields()
+                    else:
+                        is_like = _is_made_from if draft.was_deleted else _may_be_copy
+                        is_doubt = part not in self._inherited and is_like(record, part)
+                    if is_doubt:
+                        kind = type(record).__name__
+                        why = f"a new {kind} may be a copy of one that is gone, and had {_listed(part)}"
+                        raise _refusal(draft, f"{why}; {_COPIED}")
+
+    def refuse_moved_equals(self) -> None:
+        """A value that was edited outside the call may have a record in another place than the stored row has."""
+        lost: dict[str, dict[tuple[type, bytes], Part]] = {}
+        for draft, record, tree in self._unplaced:
+            if draft.key not in lost:
+                orphans = () if draft.before is None else self._orphans(draft.before)
+                lost[draft.key] = {(type(part.value), canonical(part.known)): part for part in orphans}
+            if lost[draft.key] and (part := lost[draft.key].get((type(record), canonical(tree)))):
+                why = f"a new {type(record).__name__} equals one that had {_listed(part)} in another place"
+                raise _refusal(draft, f"{why}; {_IN_PLACE}")
+
+    def _orphans(self, part: Part) -> Iterator[Part]:
+        """The records whose unknown fields nothing has taken."""
+        if part.own_fields() and part not in self._inherited and id(part.value) not in self._alive:
+            yield part
+        for inner in part.inner.values():
+            yield from self._orphans(inner)
+
+    def _visit(self, draft: Draft, value: Any, tree: Any, before: Part | None, additions: list[_Addition]) -> None:
+        value = unwrapped(value)
+        part = self._part_for(value, before)
+        if part is not None and part.is_opaque:
+            if self._is_unchanged(value, tree, part):
+                additions.append(_Addition(part, value, tree))
+                return
+            if tree:
+                raise _DoubtError(_opaque(value))
+        inner = children(value, tree) if isinstance(tree, dict | list) else None
+        if inner is None:
+            self._refuse_hidden(value)
+            return
+        if is_record(value):
+            self._note_record(draft, value, tree, part)
+            if part is not None and part.fields:
+                additions.append(_Addition(part, value, tree))
+        earlier = {} if part is None else part.inner
+        if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
+            earlier = self._earlier_items(value, inner, tree, part)
+        for place, item in inner.items():
+            if type(item) not in SCALARS or isinstance(tree[place], dict | list):
+                self._visit(draft, item, tree[place], earlier.get(place), additions)
+        shown = [*inner.values(), *self._visit_omitted(draft, value, tree, earlier, additions)]
+        if any(item is None and tree[place] is not None for place, item in inner.items()):
+            self._refuse_hidden(value, shown, part)
+
+    def _visit_omitted(
+        self, draft: Draft, value: Any, tree: Any, earlier: dict[Any, Part], additions: list[_Addition]
+    ) -> list[Any]:
+        """A record that equals a default is written after all, if it has unknown fields.  Returns all such records."""
+        left_out = omitted(value, tree) if isinstance(tree, dict) else {}
+        for name, (item, inner) in left_out.items():
+            count = len(additions)
+            self._visit(draft, item, inner, earlier.get(name), additions)
+            if len(additions) > count:
+                tree[name] = inner
+        return [item for item, _ in left_out.values()]
+
+    def _note_record(self, draft: Draft, record: Any, tree: Any, part: Part | None) -> None:
+        if id(record) not in self._were_read and not isinstance(record, Envelope):
+            self._new.append((draft, record, part))
+            if part is None:
+                self._unplaced.append((draft, record, tree))
+        if part is not None:
+            self._inherited.add(part)
+
+    def _is_unchanged(self, value: Any, tree: Any, part: Part) -> bool:
+        """Whether a value is the opaque part that was read, or a deep copy of it."""
+        now, then = [id(item) for item in _records_in(value)], [id(item) for item in part.records]
+        if isinstance(value, set | frozenset):
+            is_equal, has_its_records = canonical(tree) == canonical(part.known), set(now) == set(then)
+        else:
+            is_equal, has_its_records = tree == part.known, now == then
+        return is_equal and (has_its_records or self._were_read.isdisjoint(now))
+
+    def _part_for(self, value: Any, before: Part | None) -> Part | None:
+        """An object's own part, or else the one that it inherits."""
+        if id(value) in self._in_opaque:
+            raise _DoubtError(_opaque(value))
+        if not isinstance(value, tuple | frozenset) or value:  # Python has only one empty tuple.
+            if id(value) in self._parts:
+                return self._parts[id(value)]
+            if id(value) in self._were_read:
+                return None
+        if before is None or not (is_record(value) or is_record(before.value)):
+            return before
+        if type(value) is not type(before.value) and not (isinstance(value, dict) and isinstance(before.value, dict)):
+            return None
+        if id(before.value) not in self._alive or _is_made_from(value, before):
+            return before
+        if before.own_fields() and _may_be_copy(value, before):
+            raise _DoubtError(f"a new {type(value).__name__} may be a copy of the one that it has displaced; {_COPIED}")
+        return None  # The fields have moved away with their record.
+
+    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: Part | None = None) -> None:
+        """A serializer has written a value in a form in which its records cannot be found."""
+        if part is not None and any(inner.is_opaque for inner in part.inner.values()):
+            return  # They are kept with the opaque part.
+        reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
+        for item in parts_of(value):
+            hidden = self._parts.get(id(item))
+            if id(item) in self._in_opaque and id(item) not in reached:
+                raise _DoubtError(_opaque(item))
+            if hidden is not None and hidden.own_fields() and id(item) not in reached:
+                raise _DoubtError(
+                    f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; "
+                    "run this command with code that knows them"
+                )
+
+    def _can_inherit(self, item: Any, collections: bool) -> bool:
+        """Whether an item is a new record or has one.  A new dict or list counts only with `collections`."""
+        if type(item) in SCALARS or id(item) in self._were_read:
+            return False
+        new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
+        return any(collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
+
+    def _has_orphans(self, part: Part) -> bool:
+        """Whether a part has unknown fields, at any depth, whose record is gone."""
+        if not part.has_unknown or id(part.value) in self._alive:
+            return False
+        return bool(part.fields) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
+
+    def _earlier_items(self, value: Any, items: dict[Any, Any], tree: list[Any], part: Part) -> dict[Any, Part]:
+        """The part that each new item of a list, tuple or set takes the place of."""
+        old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
+        present = {id(item) for item in items.values()}
+        gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
+        collections = any(map(_has_unknown_keys, gone.values()))
+        new = [place for place, item in items.items() if self._can_inherit(item, collections)]
+        if not new or not any(inner.has_unknown for inner in gone.values()):
+            return {}
+        keeps_places = (
+            not isinstance(value, set | frozenset)
+            and len(tree) == len(part.known)
+            and all(place in gone or items[place] is inner.value for place, inner in old.items())
+        )
+        if keeps_places and (len(gone) == 1 or tree == part.known or hasattr(value, "_fields")):
+            return gone
+        if not any(map(self._has_orphans, gone.values())):
+            return {}
+        gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
+        found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
+        if keeps_places:
+            taken = set(found.values())
+            left = {place: inner for place, inner in gone.items() if inner not in taken}
+            for place in new:
+                rivals = [inner for inner in left.values() if type(inner.value) is type(items[place])]
+                if place in found or not any(map(self._has_orphans, rivals)):
+                    continue
+                own = left.get(place)
+                likeness = -1 if own not in rivals else _likeness(tree[place], own)
+                if any(_likeness(tree[place], inner) >= likeness for inner in rivals if inner is not own):
+                    raise _DoubtError(f"several items of a list were replaced at once; {_COPIED}")
+                assert own is not None
+                found[place] = own
+        elif id(value) not in self._were_read and self._were_read.isdisjoint(present):
+            # The whole collection may have been edited outside the call, where its items have no identity.
+            taken = set(found.values())
+            lost = {type(inner.value) for inner in gone.values() if inner not in taken and self._has_orphans(inner)}
+            if any(type(items[place]) in lost for place in new if place not in found):
+                raise _DoubtError(f"a new {type(value).__name__} has items that may be changed old ones; {_IN_PLACE}")
+        return found
+
+
+def _has_unknown_keys(part: Part) -> bool:
+    """Whether a dict or a collection, at any depth, has something unknown that belongs to no record in it."""
+    is_owner = part.is_opaque or (isinstance(part.value, dict) and bool(part.fields))
+    return is_owner or any(map(_has_unknown_keys, part.inner.values()))
+
+
+def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_places: bool) -> dict[Any, Part]:
+    """Pair new items with the equal ones that are gone, as after a deep copy."""
+    old: dict[tuple[type, bytes], list[Part]] = defaultdict(list)
+    for part in gone.values():
+        old[type(part.value), content_of(part.value, part.known)].append(part)
+    places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
+    for place, (item, tree) in new.items():
+        places[type(item), content_of(item, tree)].append(place)
+    found: dict[Any, Part] = {}
+    for content, heirs in places.items():
+        parts = old.get(content, [])
+        stay = keeps_places and [gone.get(place) for place in heirs] == parts
+        differ = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
+        if differ and not stay and any(part.has_unknown for part in parts):
+            raise _DoubtError(f"items that look alike were replaced by copies; {_COPIED}")
+        found.update(zip(heirs, parts, strict=False))
+    return found
+
+
+def _likeness(tree: Any, part: Part | None) -> int:
+    """The number of fields in which a new item equals an old one."""
+    known = None if part is None else part.known
+    if isinstance(tree, dict) and isinstance(known, dict):
+        return sum(name in known and known[name] == item for name, item in tree.items())
+    if isinstance(tree, list) and isinstance(known, list):
+        return sum(item == other for item, other in zip(tree, known, strict=False))
+    return 0
+
+
+def _shared(record: Any, part: Part) -> list[Any]:
+    """`replace`, `evolve` and `model_copy` put the very objects of the original into the copy."""
+    return [item for name, item in members(record).items() if name in part.held and item is part.held[name]]
+
+
+def _is_made_from(record: Any, part: Part) -> bool:
+    """Whether a new record holds an object that it can only have from the old one."""
+    return any(_is_telling(item, record) and not _is_interned(item) for item in _shared(record, part))
+
+
+def _may_be_copy(record: Any, part: Part) -> bool:
+    """Small numbers and letters are shared by chance too, so they count only if at most one field differs."""
+    shared = _shared(record, part)
+    return _is_made_from(record, part) or (
+        any(_is_telling(item, record) for item in shared) and len(shared) >= len(part.held) - 1
+    )
+
+
+def _is_telling(item: Any, record: Any) -> bool:
+    """Unrelated records share None, flags, constants, zeros and empty values all the time."""
+    kind: Any = type(record)
+    if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
+        return False
+    return bool(item) if isinstance(item, int | str | bytes | tuple | frozenset) else True
+
+
+def _is_interned(item: Any) -> bool:
+    """Python has one object for each small number and for each letter."""
+    return -5 <= item <= 256 if isinstance(item, int) else isinstance(item, str | bytes) and len(item) == 1
+
+
+def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
+    """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
+    if not additions:
+        return draft.raw
+    plain = [addition.tree.copy() for addition in additions]
+
+    def encode(keeps: Callable[[tuple[type, Any]], bool]) -> bytes:
+        for addition, original in zip(additions, plain, strict=True):
+            _fill(addition, original, keeps)
+        return to_json(tree)
+
+    raw = encode(lambda _: True)
+    if _reads_back(draft, raw):
+        return raw
+    # A field that changes what this code reads is not unknown: a validator turns it into fields that are written.
+    owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
+    kept: set[tuple[type, Any]] = set()
+    if not _reads_back(draft, encode(kept.__contains__)):
+        raise _refusal(draft, _opaque(draft.value))
+    for name, part in owners.items():
+        raw = encode({*kept, name}.__contains__)
+        if _reads_back(draft, raw):
+            kept.add(name)
+        elif not (_has_same_classes(draft, raw) or _was_used(part, name[1])):
+            why = f"{name[0].__name__} cannot be read here with {name[1]!r:.80}"
+            raise _refusal(draft, f"{why}; run this command with code that knows that field")
+    return encode(kept.__contains__)
+
+
+def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]], bool]) -> None:
+    part, value, tree = addition.part, addition.value, addition.tree
+    fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}
+    content = part.stored if part.is_opaque else original
+    if isinstance(tree, dict):
+        tree.clear()
+        tree.update(content)
+        tree.update({name: item for name, item in fields.items() if name not in content})
+        return
+    tree[:] = content
+    if fields:
+        # With `omit_defaults`, an array ends before its last known field.
+        values = msgspec.structs.astuple(value)
+        missing = _array_length(value) - len(tree)
+        tree.extend((*values[len(values) - missing :], *fields.values()))
+
+
+def _reads_back(draft: Draft, raw: bytes) -> bool:
+    try:
+        draft.codec.check_reads_back(draft.value, raw)
+    except TypeError:
+        return False
+    return True
+
+
+def _has_same_classes(draft: Draft, raw: bytes) -> bool:
+    """False if a field makes the row unreadable, or makes a union choose another member."""
+    try:
+        back = draft.codec.decode(raw, draft.key)
+    except TypeError:
+        return False
+    return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([draft.value])))
+
+
+def _was_used(part: Part, name: Any) -> bool:
+    """Whether a record would have been read differently without a stored field."""
+    if not isinstance(part.stored, dict) or isinstance(part.value, dict):
+        return False
+    without = {other: item for other, item in part.stored.items() if other != name}
+    return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
+
+
+def _listed(part: Part) -> str:
+    return f"{', '.join(map(repr, part.own_fields())):.80}" if isinstance(part.stored, dict) else "further fields"
+
+
+def _opaque(value: Any) -> str:
+    return (
+        f"the stored form of a {type(value).__name__} does not show which record has which; "
+        "leave it as it is, or run this command with code that knows them"
+    )
+
+
+def _refusal(draft: Draft, why: str) -> TypeError:
+    return TypeError(f"{draft.codec.label} cannot keep the unknown fields of {draft.key!r}: {why}")

@@ -1,0 +1,205 @@
+"""`Excerpt`, the part of the store that a local copy knows, at one revision.
+
+It knows rows, absent keys, whole spans and counts, and keeps them true as changes are applied.  For anything else it
+raises `Miss`.  An excerpt that queries can see is never changed: its successor is made from a `copy`, which shares
+most of its memory.  So queries need no lock.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from copy import copy
+from itertools import chain, islice
+from typing import Final
+
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.commit_protocol import PageRequest, Rows
+from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
+from storage.kv.state.history import LEFT_OUT, KeyChange
+from storage.kv.state.records import deadline_of, value_of
+from storage.kv.state.sorted_map import SortedMap
+
+_ENTRY_BYTES: Final = 120
+"""About what a key takes in memory beside its own bytes and its value's."""
+_SPANS_KEPT: Final = 1_024
+_COUNTS_KEPT: Final = 64
+
+
+class Miss(BaseException):
+    """The excerpt does not know the answer.  It is no Exception, so that a query's own `except` lets it pass."""
+
+
+class Excerpt:
+    """A source for a transaction.  size: about how many bytes it takes."""
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+        self.size = 0
+        self._rows = SortedMap()
+        self._absent = SortedMap()
+        self._edges: list[bytes] = []
+        """Start, end, start, end, ... of the spans in which every row is known, in order."""
+        self._counts: dict[Span, int] = {}
+        self._places: dict[str, list[tuple[str, bytes]]] = {}
+        """The indexes that queries have made of tables which it knows whole, by their keys."""
+        self._hand = b""
+        """Eviction goes round the keys, and goes on here."""
+
+    def copy(self) -> Excerpt:
+        """An equal excerpt that can be changed."""
+        made = copy(self)
+        made._rows, made._absent = self._rows.copy(), self._absent.copy()
+        made._edges, made._counts = self._edges.copy(), self._counts.copy()
+        made._places = {}
+        return made
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def knows(self, key: str) -> bool:
+        """Whether `get` has an answer."""
+        return self._knows(key_bytes(key))
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None if it does not exist."""
+        raw = key_bytes(key)
+        value = self._rows.get(raw)
+        if value is None and not self._knows(raw):
+            raise Miss
+        return value
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> tuple[list[tuple[str, bytes]], bool]:
+        """The first rows of a span, and whether there may be more."""
+        span = key_bytes(start), key_bytes(end)
+        known = self._known_part(span, reverse=reverse)
+        rows = [(key_text(key), value) for key, value in islice(self._rows.pairs(*known, reverse=reverse), limit + 1)]
+        if not rows and known != span:
+            raise Miss
+        return rows[:limit], len(rows) > limit or known != span
+
+    def count(self, start: str, end: str) -> int:
+        """The number of rows in a span."""
+        span = key_bytes(start), key_bytes(end)
+        if span in self._counts:
+            return self._counts[span]
+        if self._known_part(span) != span:
+            raise Miss
+        return self._rows.count(*span)
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
+        """A page of an index's places, if it knows the whole table."""
+        if (places := self._places.get(index.key)) is None:
+            span = key_bytes(index.table), key_bytes(prefix_end(index.table))
+            if self._known_part(span) != span:
+                raise Miss
+            rows = ((index.place(key_text(key), index.entry(value)), value) for key, value in self._rows.pairs(*span))
+            places = self._places[index.key] = sorted((place, value) for place, value in rows if place)
+        start, end, reverse, limit = page
+        low, high = bisect_left(places, (start,)), bisect_left(places, (end,))
+        found = places[max(low, high - limit) : high][::-1] if reverse else places[low : min(high, low + limit)]
+        return found, high - low > limit
+
+    def _is_in_span(self, key: bytes) -> bool:
+        return bisect_right(self._edges, key) % 2 == 1
+
+    def _knows(self, key: bytes) -> bool:
+        return self._is_in_span(key) or self._absent.get(key) is not None or self._rows.get(key) is not None
+
+    def _known_part(self, span: Span, *, reverse: bool = False) -> Span:
+        """As much of a span as is known without a gap, from its start or from its end."""
+        start, end = span
+        if start >= end:
+            return span
+        place = bisect_left(self._edges, end) if reverse else bisect_right(self._edges, start)
+        if place % 2 == 0:
+            raise Miss
+        return max(start, self._edges[place - 1]), min(end, self._edges[place])
+
+    # --- learning -----------------------------------------------------------------------------------------------------
+
+    def set_row(self, key: bytes, value: bytes | None) -> None:
+        """Note the value of a key, or with None that it does not exist."""
+        self._drop(key)
+        if value is not None:
+            self._rows.put(key, value)
+            self.size += _size(key, value)
+        elif not self._is_in_span(key):
+            self._absent.put(key, b"")
+            self.size += _size(key, b"")
+
+    def set_span(self, span: Span, *, is_known: bool = True) -> None:
+        """Note whether all rows of a span are here."""
+        start, end = span
+        first, last = bisect_left(self._edges, start), bisect_right(self._edges, end)
+        self._edges[first:last] = [edge for edge, place in ((start, first), (end, last)) if place % 2 != is_known]
+
+    def set_count(self, span: Span, count: int) -> None:
+        """Note the number of rows in a span."""
+        self._counts[span] = count
+
+    def merge(self, other: Excerpt) -> None:
+        """Learn what another excerpt of the same revision knows."""
+        assert other.revision == self.revision, "rows of two revisions would make a state that never was"
+        for key, value in other._rows.pairs(*ALL_KEYS):
+            self.set_row(key, value)
+        for key, _ in other._absent.pairs(*ALL_KEYS):
+            self.set_row(key, None)
+        for span in zip(other._edges[::2], other._edges[1::2], strict=True):
+            self.set_span(span)
+        self._counts.update(other._counts)
+
+    def advance(self, changes: Iterable[KeyChange], revision: int) -> None:
+        """Move on to a revision.  changes: all up to that one; those that it has already are skipped."""
+        for change in changes:
+            if change.revision <= self.revision:
+                continue
+            if self._knows(change.key):
+                self.set_row(change.key, None if change.after is None else value_of(change.after))
+            if change.after is None and (change.before == LEFT_OUT or deadline_of(change.before)):
+                # In a mass expiry, reads pass over a row before it is deleted. So a count may lack it already.
+                self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
+            elif change.before is None or change.after is None:
+                for start, end in self._counts:
+                    if start <= change.key < end:
+                        self._counts[start, end] += -1 if change.after is None else 1
+        self.revision = revision
+
+    # --- forgetting ---------------------------------------------------------------------------------------------------
+
+    def forget_counts(self) -> None:
+        """Forget the counts of the spans that are not known whole."""
+        self._counts.clear()
+
+    def forget_spans(self) -> None:
+        """Keep the rows that are here, but take in no new ones."""
+        self._edges.clear()
+
+    def shrink(self, size: int) -> None:
+        """Forget enough to fit into this many bytes."""
+        del self._edges[: -2 * _SPANS_KEPT]
+        for span in list(self._counts)[:-_COUNTS_KEPT]:
+            del self._counts[span]
+        while self.size > size:
+            self._evict(1 + (len(self._rows) + len(self._absent)) // 128)
+
+    def _evict(self, count: int) -> None:
+        ahead = (islice(keys.pairs(self._hand, ALL_KEYS[1]), count) for keys in (self._rows, self._absent))
+        doomed = sorted(key for key, _ in chain(*ahead))[:count]
+        if not doomed:
+            self._hand = b""
+            return
+        for key in doomed:
+            self._drop(key)
+        self._hand = doomed[-1] + b"\0"
+        self.set_span((doomed[0], self._hand), is_known=False)
+
+    def _drop(self, key: bytes) -> None:
+        for keys in (self._rows, self._absent):
+            value = keys.delete(key)
+            if value is not None:
+                self.size -= _size(key, value)
+
+
+def _size(key: bytes, value: bytes) -> int:
+    return _ENTRY_BYTES + len(key) + len(value)

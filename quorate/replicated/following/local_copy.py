@@ -1,0 +1,194 @@
+"""`LocalCopy`, an excerpt of one replicated object that follows the store.
+
+It begins with the object's first rows, and keeps what queries fetch later.  It asks for changes by stale reads, since
+their answers tell the server's own age: a silent watch cannot tell a quiet store from a server that is cut off.  A
+watch only wakes it.
+
+All of this runs on the client's loop.  Other threads read `view`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from itertools import chain
+from math import inf
+from typing import Final, NamedTuple
+
+from quorate.client import Client
+from quorate.internals import copies_of, spawn
+from quorate.key_value import exception_of
+from quorate.replicated.following.excerpt import Excerpt
+from quorate.watch import is_transient
+from storage.kv.messages.keys import key_bytes, prefix_span
+from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
+from storage.kv.state.history import CHANGE_BYTES, KeyChanges
+from transport.client.errors import ClientError
+from transport.client.requests import TIMEOUT_MAX_S, WATCH
+from transport.protocol import ForStore
+from transport.system.clock import boot_time
+from transport.util.decoding import Decode, decoder
+
+COPIES_MAX: Final = 256
+COPIES_BYTES_MAX: Final = 32 << 20
+
+FIRST_ROWS: Final = 1_000
+HEARTBEAT_S: Final = 0.25
+"""How often the copy of a quiet object renews its age."""
+GATHER_S: Final = 0.005
+"""The pause after changes, so that those of a busy object come in batches."""
+IDLE_S: Final = 600.0
+"""A copy that no query has used for this long is dropped."""
+
+_GROWTH_BYTES: Final = 256 << 10
+_RECENT_BYTES: Final = LIST_BYTES_MAX // 4
+
+_decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
+
+
+class View(NamedTuple):
+    """What a query reads.  fresh_at: the `boot_time` at which it was up to date, -inf if that is unknown."""
+
+    excerpt: Excerpt
+    fresh_at: float
+
+
+class LocalCopy:
+    """The copy of the keys with one prefix.  It is among its client's copies for as long as it follows the store."""
+
+    def __init__(self, client: Client, prefix: str, view: View) -> None:
+        self.view = view
+        self.is_used = True
+        self._client = client
+        self._prefix = prefix
+        self._copies = copies_of(client)
+        self._recent: deque[tuple[KeyChanges, int]] = deque()
+        """The latest changes, with their sizes.  They update what a query has fetched while the copy moved on."""
+        self._recent_bytes = 0
+        self._recent_after = view.excerpt.revision
+        self._grown = 0
+        """The bytes that changes have added, as opposed to queries."""
+        self._watch: asyncio.Task[None] | None = None
+        self._copies[prefix] = self
+        spawn(client, self._follow()).add_done_callback(self._end)
+
+    def learn(self, fetched: Excerpt) -> None:
+        """Keep what a query has fetched, unless the changes since then are unknown."""
+        excerpt, fresh_at = self.view
+        if not self._recent_after <= fetched.revision <= excerpt.revision or fetched.size > self._share:
+            return
+        if fetched.revision < excerpt.revision:
+            fetched = fetched.copy()
+            fetched.advance(chain.from_iterable(batch.changes for batch, _ in self._recent), excerpt.revision)
+        excerpt = excerpt.copy()
+        excerpt.merge(fetched)
+        self._publish(excerpt, fresh_at)
+
+    @property
+    def _share(self) -> int:
+        return COPIES_BYTES_MAX // max(1, len(self._copies))
+
+    def _publish(self, excerpt: Excerpt, fresh_at: float) -> None:
+        excerpt.shrink(max(0, self._share - self._recent_bytes))
+        self.view = View(excerpt, fresh_at)
+
+    async def _follow(self) -> None:
+        used_at = boot_time()
+        while self.is_used or boot_time() < used_at + IDLE_S:
+            if self.is_used:
+                self.is_used, used_at = False, boot_time()
+            try:
+                has_changed = await self._catch_up()
+            except ClientError as error:
+                if not is_transient(error):
+                    return  # the next query begins anew, and gets the error itself
+                await asyncio.sleep(HEARTBEAT_S)
+                continue
+            if has_changed:
+                await asyncio.sleep(GATHER_S)
+                continue
+            if self._watch is None or self._watch.done():
+                self._watch = spawn(self._client, self._until_changed())
+            await asyncio.wait([self._watch], timeout=HEARTBEAT_S)
+
+    def _end(self, _: object) -> None:
+        del self._copies[self._prefix]
+        if self._watch is not None:
+            self._watch.cancel()
+
+    async def _until_changed(self) -> None:
+        query = watch(self._prefix, self.view.excerpt.revision, is_prefix=True)
+        try:
+            await self._client.call(WATCH, query, timeout_s=TIMEOUT_MAX_S)
+        except ClientError:
+            await asyncio.sleep(HEARTBEAT_S)
+
+    async def _catch_up(self) -> bool:
+        """Apply the next changes; returns whether there were any."""
+        asked_at = boot_time()
+        query = ChangesIn(prefix_span(key_bytes(self._prefix)), self.view.excerpt.revision)
+        stale = await self._client.read_stale(ForStore(encode(query)))
+        answer = _decode_changes(stale.answer)
+        if isinstance(answer, Failed):
+            if answer.code != "compacted":
+                raise exception_of(answer)
+            await self._begin_anew()
+            return True
+        excerpt, fresh_at = self.view.excerpt.copy(), self.view.fresh_at
+        size = len(stale.answer) + CHANGE_BYTES * len(answer.changes)
+        if size < LIST_BYTES_MAX:
+            fresh_at = max(fresh_at, _fresh_at(asked_at, stale.age_s))
+        else:
+            # The server may have more, and may have left out the earlier records that tell an insert from an update.
+            excerpt.forget_counts()
+        excerpt.advance(answer.changes, answer.revision)
+        self._grown = max(0, self._grown + excerpt.size - self.view.excerpt.size)
+        if self._grown > max(_GROWTH_BYTES, excerpt.size // 2):
+            # Otherwise a table that began small would be copied whole, though queries read only a few rows.
+            excerpt.forget_spans()
+            self._grown = 0
+        self._remember(answer, size)
+        self._publish(excerpt, fresh_at)
+        return bool(answer.changes)
+
+    def _remember(self, answer: KeyChanges, size: int) -> None:
+        if answer.changes:
+            self._recent.append((answer, size))
+            self._recent_bytes += size
+        while self._recent_bytes > min(_RECENT_BYTES, self._share // 8):
+            oldest, size = self._recent.popleft()
+            self._recent_bytes -= size
+            self._recent_after = oldest.revision
+
+    async def _begin_anew(self) -> None:
+        """Changes are missing, as after a compaction or a restore."""
+        view = await load(self._client, self._prefix, FIRST_ROWS)
+        self._recent.clear()
+        self._recent_bytes, self._recent_after = 0, view.excerpt.revision
+        self._publish(*view)
+
+
+async def open_view(client: Client, prefix: str) -> View:
+    """The view of a prefix's copy, which is begun if there is room for it."""
+    if prefix not in copies_of(client):
+        view = await load(client, prefix, FIRST_ROWS if len(copies_of(client)) < COPIES_MAX else 1)
+        if prefix not in copies_of(client) and len(copies_of(client)) < COPIES_MAX:
+            LocalCopy(client, prefix, view)
+    return copies_of(client)[prefix].view if prefix in copies_of(client) else view
+
+
+async def load(client: Client, prefix: str, limit: int) -> View:
+    """The first rows with a prefix, as one server has them now."""
+    asked_at = boot_time()
+    stale = await client.kv.list_stale(prefix, limit=limit)
+    page, (start, end) = stale.answer, prefix_span(key_bytes(prefix))
+    excerpt = Excerpt(page.revision)
+    excerpt.set_span((start, key_bytes(page.next) or end))
+    for row in page.items:
+        excerpt.set_row(key_bytes(row.key), row.value)
+    return View(excerpt, _fresh_at(asked_at, stale.age_s))
+
+
+def _fresh_at(asked_at: float, age_s: float | None) -> float:
+    """It counts from the question, since the answer may have been under way for long."""
+    return -inf if age_s is None else asked_at - age_s

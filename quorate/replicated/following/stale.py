@@ -1,0 +1,176 @@
+"""Runs a query on the local copy (local_copy.py).
+
+If the copy lacks something, the query runs again on a source that fetches it from one server, as of the copy's
+revision.  That source blocks, so for a task the second run is on a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final, TypeVar
+
+from quorate.client import Client
+from quorate.errors import Compacted
+from quorate.internals import copies_of
+from quorate.key_value import check_key, result_of
+from quorate.replicated.calls.client_loop import submit, wait_for
+from quorate.replicated.calls.index_builds import definition_put
+from quorate.replicated.calls.links import IndexUnready, decoded
+from quorate.replicated.following.excerpt import Excerpt, Miss
+from quorate.replicated.following.local_copy import View, load, open_view
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.snapshot import fetch_of
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import encode
+from transport.client.errors import BadRequest, ClientError, Refused
+from transport.protocol import ForStore, Stale
+from transport.system.clock import boot_time
+
+R = TypeVar("R")
+
+_RESTARTS: Final = 2
+
+
+def read_stale(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
+    """The answer to a query, for a thread."""
+    return _read_locally(client, prefix, query) or _read_fetching(client, prefix, query)
+
+
+async def read_stale_async(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
+    """The answer to a query, for a task."""
+    if stale := _read_locally(client, prefix, query):
+        return stale
+    return await asyncio.to_thread(_read_fetching, client, prefix, query)
+
+
+def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R] | None:
+    copy = copies_of(client).get(prefix)
+    if copy is None:
+        return None
+    copy.is_used = True
+    excerpt, fresh_at = copy.view
+    try:
+        return _with_age(query(Transaction(excerpt)), fresh_at)
+    except Miss:
+        return None
+
+
+def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
+    copy = copies_of(client).get(prefix)
+    view: View = copy.view if copy else wait_for(submit(client, partial(open_view, client, prefix)))
+    restarts = 0
+    while True:
+        try:
+            return _with_age(query(Transaction(_FetchingSource(client, prefix, view.excerpt))), view.fresh_at)
+        except _FetchFailed as failure:
+            if restarts == _RESTARTS or not isinstance(failure.error, Compacted | BadRequest):
+                raise failure.error from None
+        # The server has dropped this revision, or has not reached it.  Its own state has to do.
+        restarts += 1
+        view = wait_for(submit(client, partial(load, client, prefix, 1)))
+
+
+def _with_age(answer: R, fresh_at: float) -> Stale[R]:
+    return Stale(answer, None if fresh_at == -inf else boot_time() - fresh_at)
+
+
+class _FetchFailed(BaseException):
+    """Carries an error past the query's own `except Exception`."""
+
+    def __init__(self, error: ClientError) -> None:
+        self.error = error
+
+
+class _FetchingSource:
+    """The whole state at an excerpt's revision."""
+
+    def __init__(self, client: Client, prefix: str, excerpt: Excerpt) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._excerpt = excerpt
+        self._last = excerpt
+        """What was fetched last: a query often tests for a row and then reads it."""
+        self._required: dict[str, bytes | None] = {}
+
+    def require(self, keys: list[str]) -> None:
+        """Fetch together those of these keys that the excerpt lacks."""
+        for key in keys:
+            check_key(key)
+        while keys := [key for key in keys if key not in self._required and not self._excerpt.knows(key)]:
+            request = fetch_of(keys, self._excerpt.revision)
+            self._required.update(zip(request.keys, (row[0] for row in self._fetch(request).rows), strict=False))
+
+    def get(self, key: str) -> bytes | None:
+        if key in self._required:
+            return self._required[key]
+        for excerpt in (self._excerpt, self._last):
+            with suppress(Miss):
+                return excerpt.get(key)
+        return self._fetch(Fetch([key], [], [], self._excerpt.revision)).rows[0][0]
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        with suppress(Miss):
+            return self._excerpt.page(start, end, reverse, limit)
+        return self._fetch(Fetch([], [(start, end, reverse, limit)], [], self._excerpt.revision)).pages[0]
+
+    def count(self, start: str, end: str) -> int:
+        with suppress(Miss):
+            return self._excerpt.count(start, end)
+        return self._fetch(Fetch([], [], [(start, end)], self._excerpt.revision)).counts[0]
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """The copy does not keep the answer: only the whole table would show which rows come into the range."""
+        with suppress(Miss):
+            return self._excerpt.lookup(index, page)
+        query = ForStore(encode(IndexFetch([], [page], [], self._excerpt.revision)))
+        try:
+            stale = wait_for(submit(self._client, partial(self._client.read_stale, query)))
+            rows: Rows = decoded(stale.answer, Fetched).pages[0]
+        except IndexUnready as unready:
+            if unready.answer.state == "missing":  # It is for later queries: this one must not wait for a quorum.
+                submit(self._client, partial(self._client.propose, definition_put(index)))
+            return None
+        except Refused:  # Servers before 0.4.0 know no indexes. The scan meets any other refusal too.
+            return None
+        except ClientError as error:
+            raise _FetchFailed(error) from None
+        return rows
+
+    def _fetch(self, request: Fetch) -> Fetched:
+        try:
+            return wait_for(submit(self._client, partial(self._fetch_and_keep, request)))
+        except ClientError as error:
+            raise _FetchFailed(error) from None
+
+    async def _fetch_and_keep(self, request: Fetch) -> Fetched:
+        fetched = result_of((await self._client.read_stale(ForStore(encode(request)))).answer, Fetched)
+        self._last = excerpt_of(request, fetched)
+        # The copy follows the changes of its own instance alone, so another one's rows would stay as they are.
+        starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
+        if (copy := copies_of(self._client).get(self._prefix)) and all(key.startswith(self._prefix) for key in starts):
+            copy.learn(self._last)
+        return fetched
+
+
+def excerpt_of(request: Fetch, fetched: Fetched) -> Excerpt:
+    """What an answer shows of the store."""
+    excerpt = Excerpt(fetched.revision)
+    for key, (value, _) in zip(request.keys, fetched.rows, strict=False):  # a large answer ends early
+        excerpt.set_row(key_bytes(key), value)
+    for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=True):
+        span = key_bytes(start), key_bytes(end)
+        if has_more:
+            last = key_bytes(rows[-1][0])
+            span = (last, span[1]) if reverse else (span[0], last + b"\0")
+        excerpt.set_span(span)
+        for key, value in rows:
+            excerpt.set_row(key_bytes(key), value)
+    for (start, end), count in zip(request.counts, fetched.counts, strict=True):
+        excerpt.set_count((key_bytes(start), key_bytes(end)), count)
+    return excerpt

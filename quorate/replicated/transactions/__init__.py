@@ -1,0 +1,9 @@
+"""What one run of a method reads and writes, as keys and bytes.
+
+- transaction.py: the reads and writes of one run
+- index_reads.py: its lookups in an index
+- snapshot.py: cached rows of one revision
+- prefetch.py: foresees the keys that a run reads next
+- guesses.py: takes made-up keys to be absent, and confirms that
+- store_source.py: transactions on a store in this process
+"""

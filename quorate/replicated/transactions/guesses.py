@@ -1,0 +1,204 @@
+"""Takes keys that a method makes up, such as a `uuid4()`, to be absent, and confirms that before the call ends.
+
+No fetch helps with such a key: the next run makes up another. A place in a method is *trusted* to make up keys once two
+runs of one call have read the same, and have then asked there for different keys, of which the first was absent.
+
+A value of a unique index is taken to be free, too, unless such a guess has lately been wrong.
+
+A commit validates the guesses of the runs in it. A run that writes nothing is held until a fetch has confirmed them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any, Final, TypeAlias
+
+from msgspec import Struct
+
+from quorate.key_value import check_key
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.snapshot import Snapshot
+from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
+
+_USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
+_PROOFS_AFTER_ERROR: Final = 32
+"""A method that draws keys of which many exist would see too few of them, if each wrong guess made it draw again."""
+
+_Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
+"""The values and ranges that a run has read, and the revision if there is a range, whose rows are not compared."""
+
+
+class Trust:
+    """What one place in a method has shown about the keys that it asks for."""
+
+    def __init__(self, proofs_needed: int = 1) -> None:
+        self.proofs_needed = proofs_needed
+
+    def lose(self) -> None:
+        """Note that one of its keys existed."""
+        self.proofs_needed = _PROOFS_AFTER_ERROR
+
+
+@lru_cache(maxsize=1_024)
+def _trust_of(_index_key: str) -> Trust:
+    """What the writes of this process have shown about the values that they give a unique index."""
+    return Trust(0)
+
+
+class Guesses:
+    """The guesses of one run. earlier: those of the call's last run."""
+
+    past: _Past | None = None
+    """What the run had read when it was stopped."""
+    _declined: tuple[Trust, Sequence[str]] | None = None
+    """The last keys about which it did not guess."""
+    _uses = 0
+    _doubts_free = False
+
+    def __init__(self, snapshot: Snapshot, earlier: Guesses | None, *, is_allowed: bool) -> None:
+        self.snapshot = snapshot
+        self._is_allowed = is_allowed and snapshot.may_guess
+        self.revision, self.attempt = snapshot.revision, snapshot.attempt
+        self.shown: dict[str | PageRequest, Trust | None] = {}
+        """The keys that the method was told are absent, and the lookups that it was told are empty."""
+        self._earlier_past = earlier.past if earlier else None
+        self._earlier_declined = earlier._declined if earlier else None
+
+    def retraces(self, run: Transaction) -> bool:
+        """Whether the run has read just what the call's last run had read when that was stopped."""
+        earlier = self._earlier_past
+        return earlier is not None and len(earlier[0]) == len(run.read) and earlier == self.past_of(run)
+
+    def past_of(self, run: Transaction) -> _Past | None:
+        """None if it depends on other calls of the batch."""
+        ranges = [*run.read_spans, *run.counted]
+        if run.indexes:
+            ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans]
+        return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
+
+    def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:
+        """Whether to guess about these keys, which the run lacks at the place that has this trust."""
+        snapshot = self.snapshot
+        if trust.proofs_needed and self._earlier_declined and self._earlier_declined[0] is trust:
+            fetched = self._earlier_declined[1]
+            if all(map(snapshot.knows, fetched)) and self.retraces(run):
+                if any(map(snapshot.exists, fetched)):
+                    trust.lose()
+                else:
+                    trust.proofs_needed -= 1
+        self._declined = trust, keys
+        return not trust.proofs_needed and self._is_allowed
+
+    def make(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> None:
+        """Have the run read these keys as absent."""
+        for key in keys:
+            check_key(key)
+        self._declined = None
+        self.snapshot.guessed.update(keys)
+        self.shown.update(dict.fromkeys(keys, trust))
+        run.read.update(dict.fromkeys(keys))
+
+    def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
+        """Whether to guess that the lookup of a unique value finds no row."""
+        snapshot, trust = self.snapshot, _trust_of(index.key)
+        if lookup in self.shown:
+            return True
+        if index.key in snapshot.unready:
+            return False
+        if snapshot.knows(lookup):
+            if trust.proofs_needed and snapshot.exists(lookup):
+                trust.lose()
+            elif trust.proofs_needed:
+                trust.proofs_needed -= 1
+            return False
+        snapshot.indexes[index.key] = index
+        snapshot.guessed.add(lookup)
+        self.shown[lookup] = trust
+        self._doubts_free |= bool(trust.proofs_needed) or not self._is_allowed
+        return True
+
+    def check_free(self) -> bool:
+        """At the end of a run: fetch together the values that are in doubt; returns whether they were free."""
+        if not self._doubts_free:
+            return True
+        self.snapshot.require([lookup for lookup in self.shown if not isinstance(lookup, str)])
+        return not self.is_refuted()
+
+    def forget_free(self) -> None:
+        """Drop the guesses about unique values."""
+        self.shown = {key: trust for key, trust in self.shown.items() if isinstance(key, str)}
+
+    def note_use(self, key: str) -> None:
+        """Count a look at a guessed key. A method that draws keys until one exists would never end."""
+        self._uses += 1
+        if self._uses > _USES_MAX:
+            if trust := self.shown[key]:
+                trust.lose()
+            self.snapshot.missed.append(key)
+            raise Restart
+
+    def share(self, keys: set[str]) -> set[str]:
+        """Take on guesses of an earlier call in the batch; returns the keys."""
+        self.shown = dict.fromkeys(keys) | self.shown if keys else self.shown
+        return keys
+
+    def is_refuted(self) -> bool:
+        """Whether a guess is known to be wrong. Its place is then not trusted any more."""
+        wrong = [trust for key, trust in self.shown.items() if self.snapshot.exists(key)]
+        for trust in filter(None, wrong):
+            trust.lose()
+        return bool(wrong)
+
+
+class Trail(Struct):
+    """What one run of a call leaves to the next."""
+
+    is_in_vain: bool = False
+    """Whether the last run was stopped with no more read than the one before it."""
+    _may_guess: bool = True
+    _last: Guesses | None = None
+    _held: tuple[Transaction, Any, BaseException | None] | None = None
+
+    def resume(self, snapshot: Snapshot) -> tuple[Transaction, Any, BaseException | None] | None:
+        """The held run with its value and its error, unless the method has to run again."""
+        held, last, self._held = self._held, self._last, None
+        if last is None or not last.shown or last.is_refuted() or held is None or last.snapshot is not snapshot:
+            return None
+        run = held[0]
+        has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted or run.indexes)
+        return (
+            held if has_only_guessed or (last.revision, last.attempt) == (snapshot.revision, snapshot.attempt) else None
+        )
+
+    def begin(self, snapshot: Snapshot, pending: Pending) -> Transaction:
+        """The transaction of the next run."""
+        self._last = Guesses(snapshot, self._last, is_allowed=self._may_guess)
+        return Transaction(snapshot, pending, self._last)
+
+    def stop(self, run: Transaction) -> bool:
+        """Note that the run has missed a row; returns False, as `confirm` does for such a run."""
+        assert self._last
+        self.is_in_vain = self._last.retraces(run)
+        self._last.past = self._last.past_of(run)
+        return False
+
+    def give_up_guessing(self) -> bool:
+        """Have the call guess no more; returns whether its last run did. A refusal may be due to a wrong guess."""
+        has_guessed = self._may_guess and self._last is not None and bool(self._last.shown)
+        self._may_guess = False
+        return has_guessed
+
+    def confirm(self, run: Transaction, value: Any, error: BaseException | None) -> bool:
+        """Whether a finished run may go on to its commit or its caller. If not, its guesses count as missed."""
+        guesses = run.guesses
+        if guesses is None or not guesses.shown or run.writes or run.saw_pending:
+            return True
+        snapshot = guesses.snapshot
+        if doubtful := [key for key in guesses.shown if not snapshot.knows(key) or snapshot.exists(key)]:
+            snapshot.missed += doubtful
+            self._held, self.is_in_vain = (run, value, error), False
+            return False
+        snapshot.used.update(guesses.shown)
+        return True

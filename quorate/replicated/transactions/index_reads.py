@@ -1,0 +1,202 @@
+"""`IndexReads`: the lookups of one transaction in one index.
+
+An index is a range of virtual keys, here called *places*, each with the value of its row
+(storage/kv/messages/index_entries.py). So a lookup is fetched in pages and validated as a scan is. Without such an
+index, the run scans the table.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from heapq import merge
+from typing import TYPE_CHECKING, Final
+
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
+from storage.kv.messages.index_entries import Definition
+
+if TYPE_CHECKING:
+    from quorate.replicated.transactions.transaction import Transaction
+
+FIRST_PAGE_ROWS: Final = 32
+"""Of every lookup without a limit, so that one answer serves a `find` and the check of a unique value."""
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class StoredIndex:
+    """An index of the table with this prefix. key: where its definition is stored."""
+
+    table: str
+    definition: Definition
+    key: str
+
+    def span(self, text: str = "") -> Range:
+        """The places whose entries begin with the text of whole parts."""
+        start = f"{self.key}/{text}"
+        return start, start[:-1] + ("$" if text else "0")  # These follow "#" and "/".
+
+    def place(self, key: str, entry: str | None) -> str | None:
+        """Where a row with this entry is."""
+        return None if entry is None else f"{self.key}/{entry}{key[len(self.table) :]}"
+
+    def entry(self, write: Write) -> str | None:
+        """The entry of a row's JSON, if it has one."""
+        return self.definition.entry(write) if isinstance(write, bytes) else None
+
+    def row_key(self, place: str) -> str:
+        """The key of the row at a place."""
+        return self.table + place[len(self.key) + 1 :].split("#", len(self.definition.parts))[-1]
+
+
+@lru_cache(maxsize=4_096)
+def stored_index(definition: Definition, table: str) -> StoredIndex:
+    """The index of the table with this prefix."""
+    return StoredIndex(table, definition, definition.key(table))
+
+
+class Overlay:
+    """Where rows are in an index that the store does not have in this form."""
+
+    __slots__ = ("_index", "_sorted", "places")
+
+    def __init__(self, index: StoredIndex) -> None:
+        self._index = index
+        self.places: dict[str, str | None] = {}
+        """By the rows' keys. None: the row is deleted, or has no entry."""
+        self._sorted: list[tuple[str, str]] = []
+
+    def set(self, key: str, entry: str | None) -> None:
+        """Move a row."""
+        if old := self.places.get(key):
+            del self._sorted[bisect_left(self._sorted, (old, key))]
+        place = self.places[key] = self._index.place(key, entry)
+        if place:
+            insort(self._sorted, (place, key))
+
+    def add_writes(self, writes: dict[str, Write]) -> None:
+        """Move the table's rows among these."""
+        for key, write in writes.items():
+            if key.startswith(self._index.table):
+                self.set(key, self._index.entry(write))
+
+    def between(self, start: str, end: str, *, reverse: bool = False) -> list[tuple[str, str]]:
+        """The places in a range, each with its row's key."""
+        first = bisect_left(self._sorted, (start,))
+        if first == len(self._sorted) or self._sorted[first][0] >= end:
+            return []
+        found = self._sorted[first : bisect_left(self._sorted, (end,), first)]
+        return found[::-1] if reverse else found
+
+
+class IndexReads:
+    """Shows an index as it is after the earlier calls of the batch, and without the run's own writes.
+
+    Its methods are given the run: a reference to that would leave each call to the garbage collector.
+    """
+
+    __slots__ = ("_guessed", "_whole", "index", "spans")
+
+    def __init__(self, index: StoredIndex) -> None:
+        self.index = index
+        self.spans: list[tuple[str, str, int]] = []
+        """The ranges of places that it has read, each with the number of stored rows."""
+        self._guessed: set[Range] = set()
+        """Those that it has taken to be empty."""
+        self._whole: list[tuple[str, str, bytes]] | None = None
+        """The whole index, if the run has had to make it from the table."""
+
+    def rows(
+        self, run: Transaction, span: Range, *, reverse: bool = False, wanted: int = 0
+    ) -> Iterator[tuple[str, str, bytes]]:
+        """The place, key and value of each row in a range. Only the part that is consumed counts as read."""
+        return self._with_pending(run, self._stored(run, span, wanted, reverse=reverse), span, reverse=reverse)
+
+    def few(self, run: Transaction, span: Range, page: Rows) -> list[tuple[str, bytes]]:
+        """Count a whole range as read, of which this page has all; returns the keys and values of its rows."""
+        rows = [(self.index.row_key(place), value) for place, value in page[0]]
+        self.spans.append((*span, len(rows)))
+        run.scanned.update(dict(rows))
+        run.note_found(rows)
+        return rows
+
+    def holders(self, run: Transaction, span: Range) -> Iterator[tuple[str, str, bytes]]:
+        """The rows with an entry that a write needs to be free. Where that costs a fetch, it is guessed."""
+        guesses, question = run.guesses, (*span, False, FIRST_PAGE_ROWS)
+        if guesses is None or self._whole is not None or not guesses.takes_as_free(self.index, question):
+            return self.rows(run, span)
+        self._guessed.add(span)
+        return self._with_pending(run, (), span, reverse=False)
+
+    def validated(self) -> list[tuple[str, str, int]]:
+        """What a commit has to find."""
+        return [one for one in self.spans if one[0] < one[1]] + [(*span, 0) for span in self._guessed]
+
+    def forget_guesses(self) -> None:
+        """The method begins again."""
+        self._guessed.clear()
+
+    def would_show(self, key: str, value: bytes | None) -> bool:
+        """Whether a row with this value is in a range that it has read."""
+        if not key.startswith(self.index.table):
+            return False
+        place = self.index.place(key, self.index.entry(value))
+        return place is not None and any(start <= place < end for start, end, _ in self.spans)
+
+    def _with_pending(
+        self, run: Transaction, stored: Iterable[tuple[str, str, bytes]], span: Range, *, reverse: bool
+    ) -> Iterator[tuple[str, str, bytes]]:
+        pending = run.pending
+        if not pending.writes:
+            return iter(stored)
+        if (overlay := pending.overlays.get(self.index.key)) is None:
+            overlay = Overlay(self.index)
+            pending.overlays = {**pending.overlays, self.index.key: overlay}
+            overlay.add_writes(pending.writes)
+        moved = overlay.between(*span, reverse=reverse)
+        if not moved:
+            return self._not_written(run, stored) if stored else iter(())
+        run.saw_pending = True
+        written = [(place, key, value) for place, key in moved if isinstance(value := pending.writes[key], bytes)]
+        return iter(merge(self._not_written(run, stored), written, reverse=reverse))
+
+    def _not_written(
+        self, run: Transaction, stored: Iterable[tuple[str, str, bytes]]
+    ) -> Iterator[tuple[str, str, bytes]]:
+        for row in stored:
+            if row[1] in run.pending.writes:
+                run.saw_pending = True
+            else:
+                yield row
+
+    def _stored(self, run: Transaction, span: Range, wanted: int, *, reverse: bool) -> Iterator[tuple[str, str, bytes]]:
+        (start, end), at, count, rest = span, len(self.spans), 0, span
+        scanned = run.scanned
+        self.spans.append((start, start, 0))
+        for page in run.lookup_pages(self.index, span, wanted, reverse=reverse) if self._whole is None else [None]:
+            if page is None:
+                yield from self._from_table(run, *rest)[:: -1 if reverse else 1]
+                return
+            for row in page:
+                count += 1
+                after = row[0] + "\0"
+                self.spans[at] = (row[0], end, count) if reverse else (start, after, count)
+                rest = (start, row[0]) if reverse else (after, end)
+                if len(scanned) <= ROWS_READ_MAX:
+                    scanned.add(row[1])
+                yield row
+        self.spans[at] = start, end, count
+
+    def _from_table(self, run: Transaction, start: str, end: str) -> list[tuple[str, str, bytes]]:
+        """A range, from a scan. A small table is kept for further lookups; a large one may not fit into memory."""
+        index, rows = self.index, self._whole
+        if rows is None:
+            rows, is_whole = [], True
+            for key, value in run.stored_rows(index.table):
+                if (place := index.place(key, index.entry(value))) and (is_whole or start <= place < end):
+                    rows.append((place, key, value))
+                is_whole &= len(rows) <= ROWS_READ_MAX
+            rows.sort()
+            self._whole = rows if is_whole else None
+        return rows[bisect_left(rows, (start,)) : bisect_left(rows, (end,))]

@@ -1,0 +1,263 @@
+"""Foresees the keys that a run reads next, so that one fetch brings them all.
+
+A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over an index.
+So the values at hand are sorted into *columns*, one for each list and for each field of the records in a list. A key
+that is missed brings the others of its column.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import date
+from enum import Enum
+from itertools import chain, islice, repeat
+from types import FrameType
+from typing import Any, Final
+from uuid import UUID
+
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec, field_names
+from quorate.replicated.transactions.guesses import Trust
+from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, StoredIndex, stored_index
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages.commit_protocol import PageRequest
+from storage.kv.messages.keys import KEY_BYTES_MAX
+
+_KEYS_MIN: Final = 256
+_KEYS_MAX: Final = 4_096
+_GROWTH: Final = 3
+"""A miss brings so many keys for each that the run has read. So all restarts together cost about one more run."""
+_COLUMN_MAX: Final = 20_000
+_DEPTH_MAX: Final = 6
+_KEY_PARTS: Final = (str, int, UUID, date, Enum)
+_PLAIN_PARTS: Final = frozenset({str, int, UUID})
+
+
+class Opening:
+    """The row that a method reads first, if an argument is its key. A batch can fetch it before the first run."""
+
+    def __init__(self, table: str, keys: KeyCodec, position: int) -> None:
+        self._table, self.keys, self._position = table, keys, position
+        self.holds = True
+        """False once a call has done without that row."""
+
+    def key(self, scope: str, arguments: tuple[Any, ...]) -> str | None:
+        """The stored key for these arguments, if it is surely a valid one."""
+        try:
+            key = scope + self._table + self.keys.encode(arguments[self._position])
+        except (IndexError, TypeError, ValueError):
+            return None
+        return key if len(key) <= KEY_BYTES_MAX and key.isascii() else None
+
+
+class OpeningLookup:
+    """The same for a method that first finds rows by an argument."""
+
+    keys = None
+
+    def __init__(self, table: str, layout: IndexLayout, position: int) -> None:
+        self._table, self._layout, self._position = table, layout, position
+        self.holds = True
+
+    def page(self, scope: str, arguments: tuple[Any, ...]) -> tuple[StoredIndex, PageRequest] | None:
+        """The index and its first page for these arguments, if they are valid."""
+        try:
+            entry = self._layout.entry(arguments[self._position])
+        except (IndexError, TypeError, ValueError):
+            return None
+        index = stored_index(self._layout.definition, scope + self._table)
+        return index, (*index.span(entry), False, FIRST_PAGE_ROWS)
+
+
+class Habits:
+    """What the calls of one method have shown in this process."""
+
+    def __init__(self) -> None:
+        self.scattered: set[KeyCodec] = set()
+        """The tables of which one run has read several single rows. No other table's rows are prefetched."""
+        self.has_met_unknown_fields = False
+        """Whether its runs must tell which record has which (quorate/replicated/encoding/unknown_fields.py)."""
+        self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
+        """For each table, and each line of code that tests for one of its keys."""
+        self.opening: Opening | OpeningLookup | None = None
+
+
+class Prefetch:
+    """The part of a run that acts just before it misses a row. `prefix` and `keys` always describe that row's table."""
+
+    def __init__(
+        self,
+        run: Transaction,
+        scope: str,
+        habits: Habits,
+        arguments: tuple[Any, ...],
+        rows: dict[str, Any],
+        scanned: Mapping[str, tuple[KeyCodec | None, ValueCodec]],
+    ) -> None:
+        assert run.guesses, "only a run on a client's snapshot lacks rows"
+        self._run, self._guesses, self._habits = run, run.guesses, habits
+        self._scope = scope
+        self._arguments, self._rows, self._scanned = arguments, rows, scanned
+        self._columns: dict[Hashable, list[Any]] = {}
+        self._rows_sorted = self._paged_sorted = 0
+        self._paged: dict[str, bytes] = {}
+        self._wrapped: set[tuple[KeyCodec, Hashable]] = set()
+        """The columns whose start has been offered for a table."""
+
+    def before_check(self, key: Any, stored: str, prefix: str, keys: KeyCodec, caller: FrameType) -> None:
+        """Guess that a key is absent if the method has made it up, or else expect the keys beside it."""
+        trust = self._habits.trusts[keys, caller.f_code, caller.f_lineno]
+        if self._guesses.is_trusted(self._run, trust, [stored]) and not self._places(key):
+            self._guesses.make(self._run, trust, [stored])
+        else:
+            self.expect_beside(key, prefix, keys)
+
+    def before_count(self, written: list[str], prefix: str, keys: KeyCodec, caller: FrameType) -> None:
+        """The same for keys that the run has written, since `len` depends on whether they are new."""
+        trust = self._habits.trusts[keys, caller.f_code, caller.f_lineno]
+        if self._guesses.is_trusted(self._run, trust, written):
+            self._guesses.make(self._run, trust, written)
+        elif self._run.counted:  # It may take `len` after each insert.
+            with suppress(TypeError):
+                self.expect_beside(keys.decode(max(written), len(prefix)), prefix, keys)
+
+    def expect_beside(self, key: Any, prefix: str, keys: KeyCodec) -> None:
+        """Have the fetch of a key bring those that the method is likely to read after it."""
+        run = self._run
+        if self._habits.opening is None and not (run.read or run.read_spans or run.counted or run.indexes):
+            self._note_opening(key, prefix, keys)
+        if keys not in self._habits.scattered:
+            if not (run.read and any(read.startswith(prefix) for read in run.read)):
+                return
+            self._habits.scattered.add(keys)
+        limit = min(_KEYS_MIN + _GROWTH * len(run.read), _KEYS_MAX)
+        lacking = filter(run.lacks, _stored(self._beside(key, prefix, keys), prefix, keys))
+        self._guesses.snapshot.expect(islice(lacking, limit))
+
+    def note_lookup(self, value: Any, table: str, layout: IndexLayout) -> None:
+        """Remember a `find` that is the run's first read, if its value is an argument."""
+        run, positions = self._run, [at for at, argument in enumerate(self._arguments) if argument is value]
+        is_first = not (run.read or run.read_spans or run.counted or run.indexes)
+        if is_first and len(positions) == 1 and table.startswith(self._scope):
+            self._habits.opening = OpeningLookup(table.removeprefix(self._scope), layout, positions[0])
+
+    def _note_opening(self, key: Any, prefix: str, keys: KeyCodec) -> None:
+        positions = [at for at, argument in enumerate(self._arguments) if argument is key]
+        if len(positions) == 1 and type(key) in _PLAIN_PARTS and prefix.startswith(self._scope):
+            self._habits.opening = Opening(prefix.removeprefix(self._scope), keys, positions[0])
+
+    def _beside(self, key: Any, prefix: str, keys: KeyCodec) -> Iterable[Any]:
+        if places := self._places(key):
+            return chain.from_iterable(self._following(keys, *place) for place in places)
+        if isinstance(key, tuple):
+            return self._combined(key)
+        if type(key) is int and any(before in self._run.read for before in _stored([key - 1], prefix, keys)):
+            return range(key + 1, key + 8 * len(self._run.read))  # It counts upwards.
+        return ()
+
+    def _following(self, keys: KeyCodec, name: Hashable, at: int) -> list[Any]:
+        """The rest of a column. Once in a run its start comes too, since the method may take another order."""
+        column = self._columns[name]
+        if (keys, name) in self._wrapped:
+            return column[at + 1 :]
+        self._wrapped.add((keys, name))
+        return column[at + 1 :] + column[:at]
+
+    def _combined(self, key: tuple[Any, ...]) -> Iterable[Any]:
+        """Tuples whose parts go on along the longest columns, as in `stock[shop, line.item]`; other parts stay."""
+        rests = [
+            max((self._columns[name][at + 1 :] for name, at in self._places(part)), key=len, default=[]) for part in key
+        ]
+        longest = max(map(len, rests))
+        parts = (rest if len(rest) == longest else repeat(part) for part, rest in zip(key, rests, strict=True))
+        return zip(*parts, strict=False)
+
+    def _places(self, key: Any) -> list[tuple[Hashable, int]]:
+        """The columns that have a value, each with its index there. Rows are searched only if no argument has it."""
+        if self._arguments:
+            self._sort(self._arguments, "arguments", 0)
+            self._arguments = ()
+        places = self._search(key)
+        if not places and self._sort_rows():
+            return self._search(key)
+        return places
+
+    def _search(self, key: Any) -> list[tuple[Hashable, int]]:
+        return [(name, column.index(key)) for name, column in self._columns.items() if key in column]
+
+    def _sort_rows(self) -> bool:
+        """Add the rows that have come since the last time; returns whether there were any."""
+        found: dict[Hashable, list[Any]] = defaultdict(list)
+        # Pages also have the rows that a loop has not reached yet.
+        if self._run.pages and self._run.pages.rows is not self._paged:
+            self._paged, self._paged_sorted = self._run.pages.rows, 0
+        for key in _added(self._paged, self._paged_sorted):
+            for prefix, (keys, codec) in self._scanned.items():
+                if key.startswith(prefix):
+                    with suppress(Exception):  # The method may never get to a row that cannot be read.
+                        found[prefix, "key"].append(keys and keys.decode(key, len(prefix)))
+                        found[prefix, "value"].append(codec.decode(self._paged[key], key))
+        for key in _added(self._rows, self._rows_sorted):
+            if key not in self._paged:
+                found[self._rows[key].codec].append(self._rows[key].value)
+        self._paged_sorted, self._rows_sorted = len(self._paged), len(self._rows)
+        for name, values in found.items():
+            self._sort(values, name, 1)
+        return bool(found)
+
+    def _sort(self, values: Sequence[Any], name: Hashable, depth: int) -> None:
+        """Add values of the same origin to their column, and their parts to further columns."""
+        column: list[Any] = []
+        inner: dict[Hashable, list[Any]] = defaultdict(list)
+        if _PLAIN_PARTS.issuperset(map(type, values)):
+            column += values
+        else:
+            for at, value in enumerate(values):
+                if isinstance(value, _KEY_PARTS):
+                    column.append(value)
+                elif depth < _DEPTH_MAX:
+                    if isinstance(value, tuple) and all(isinstance(part, _KEY_PARTS) for part in value):
+                        column.append(value)
+                    # Each argument is of its own origin.
+                    _take_apart(value, inner, None if depth else at)
+        if column:
+            self._columns[name] = self._columns.get(name, [])[-_COLUMN_MAX:] + column
+        for part, parts in inner.items():
+            self._sort(parts[:_COLUMN_MAX], (name, part), depth + 1)
+
+
+def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | None) -> None:
+    """Add the parts of a value to the lists in `inner`. argument: its position, if it is one."""
+    kind: Any = type(value)
+    if isinstance(value, dict):
+        inner[argument, "key"] += islice(value, _COLUMN_MAX)
+        inner[argument, "value"] += islice(value.values(), _COLUMN_MAX)
+    elif isinstance(value, tuple) and argument is None and len(value) <= 4:  # a record, such as an item and its amount
+        for at, part in enumerate(value):
+            inner[argument, at].append(part)
+    elif isinstance(value, list | tuple | set | frozenset | deque | range):
+        if len(items := inner[argument, "item"]) < _COLUMN_MAX:
+            items += islice(value, _COLUMN_MAX)
+    else:
+        for name in field_names(kind) or ():
+            with suppress(Exception):
+                inner[argument, name].append(getattr(value, name))
+
+
+def _added(rows: dict[str, Any], earlier: int) -> list[str]:
+    """The keys of a dict that came after its first ones."""
+    return [*islice(reversed(rows), min(len(rows) - earlier, _COLUMN_MAX))][::-1]
+
+
+def _stored(candidates: Iterable[Any], prefix: str, keys: KeyCodec) -> Iterator[str]:
+    """The stored forms of those values that can be keys of a table."""
+    for candidate in candidates:
+        try:
+            key = prefix + keys.encode(candidate)
+        except (TypeError, ValueError):
+            continue
+        if len(key) <= KEY_BYTES_MAX // 4 or len(key.encode()) <= KEY_BYTES_MAX:
+            yield key

@@ -1,0 +1,227 @@
+"""`Snapshot`: the part of the store that a client knows, all of it at one revision.
+
+Rows of different revisions are never mixed, so a method sees only states that the store has really had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
+from time import monotonic
+from typing import Any, Final, TypeAlias
+
+from quorate.key_value import check_key
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, Pending, Restart
+from storage.kv.messages.commit_protocol import (
+    RANGES_MAX,
+    ROWS_READ_MAX,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    PageRequest,
+    Range,
+    Row,
+    Rows,
+)
+from storage.kv.messages.index_entries import is_lookup
+from transport.limits import COMMAND_BYTES_MAX
+
+Question: TypeAlias = str | PageRequest | Range
+"""A key, a page or a count."""
+
+CACHED_ROWS_MAX: Final = 1_024
+CACHED_BYTES_MAX: Final = 256 << 10
+"""What is kept of one instance between calls."""
+
+
+class Snapshot:
+    """A `Source` that notes what it lacks and raises Restart, unless `on_miss` fetches it."""
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self.used: set[Question] = set()
+        self.missed: list[Question] = []
+        self.guessed: set[str | PageRequest] = set()
+        self.changed: list[Question] = []
+        """What was used or guessed, and did not hold in the latest answer."""
+        self.may_guess = True
+        self.expected: list[str] = []
+        """Keys that a method may read next. A fetch asks for them last, and no call depends on them."""
+        self._may_prefetch = True
+        self.attempt = 0
+        """How often it has begun anew to note what is used."""
+        self._was_cut = False
+        self.on_miss: Callable[[], None] | None = None
+        self._known: dict[Question, Any] = {}
+        self.indexes: dict[str, StoredIndex] = {}
+        """Those that its runs have used, by their keys."""
+        self.unready: dict[str, float] = {}
+        """Those that the store has lately been without, each with the time until which runs scan its table."""
+
+    def knows(self, key: Question) -> bool:
+        """Whether a key can be read without a fetch."""
+        return key in self._known
+
+    def exists(self, key: str | PageRequest) -> bool:
+        """Whether a key is known to have a value, or a page to have rows. This does not count as a use."""
+        return key in self._known and _is_found(self._known[key])
+
+    def row(self, key: str) -> Row:
+        """A key's value and revision."""
+        row: Row = self._answer(key)
+        return row
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None."""
+        row: Row = self._known.get(key) or self._answer(key)
+        self.used.add(key)
+        return row[0]
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+        question = start, end, reverse, limit
+        rows: Rows = self._answer(question)
+        if is_long_scan(question) and len(self._known) > ROWS_READ_MAX // FULL_PAGE_ROWS:
+            # A query may scan more than fits into memory.
+            del self._known[question]
+            self.used.remove(question)
+        return rows
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """A page of an index's places; None if the store has no such index."""
+        if self.unready and monotonic() < self.unready.get(index.key, 0):
+            return None
+        self.indexes[index.key] = index
+        rows = self.page(*page)
+        self.unready.pop(index.key, None)
+        return rows
+
+    def count(self, start: str, end: str) -> int:
+        """How many rows a range has."""
+        count: int = self._answer((start, end))
+        return count
+
+    def guess_absent(self, keys: Sequence[str]) -> list[str]:
+        """Those of the keys that are not known, and are taken to be absent."""
+        if not self.may_guess:
+            self.require(keys)
+        unknown = [key for key in keys if key not in self._known]
+        for key in unknown:
+            check_key(key)
+        self.guessed.update(unknown)
+        return unknown
+
+    def expect(self, keys: Iterable[str]) -> None:
+        """Have the next fetch bring these keys too, if it has room."""
+        # An answer has its keys before its pages. After large values, a page that is needed would never come.
+        if self._may_prefetch and not self._was_cut:
+            self.expected += keys
+
+    def give_up_prefetching(self) -> bool:
+        """After a refused fetch: returns whether it had expected keys, to which the client may have no right."""
+        if not self.expected:
+            return False
+        self.expected, self._may_prefetch = [], False
+        return True
+
+    def require(self, questions: Sequence[Question]) -> None:
+        """Miss all of these at once that are not known."""
+        while questions := [question for question in questions if question not in self._known]:
+            for question in questions:
+                if isinstance(question, str):
+                    check_key(question.removesuffix("\0"))
+                elif not asks_index(question):
+                    for key in question[:2]:
+                        check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
+            self.missed += questions
+            if self.on_miss is None:
+                raise Restart
+            self.on_miss()
+
+    def _answer(self, question: Question) -> Any:
+        if question not in self._known:
+            self.require([question])
+        self.used.add(question)
+        return self._known[question]
+
+    def learn(self, query: Fetch, answer: Fetched) -> bool:
+        """Take in an answer, and move to its revision; returns whether all that was used or guessed still holds."""
+        new: dict[Question, Any] = dict(zip(query.keys, answer.rows, strict=False))
+        new.update(zip(query.pages, answer.pages, strict=False))
+        new.update(zip(query.counts, answer.counts, strict=False))
+        self.missed.clear()
+        self.expected.clear()
+        self._was_cut = len(answer.pages) < len(query.pages)
+        self.changed = [key for key in self.guessed if key in new and _is_found(new[key])]
+        if answer.revision == self.revision:
+            self._known.update(new)
+            return not self.changed
+        old, self._known, self.revision = self._known, new, answer.revision
+        self.changed += [question for question in self.used if old.get(question) != new.get(question)]
+        return not self.changed
+
+    def committed(self, validated: Iterable[str], pending: Pending, revision: int) -> None:
+        """Move to the revision of a commit. The keys that it has validated or set are known there."""
+        known = self._known
+        self._known = {key: known[key] for key in validated if key in known}
+        self.revision = revision
+        for key, write in pending.writes.items():
+            if isinstance(write, int) or key in pending.appended:
+                self._known.pop(key, None)
+            else:
+                self._known[key] = write, 0 if write is None else revision
+
+    def trim(self) -> None:
+        """Keep only the latest single rows, within the limits."""
+        kept: dict[Question, Any] = {}
+        room = CACHED_BYTES_MAX
+        for key in islice(reversed(self._known), CACHED_ROWS_MAX):
+            if isinstance(key, str) and key in self.used:
+                row = self._known[key]
+                room -= len(key) + len(row[0] or b"")
+                if room < 0:
+                    break
+                kept[key] = row
+        self._known = kept
+        self.forget_runs()
+
+    def forget_runs(self) -> None:
+        """Begin anew to note what is used, guessed and missed."""
+        self.used, self.guessed, self.missed = set(), set(), []
+        self.expected = []
+        self.attempt += 1
+
+
+def _is_found(answer: Row | Rows) -> bool:
+    return answer[0] is not None and answer[0] != []
+
+
+def asks_index(question: Question) -> bool:
+    """Whether it is a page of an index."""
+    return not isinstance(question, str) and is_lookup(question[0])
+
+
+def is_long_scan(question: Question) -> bool:
+    """Whether a scan has gone on until its pages have the full size."""
+    return not isinstance(question, str) and question[-1] == FULL_PAGE_ROWS
+
+
+def fetch_of(questions: Iterable[Question], revision: int | None) -> Fetch:
+    """A query for as many of the first questions as fit into one."""
+    query, room = Fetch([], [], [], revision), COMMAND_BYTES_MAX // 5  # a character has up to four bytes
+    for question in islice(dict.fromkeys(questions), ROWS_READ_MAX):
+        if isinstance(question, str):
+            query.keys.append(question)
+            room -= len(question)
+        elif len(query.pages) + len(query.counts) < RANGES_MAX:
+            if len(question) == 2:
+                query.counts.append(question)
+            else:
+                query.pages.append(question)
+            room -= len(question[0]) + len(question[1])
+        if room < 0:
+            break
+    if query.pages and any(map(asks_index, query.pages)):
+        return IndexFetch(query.keys, query.pages, query.counts, revision)
+    return query

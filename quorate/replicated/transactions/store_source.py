@@ -1,0 +1,68 @@
+"""`StoreSource`: transactions on a key-value store in this process, with the servers' rules and limits."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from quorate.key_value import result_of
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.transaction import Transaction, encode_commit
+from storage.kv.messages.claim_protocol import Claimed
+from storage.kv.messages.commit_protocol import Fetched, IndexFetch, PageRequest, Rows, Unindexed
+from storage.kv.messages.keys import key_bytes, key_text
+from storage.kv.messages.protocol import Changed, Put, decode_result, encode
+from storage.kv.state.records import value_of
+from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
+
+
+def finish_builds(store: KeyValueStore) -> None:
+    """Build all indexes at once. Servers do it by the log's time, which does not pass during a call in memory."""
+    keys = store.keyspace
+    while keys.indexes.building:
+        keys.indexes.step(keys.records, 1_000)
+
+
+class StoreSource:
+    """The present state of a store. The store must not change between a transaction's first read and its commit."""
+
+    def __init__(self, store: KeyValueStore) -> None:
+        self.store = store
+        store.at_cluster_level(LEVEL)
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None."""
+        record = self.store.keyspace.record(key_bytes(key))
+        return record and value_of(record)
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+        pairs = self.store.keyspace.pairs((key_bytes(start), key_bytes(end)), reverse=reverse)
+        rows = [(key_text(key), value_of(record)) for key, record in islice(pairs, limit)]
+        return rows, next(pairs, None) is not None
+
+    def count(self, start: str, end: str) -> int:
+        """How many rows a range has."""
+        return self.store.keyspace.count((key_bytes(start), key_bytes(end)))
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """A page of an index's places; None if the store cannot have this index."""
+        query = encode(IndexFetch([], [page], []))
+        answer = decode_result(self.store.read(query))
+        if isinstance(answer, Unindexed) and answer.state != "unavailable":
+            if answer.state == "missing":
+                self.store.apply(encode(Put(index.key, index.definition.value)))
+            finish_builds(self.store)
+            answer = decode_result(self.store.read(query))
+        return answer.pages[0] if isinstance(answer, Fetched) else None
+
+    def commit(self, transaction: Transaction) -> int:
+        """Make the writes of a transaction; returns the store's revision."""
+        if not transaction.has_writes:
+            return self.store.revision
+        transaction.keep()
+        answer = self.store.apply(encode_commit([transaction], self, self.store.revision))
+        if not transaction.claim:
+            return result_of(answer, Changed).revision
+        claimed = transaction.pending.claimed = result_of(answer, Claimed)
+        return claimed.revision

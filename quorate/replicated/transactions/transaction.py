@@ -1,0 +1,579 @@
+"""`Transaction`: the keys and bytes that one run of a method works on.
+
+It reads from one consistent state, notes what it has read, and keeps its writes until they are committed.
+"""
+
+from __future__ import annotations
+
+import secrets
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import chain, tee
+from operator import itemgetter
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+
+from msgspec.structs import asdict
+
+from quorate.key_value import check_key, checked_put, exception_of, refuse
+from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex
+from storage.kv.messages.claim_protocol import Claim, Claimed
+from storage.kv.messages.commit_protocol import (
+    ROWS_READ_MAX,
+    Commit,
+    PageRequest,
+    Range,
+    Rows,
+    Ticket,
+    TimedCommit,
+    WideTicket,
+    Write,
+)
+from storage.kv.messages.keys import KEY_BYTES_MAX
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
+from storage.kv.tables.commits import added, commit_error
+from transport.client.errors import TooLarge
+from transport.limits import COMMAND_BYTES_MAX
+
+if TYPE_CHECKING:
+    from quorate.replicated.transactions.guesses import Guesses
+
+FULL_PAGE_ROWS: Final = 1_024
+"""The pages of a scan grow to this size. A first page is always smaller."""
+_FIRST_PAGE_ROWS: Final = 32
+_PAGE_GROWTH: Final = 8
+_PAGED_BYTES_MAX: Final = 32 << 20
+_PAGED_ROW_BYTES: Final = 256
+"""About what a row takes in memory beside its value."""
+_PAGED_SPANS_MAX: Final = 4
+_UNKNOWN: Final[Any] = object()
+_NO_KEYS: Final[Any] = frozenset()
+_NO_RANGES: Final[Any] = ()
+_NO_ITEMS: Final[Any] = MappingProxyType({})
+_PROVISIONAL: Final = "\U0010ffff" + secrets.token_hex(7) + "-"
+"""Marks the key of an appended row until the store names it. It is random, so that no stored key is the same,
+and has as many bytes as the revision that takes its place."""
+_SHORT_KEY: Final = KEY_BYTES_MAX // 4
+"""So many characters always fit into a key."""
+
+_Found: TypeAlias = list[tuple[str, str, bytes]]
+_Candidates: TypeAlias = Iterator[tuple[str, bytes | None]]
+
+
+class Restart(BaseException):
+    """Ends a run that needs rows which are not here yet. `except Exception` does not catch it."""
+
+
+class Source(Protocol):
+    """One consistent state of the store."""
+
+    def get(self, key: str, /) -> bytes | None:
+        """The value of a key, or None."""
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+
+    def count(self, start: str, end: str, /) -> int:
+        """How many rows a range has."""
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """A page of an index's places; None if the store has no such index."""
+
+
+def prefix_end(prefix: str) -> str:
+    """The end of the range of all keys with a prefix, which must not be empty."""
+    stem = prefix.rstrip("\U0010ffff")
+    return stem[:-1] + ("\ue000" if stem[-1] == "\ud7ff" else chr(ord(stem[-1]) + 1))
+
+
+class Pending:
+    """The writes of transactions that will be committed together."""
+
+    claims: Sequence[Claim] = ()
+    claimed: Claimed | None = None
+    """The store's answer to `claims`, after the commit."""
+    overlays: dict[str, Overlay] = _NO_ITEMS
+    """Where they put rows in each index that a later transaction has used, by the index's key."""
+
+    def __init__(self) -> None:
+        self.writes: dict[str, Write] = {}
+        self.expiries: dict[str, int] = {}
+        self.appended: dict[str, str] = {}
+        """The prefix of each provisional key."""
+        self.absent: set[str] = set()
+        """The keys that those transactions have guessed to be absent from the store."""
+
+    def order(self, row: tuple[str, object]) -> tuple[bool, str]:
+        """The sort key of a row. Appended rows come after all others, whatever keys those have."""
+        return row[0] in self.appended, row[0]
+
+
+class Pages:
+    """The latest pages that a run's scans have brought. They also answer for single keys."""
+
+    def __init__(self) -> None:
+        self.rows: dict[str, bytes] = {}
+        self._spans: list[Range] = []
+        """Ranges of which every row is in `rows`."""
+        self._size = 0
+
+    def add(self, rows: list[tuple[str, bytes]], span: Range | None) -> None:
+        """Keep a page, which has all rows of the span if there is one."""
+        if self._size > _PAGED_BYTES_MAX:
+            self.rows, self._spans, self._size = {}, [], 0
+        self.rows.update(rows)
+        self._size += _PAGED_ROW_BYTES * len(rows) + sum(map(len, map(itemgetter(1), rows)))
+        # U+FFFD may stand for any byte, so the store can sort such a key elsewhere than Python does.
+        if span and "\ufffd" not in span[0] + span[1]:
+            self._spans = _joined([*self._spans[-_PAGED_SPANS_MAX:], span])
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, None if it is absent, or else _UNKNOWN."""
+        value = self.rows.get(key, _UNKNOWN)
+        if value is _UNKNOWN and "\ufffd" not in key and any(start <= key < end for start, end in self._spans):
+            return None
+        return value
+
+
+class Transaction:
+    """Reads see its own writes, then the pending writes of earlier transactions, then the source.
+
+    guesses: given if the source is a client's snapshot, for which each missing key costs a request.
+    """
+
+    # Most runs need none of these containers, so each is made on demand. A batch keeps all of its runs, and their
+    # empty containers alone would keep the garbage collector busy.
+    guessed: set[str] = _NO_KEYS
+    """The keys that it has set, and taken to be new. The method has not seen that."""
+    other_scopes: set[str] = _NO_KEYS
+    """The prefixes of the instances that its method has called, apart from its own."""
+    expiries: dict[str, int] = _NO_ITEMS
+    """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
+    held = ""
+    """The key of a consumer's claim that it takes to exist. The commit only counts it, so renewals do no harm."""
+    claim: Claim | None = None
+    """What its commit takes from a queue."""
+    read_spans: list[Range] = _NO_RANGES
+    counted: list[Range] = _NO_RANGES
+    scanned: set[str] = _NO_KEYS
+    """The source's keys in `read_spans`, until they are too many for a commit."""
+    heads: dict[str, str] = _NO_ITEMS
+    """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
+    indexes: dict[str, IndexReads] = _NO_ITEMS
+    """Its lookups, by the key of their index. The rows that they have found are in `scanned`."""
+    _cursors: dict[tuple[str, str, bool], _Candidates] = _NO_ITEMS
+    """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
+    _flips: dict[str, list[int]] = _NO_ITEMS
+    """When each key was deleted, or set after that. Time is the number of scans that have begun."""
+
+    def __init__(self, source: Source, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
+        self._source = source
+        self.pending = pending or Pending()
+        self.guesses = guesses
+        self.writes: dict[str, Write] = {}
+        self.read: dict[str, bytes | None] = {}
+        """The single keys that it has read or guessed, with their values."""
+        self.pages: Pages | None = None
+        self.saw_pending = False
+        """Whether it may have read a write of an earlier transaction."""
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether it needs a commit."""
+        return bool(self.writes)
+
+    def has_read(self, key: str) -> bool:
+        """Whether a change of this key could change what it has read."""
+        return self._has_read_key(key) or any(key.startswith(one.index.table) for one in self.indexes.values())
+
+    def is_changed_by(self, key: str, value: bytes | None) -> bool:
+        """The same for a key's new value, which most lookups would not have shown."""
+        if not self.indexes or len(self.scanned) > ROWS_READ_MAX:
+            return self.has_read(key)
+        is_shown = key in self.scanned or any(one.would_show(key, value) for one in self.indexes.values())
+        return is_shown or self._has_read_key(key)
+
+    def _has_read_key(self, key: str) -> bool:
+        return key in self.read or any(start <= key < end for start, end in self.read_spans + self.counted)
+
+    def reads_of(self, index: StoredIndex) -> IndexReads:
+        """Its lookups in an index."""
+        if index.key not in self.indexes:
+            self._begin_ranges()
+            self.indexes = {**self.indexes, index.key: IndexReads(index)}
+        return self.indexes[index.key]
+
+    def before(self, key: str) -> Write:
+        """The value of a key without its own writes."""
+        if key not in self.pending.writes:
+            return self._read(key)
+        self.saw_pending = True
+        return self.pending.writes[key]
+
+    def knows_before(self, key: str) -> bool:
+        """Whether `before` needs no fetch."""
+        is_here = self.guesses is None or self.guesses.snapshot.knows(key)
+        return is_here or key in self.pending.writes or self._has_stored(key)
+
+    def lookup_pages(self, index: StoredIndex, span: Range, wanted: int, *, reverse: bool) -> Iterator[_Found | None]:
+        """The pages of a range of stored places, with each row's key. They end with None if there is no such index."""
+        (start, end), limit = span, min(max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+        while page := self._source.lookup(index, (start, end, reverse, limit)):
+            rows = [(place, index.row_key(place), value) for place, value in page[0]]
+            self.note_found([row[1:] for row in rows])
+            yield rows
+            if not page[1]:
+                return
+            start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + "\0", end)
+            limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
+        yield None
+
+    def lookup_few(self, index: StoredIndex, span: Range) -> list[tuple[str, bytes]] | None:
+        """The short way to the keys and values of a range that fits into one page. None if it does not apply."""
+        page = None if self.pending.writes else self._source.lookup(index, (*span, False, FIRST_PAGE_ROWS))
+        if page is None or page[1]:
+            return None
+        return self.reads_of(index).few(self, span, page)
+
+    def note_found(self, rows: list[tuple[str, bytes]]) -> None:
+        """Keep the rows that a lookup has brought, so that reading one by its key needs no fetch."""
+        if rows:
+            self.pages = self.pages or Pages()
+            self.pages.add(rows, None)
+
+    def stored_rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
+        """All of the source's rows with a prefix. The caller must take them all."""
+        span = prefix, prefix_end(prefix)
+        for rows in self._stored_pages(*span, LIST_LIMIT_MAX, reverse=False):
+            if len(self.scanned) <= ROWS_READ_MAX:
+                self.scanned.update(map(itemgetter(0), rows))
+            yield from rows
+        self.read_spans.append(span)
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None."""
+        if key in self.pending.writes:
+            self.saw_pending = True
+        elif key not in self.writes:
+            value = self._read(key)
+            if value is None and self.guesses and key in self.guesses.shown:
+                self.guesses.note_use(key)
+            return value
+        write = self._written(key)
+        return _sum(key, self._read(key), write) if isinstance(write, int) else write
+
+    def has(self, key: str) -> bool:
+        """Whether a key exists."""
+        if key in self.scanned and key not in self.writes and key not in self.pending.writes:
+            return True
+        return self.get(key) is not None
+
+    def has_found_absent(self, key: str) -> bool:
+        """Whether it has read that a key is absent, and nothing has been written there."""
+        return self.read.get(key, b"") is None and key not in self.writes and key not in self.pending.writes
+
+    def lacks(self, key: str) -> bool:
+        """Whether a client's snapshot would have to fetch this key for `get`."""
+        if self.guesses is None or self.guesses.snapshot.knows(key) or key in self.read:
+            return False
+        if key in self.writes or key in self.pending.writes:
+            return False
+        return self.pages is None or self.pages.get(key) is _UNKNOWN
+
+    def require(self, keys: Iterable[str]) -> None:
+        """Have a remote source fetch these keys together. They do not count as read."""
+        self._require([key for key in keys if key not in self.writes and key not in self.pending.writes])
+
+    def replaced(self, keys: Sequence[str]) -> dict[str, bytes | None]:
+        """The old values of keys that are about to be set. They must not be shown to the method.
+
+        A remote source may guess that a key is new, and the commit checks that. A fetch would not help a method that
+        makes up another key in each run.
+        """
+        if self.guesses:
+            self.guessed = self.guessed or set()
+            self.guessed.update(self.guesses.snapshot.guess_absent([*filter(self.lacks, keys)]))
+        return {key: self.get(key) for key in keys if key not in self.guessed}
+
+    def scan(self, start: str, end: str, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, bytes]]:
+        """The rows of a range that exist both when the scan begins and when it gets to them, in order.
+
+        Only the part that is consumed counts as read. wanted: how many rows that will be, if it is known.
+        """
+        if start >= end:
+            return
+        for bound in (start, end):
+            if len(bound) > _SHORT_KEY:
+                check_key(bound.removesuffix("\0"))
+        self._begin_ranges()
+        rows = self._candidates(start, end, wanted, reverse=reverse)
+        spans, scanned, writes = self.read_spans, self.scanned, self.writes
+        appended, earlier_writes = self.pending.appended, self.pending.writes
+        place, previous = len(spans), ""
+        spans.append((start, start))
+        for key, stored in rows:
+            if key == previous:
+                continue
+            previous = key
+            if key not in appended:
+                spans[place] = (key, end) if reverse else (start, key + "\0")
+            elif not reverse:
+                spans[place] = start, end
+            if stored is not None and len(scanned) <= ROWS_READ_MAX:
+                scanned.add(key)
+            if key in writes or key in earlier_writes:
+                if (value := self.get(key)) is not None and not self._is_back_since(key, place):
+                    yield key, value
+            elif stored is not None:
+                yield key, stored
+        spans[place] = start, end
+
+    def count(self, start: str, end: str) -> int:
+        """How many rows a range has."""
+        if start >= end:
+            return 0
+        self._begin_ranges()
+        written = self._written_in(start, end)
+        stored = written.difference(self.pending.appended, self.scanned)
+        if self.guesses:
+            self.read.update(dict.fromkeys(self.guesses.share(stored & self.pending.absent)))
+        if stored:
+            self._require([*stored], (start, end))
+        count = self._source.count(start, end)
+        self.counted.append((start, end))
+        for key in written:
+            existed = self._read(key) is not None if key in stored else key in self.scanned
+            count += (self._written(key) is not None) - existed
+        return count
+
+    def lacking_for_count(self, prefix: str) -> list[str]:
+        """The keys that it has written under a prefix, and that a client's snapshot would have to fetch for `count`."""
+        if self.guesses is None:
+            return []
+        unread = self.writes.keys() - self.read.keys() - self.scanned
+        knows = self.guesses.snapshot.knows
+        return [key for key in unread if key.startswith(prefix) and not knows(key) and not self._has_stored(key)]
+
+    def put(self, key: str, value: bytes) -> None:
+        """Set a key."""
+        self._set(key, checked_put(key, value))
+
+    def delete(self, key: str) -> None:
+        """Remove a key, if it exists."""
+        check_key(key)
+        if self._written(key) is not None:
+            self._flip(key)
+        self.writes[key] = None
+        # If the key is set again before the commit, the store sees no delete.
+        self.expire(key, 0)
+
+    def expire(self, key: str, ttl_ms: int) -> None:
+        """Have a key that it writes expire so long after the commit; 0: never."""
+        if self.expiries is _NO_ITEMS:
+            self.expiries = {}
+        self.expiries[key] = ttl_ms
+
+    def add(self, key: str, amount: int) -> None:
+        """Add to a counter without reading it."""
+        check_key(key)
+        self.saw_pending |= key in self.pending.writes
+        write = self._written(key)
+        self._set(key, int(_sum(key, None, write + amount)) if isinstance(write, int) else _sum(key, write, amount))
+
+    def append(self, prefix: str, value: bytes) -> str:
+        """Add a row after all others of a prefix, without reading them; returns its provisional key."""
+        key = f"{prefix}{_PROVISIONAL}{len(self.pending.appended):05d}"
+        self.put(key, value)
+        self.pending.appended[key] = prefix
+        return key
+
+    def end_claim(self, key: str, take_next: Claim | None) -> None:
+        """Remove a claimed item, and have the commit claim others."""
+        self.writes[key] = None
+        self.claim = take_next
+
+    def discard_writes(self) -> None:
+        """Let a method begin again. What it has read still counts."""
+        for state in (self.writes, self.expiries, self.heads, self._cursors, self._flips, self.guessed):
+            if state:
+                state.clear()
+        for reads in self.indexes.values():
+            reads.forget_guesses()
+        if self.indexes and self.guesses:
+            self.guesses.forget_free()
+
+    def keep(self) -> None:
+        """Add its writes to the pending ones."""
+        self.pending.writes.update(self.writes)
+        if self.claim:
+            self.pending.claims = [*self.pending.claims, self.claim]
+        for overlay in self.pending.overlays.values():
+            overlay.add_writes(self.writes)
+        if self.expiries and self.writes:  # a method that has raised keeps no writes
+            self.pending.expiries.update(self.expiries)
+        if self.guesses and self.guesses.shown:
+            self.pending.absent.update(key for key in self.guesses.shown if isinstance(key, str))
+
+    def _begin_ranges(self) -> None:
+        if self.read_spans is _NO_RANGES:
+            self.read_spans, self.counted, self.scanned = [], [], set()
+            self.heads, self._cursors, self._flips = {}, {}, {}
+
+    def _has_stored(self, key: str) -> bool:
+        """Whether `_read` needs no source."""
+        return key in self.read or (self.pages is not None and self.pages.get(key) is not _UNKNOWN)
+
+    def _require(self, keys: list[str], *counts: Range) -> None:
+        if require := getattr(self._source, "require", None):
+            require([*counts, *(key for key in keys if not self._has_stored(key))])
+
+    def _read(self, key: str) -> bytes | None:
+        if key in self.read:
+            return self.read[key]
+        # Some sources know that an overlong key is absent, but a call must end alike on all of them.
+        if len(key) > _SHORT_KEY:
+            check_key(key)
+        value = _UNKNOWN if self.pages is None else self.pages.get(key)
+        if value is _UNKNOWN:
+            value = self._source.get(key)
+        elif key in self.scanned:
+            return value
+        self.read[key] = value
+        return value
+
+    def _written(self, key: str) -> Write:
+        """The latest write of a key. No write is the same as adding 0."""
+        return self.writes[key] if key in self.writes else self.pending.writes.get(key, 0)
+
+    def _written_in(self, start: str, end: str) -> set[str]:
+        earlier = {key for key in self.pending.writes if start <= key < end}
+        self.saw_pending |= bool(earlier)
+        return earlier | {key for key in self.writes if start <= key < end}
+
+    def _candidates(self, start: str, end: str, wanted: int, *, reverse: bool) -> _Candidates:
+        """The stored rows and the written keys of a range in order. A key that is both comes twice."""
+        rows = self._cursors.get((start, end, reverse))
+        if rows is None:
+            rows = chain.from_iterable(self._stored_pages(start, end, wanted, reverse=reverse))
+            if not (written := [(key, None) for key in self._written_in(start, end)]):
+                return rows
+            written.sort(key=self.pending.order, reverse=reverse)
+            rows = iter(merge(rows, written, key=self.pending.order, reverse=reverse))
+        kept, ahead = tee(rows)
+        for key, stored in ahead:
+            if self._written(key) is not None:
+                break
+            if stored is not None:
+                self.scanned.add(key)
+            next(kept)
+        self._cursors[start, end, reverse], rows = tee(kept)
+        return rows
+
+    def _flip(self, key: str) -> None:
+        if self.read_spans:
+            self._flips.setdefault(key, []).append(len(self.read_spans))
+
+    def _is_back_since(self, key: str, scan: int) -> bool:
+        """Whether a key that exists was a deleted one when the scan with this index began."""
+        flips = self._flips.get(key)
+        return flips is not None and (len(flips) - bisect_left(flips, scan + 1)) % 2 == 1
+
+    def _set(self, key: str, write: bytes | int) -> None:
+        if self.read_spans and self._written(key) is None:
+            self._flip(key)
+        self.writes[key] = write
+        if self._cursors:
+            self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}
+
+    def _stored_pages(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[list[tuple[str, bytes]]]:
+        limit = min(max(wanted, _FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+        while True:
+            rows, has_more = self._source.page(start, end, reverse, limit)
+            span = start, end
+            if has_more:
+                edge = rows[-1][0] if reverse else rows[-1][0] + "\0"
+                span, (start, end) = ((edge, end), (start, edge)) if reverse else ((start, edge), (edge, end))
+            self.pages = self.pages or Pages()
+            self.pages.add(rows, span)
+            yield rows
+            if not has_more:
+                return
+            limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
+
+
+def encode_commit(
+    runs: Sequence[Transaction], source: Source, revision: int, ticket: Ticket | None = None, *, is_old: bool = False
+) -> bytes:
+    """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge.
+
+    is_old: the cluster is below level 4, so no key has a deadline that must be ended.
+    """
+    commit, pending = Commit(revision, ticket=ticket), runs[0].pending
+    scanned, present, absent = set[str](), set[str](), set[str]()
+    spans, counted, lookups = list[Range](), set[Range](), set[tuple[str, str, int]]()
+    for run in runs:
+        # After a wrong guess a key is both present and absent, and the commit loses.
+        for key, stored in run.read.items():
+            (absent if stored is None else present).add(key)
+        absent |= run.guessed
+        if run.read_spans or run.counted or run.indexes:
+            scanned |= run.scanned
+            spans += run.read_spans
+            counted.update(run.counted)
+            lookups.update(chain.from_iterable(reads.validated() for reads in run.indexes.values()))
+    commit.present.extend(present - scanned)
+    commit.absent.extend(absent)
+    if spans:
+        ordered = sorted(scanned)
+        for start, end in _joined(spans):
+            commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
+    for start, end in counted:
+        commit.counts.append((start, end, source.count(start, end)))
+    commit.counts.extend((run.held, run.held + "\0", 1) for run in runs if run.held)
+    commit.writes.update(pending.writes)
+    for key, prefix in pending.appended.items():
+        if isinstance(value := commit.writes.pop(key, None), bytes):
+            commit.appends.append((prefix, value))
+    if pending.expiries or lookups:
+        writes = commit.writes
+        expiries = {
+            key: ttl_ms
+            for key, ttl_ms in pending.expiries.items()
+            if writes.get(key) is not None and (ttl_ms or not (is_old or key in absent))
+        }
+        if expiries or lookups:
+            commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
+    commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
+    refuse(commit_error(commit))
+    command = encode(commit)
+    if len(command) > COMMAND_BYTES_MAX:
+        raise TooLarge(
+            f"a command's keys and new rows have {len(command)} bytes, and the limit is {COMMAND_BYTES_MAX}: split the "
+            "work into several calls; nothing was written"
+        )
+    return command
+
+
+def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
+    timed = TimedCommit(**asdict(commit))
+    timed.claims.extend(claims)
+    return timed
+
+
+def _joined(spans: list[Range]) -> list[Range]:
+    """The same keys in ranges that do not overlap."""
+    joined: list[Range] = []
+    for start, end in sorted(spans):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+        elif start < end:
+            joined.append((start, end))
+    return joined
+
+
+def _sum(key: str, value: bytes | None, amount: int) -> bytes:
+    total = added(key, value, amount)
+    if isinstance(total, Failed):
+        raise exception_of(total)
+    return total

@@ -1,0 +1,7 @@
+"""Work in the background: the jobs of a queue, and work for one replica.
+
+- consumers.py: `consume`, which claims jobs, and retries them or sets them aside
+- handlers.py: runs a consumer's handler on a thread or a loop
+- singletons.py: `singleton`
+- background.py: starts and stops a singleton or a consumer
+"""

@@ -1,0 +1,92 @@
+"""`Background`: how `singleton` and `consume` start and stop their task on a client's loop."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import ClassVar, Self
+
+from quorate.client import Client
+from quorate.internals import async_client, loop_of
+from quorate.replicated.calls.client_loop import call_soon, wait_for
+from quorate.sync_client import SyncClient
+from transport.client.errors import Unreachable
+from transport.system.forks import is_uwsgi_master
+from transport.telemetry.logs import logger
+
+
+class Background(ABC):
+    """A task of one process.  It runs inside a `with` or an `async with`, or from `start` to `stop`."""
+
+    _NAME: ClassVar[str]
+    """What a program calls, such as "consume"."""
+    _NOUN: ClassVar[str]
+    """What that makes, such as "consumer"."""
+
+    def __init__(self, client: Client | SyncClient) -> None:
+        self._client = client
+        self._ended: Future[None]
+        self._ask_to_stop: Callable[[], None]
+        self._pid = 0
+
+    async def __aenter__(self) -> Self:
+        self._begin(asyncio.get_running_loop())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        with suppress(Unreachable):  # closing the client has ended it
+            if ended := self._end():
+                await asyncio.wrap_future(ended)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> Self:
+        """Take part until `stop` or the end of this process.  A forked child does not take part."""
+        if not isinstance(self._client, SyncClient):
+            raise TypeError(f"with a Client, write `async with {self._NAME}(...)`")
+        self._begin(None)
+        atexit.register(self.stop)
+        return self
+
+    def stop(self) -> None:
+        """End the task, and wait for it."""
+        if not isinstance(self._client, SyncClient):
+            raise TypeError(f"with a Client, a {self._NOUN} stops at the end of its `async with`")
+        atexit.unregister(self.stop)
+        with suppress(Unreachable):  # closing the client has ended it
+            if ended := self._end():
+                wait_for(ended)
+
+    @abstractmethod
+    def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
+        """Start the task, from the program's thread.  home: the program's loop, if it has one."""
+
+    def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
+        if self._pid == os.getpid():
+            raise RuntimeError(f"this {self._NOUN} is started already")
+        if is_uwsgi_master():
+            logger(f"quorate.{self._NAME}").warning(
+                "a %s in uWSGI's master can hang the workers that it forks: give uWSGI --lazy-apps", self._NOUN
+            )
+        client, stopping = async_client(self._client), asyncio.Event()
+        self._ended = self._submit(client, home, stopping)
+        self._ask_to_stop = partial(call_soon, loop_of(client), stopping.set)
+        self._pid = os.getpid()
+
+    def _end(self) -> Future[None] | None:
+        """Ask it to stop; returns what to wait for, if it runs in this process."""
+        if self._pid != os.getpid():
+            return None
+        self._pid = 0
+        self._ask_to_stop()
+        return self._ended

@@ -1,0 +1,215 @@
+"""`singleton`, which runs a function in one process of all, and in another when that one dies.
+
+A task on the client's loop waits for a lock.  While it holds the lock the function runs, with the lock as the fence of
+its commands (quorate/replicated/calls/fence.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import partial
+from typing import Final, ParamSpec, TypeVar
+
+from quorate.client import Client
+from quorate.errors import LeaseLost
+from quorate.key_value import check_key, check_ttl
+from quorate.lock import check_name
+from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
+from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
+from quorate.replicated.workers.background import Background
+from quorate.sync_client import SyncClient
+from transport.client.errors import ClientError, Unreachable
+from transport.system.greenlets import hub_of_caller, thread_starter
+from transport.telemetry.logs import logger
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+RESTART_S: Final = 1.0
+
+_ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledError)
+"""How work usually ends when this process loses or gives up the lock."""
+
+_log = logger("quorate.singleton")
+
+
+class singleton(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
+    """Run `work()` in the background, in exactly one of the processes that use this name.
+
+        async with singleton(client, "mailer", send_mail):
+            await serve()
+
+    With a SyncClient, `with` and `start` work too.  The process that holds the lock `name` runs the work.
+    Entering does not wait for that lock.
+
+    work: a function or a coroutine function.  If it raises, the error is logged, and it starts again, here or
+    elsewhere.  If it returns, this process keeps the lock.
+    ttl_s: if this process dies, another one takes over after this time.
+
+    Commands of replicated objects that `work` calls take effect only while this process holds the lock.  When it loses
+    the lock or stops, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
+    Work with threads of its own uses `singleton.fenced` and `singleton.wait_until_lost`.
+    """
+
+    _NAME = _NOUN = "singleton"
+
+    def __init__(
+        self, client: Client | SyncClient, name: str, work: Callable[[], object], *, ttl_s: float = 10.0
+    ) -> None:
+        if not isinstance(client, Client | SyncClient):
+            raise TypeError(f"singleton takes a Client or a SyncClient first, not {type(client).__name__}")
+        check_key(name)
+        check_name(name)
+        check_ttl(ttl_s)
+        _check_work(work)
+        super().__init__(client)
+        self._name = name
+        self._work = work
+        self._ttl_s = ttl_s
+
+    def stop(self) -> None:
+        """End the work, wait for it for up to `ttl_s`, and release the lock."""
+        super().stop()
+
+    @staticmethod
+    def wait_until_lost(timeout_s: float | None = None) -> bool:
+        """In the work: block until this process loses the lock or stops, and return True.  The work should then end.
+
+        It returns False if the lock is still held after `timeout_s`.  A coroutine is cancelled instead, and needs none.
+        """
+        fence = _own_fence("wait_until_lost")
+        if timeout_s is not None and not timeout_s >= 0:
+            raise ValueError(f"timeout_s is a number of seconds, 0 or more, or None, not {timeout_s!r:.80}")
+        if _is_on_loop():
+            raise RuntimeError(
+                "wait_until_lost would block the event loop: a coroutine is cancelled when the lock is lost, "
+                "so write `await asyncio.Event().wait()`"
+            )
+        return fence.wait_until_over(timeout_s)
+
+    @staticmethod
+    def fenced(function: Callable[P, R]) -> Callable[P, R]:
+        """In the work: wrap a function or a coroutine function that another thread will call, such as a scheduled job.
+
+        Its commands take effect only while this run of the work holds the lock.  After that it raises LeaseLost, and
+        does not begin.
+        """
+        fence = _own_fence("fenced")
+        if not callable(function):
+            raise TypeError(f"fenced takes a function, not {type(function).__name__}: write `job`, not `job()`")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("fenced takes a function without `yield`: wrap the function that iterates over it")
+        return fence.around(function)
+
+    def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
+        self._start_thread = thread_starter()
+        return submit(client, partial(self._serve, client, home, stopping))
+
+    async def _serve(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> None:
+        async with asyncio.TaskGroup() as group:
+            contending = group.create_task(self._contend(client, home))
+            await stopping.wait()
+            contending.cancel()
+
+    async def _contend(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:
+        holder = f"{socket.gethostname()}:{os.getpid()}"
+        task = asyncio.current_task()
+        assert task is not None
+        while client.is_open:
+            run = None
+            try:
+                async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
+                    run = _Run(Fence(self._name, lock))
+                    self._start_thread(partial(run.call, self._work, home))
+                    await self._supervise(client, run)
+            except ClientError as error:
+                _log.warning("singleton %r does not hold its lock, and tries again: %s", self._name, error)
+            if task.cancelling():
+                return  # a lease that was lost at the same time has hidden the cancellation
+            if run is not None:
+                # A function cannot be interrupted, and must not run twice in one process.
+                await run.has_ended.wait()
+            await asyncio.sleep(RESTART_S)
+
+    async def _supervise(self, client: Client, run: _Run) -> None:
+        """Wait until the work fails or has to end.  The lock is kept while the work cleans up."""
+        try:
+            await run.has_failed.wait()
+        finally:
+            run.cancel()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._ttl_s if client.is_open else 0):
+                    await run.has_ended.wait()
+
+
+class _Run:
+    """One run of the work, on a thread of its own."""
+
+    def __init__(self, fence: Fence) -> None:
+        self.has_ended = asyncio.Event()
+        self.has_failed = asyncio.Event()
+        self._fence = fence
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[object] | None = None
+
+    def cancel(self) -> None:
+        """Refuse its further calls, and cancel it if it is a coroutine."""
+        self._fence.end()
+        if self._task is not None:
+            call_soon(self._task.get_loop(), self._task.cancel)
+
+    def call(self, work: Callable[[], object], home: asyncio.AbstractEventLoop | None) -> None:
+        """Call the work.  If it gives an awaitable, that runs on `home`, or without one on a new loop."""
+        FENCE.set(self._fence)
+        try:
+            result = work()
+            if inspect.isawaitable(result) and home is None:
+                asyncio.run(self._await(result))
+            elif inspect.isawaitable(result) and home is not None:
+                wait_for(asyncio.run_coroutine_threadsafe(self._await(result), home))
+        except BaseException as error:
+            if not (self._fence.is_over and isinstance(error, _ENDINGS)):
+                _log.exception("singleton %r failed, and starts again", self._fence.name)
+            call_soon(self._loop, self.has_failed.set)
+        finally:
+            call_soon(self._loop, self.has_ended.set)
+
+    async def _await(self, work: Awaitable[object]) -> None:
+        self._task = asyncio.ensure_future(work)
+        if self._fence.is_over:
+            self._task.cancel()
+        await self._task
+
+
+def _own_fence(name: str) -> Fence:
+    fence = FENCE.get()
+    if fence is None or isinstance(fence, ClaimFence):
+        raise RuntimeError(f"singleton.{name} belongs to a singleton's work: call it there, or in a fenced function")
+    return fence
+
+
+def _is_on_loop() -> bool:
+    """Whether the caller is a coroutine or a callback.  Under gevent, the loop may be that of another greenlet."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return hub_of_caller() is None
+
+
+def _check_work(work: Callable[[], object]) -> None:
+    if not callable(work):
+        raise TypeError(f"singleton takes a function, not {type(work).__name__}: write `work`, not `work()`")
+    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
+        raise TypeError("singleton takes a function without `yield`: nothing would iterate over it")
+    try:
+        with suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(work, follow_wrapped=False).bind()
+    except TypeError as error:
+        raise TypeError(f"singleton calls its function without arguments ({error}): use functools.partial") from None

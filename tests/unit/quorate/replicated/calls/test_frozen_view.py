@@ -1,0 +1,149 @@
+"""A long call ends however much is written to other keys meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from quorate import Client
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.runner import runner_of
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import CloseView, ViewFetch
+from storage.kv.state import history
+from storage.kv.store import KeyValueStore
+from transport.client.own_server import OWN
+from transport.frozen_texts import NOT_A_COMMAND
+
+ROWS = 60
+
+
+@pytest.fixture(autouse=True)
+def small_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It keeps 64 changes."""
+    monkeypatch.setattr(history, "CHANGES_MAX", 64)
+
+
+class TwoServers(Client):
+    """A client without a network. Each row of its stores names the next, so no fetch can bring two."""
+
+    def __init__(self, *, has_own: bool = False) -> None:
+        super().__init__()
+        self.stores = self.leader, self.other = KeyValueStore(), KeyValueStore()
+        for store in self.stores:
+            store.at_cluster_level(3)
+        self._own_reads.address = "this host" if has_own else ""
+        self.knows_views = True
+        self.asked: list[type] = []
+        self.write(kv.put_many({key_of(row): b"%d" % (row + 1) for row in range(ROWS)}))
+
+    def write(self, command: bytes) -> bytes:
+        return [store.apply(command) for store in self.stores][-1]
+
+    def flood(self) -> None:
+        for _ in range(200):
+            self.write(kv.put("elsewhere", b""))
+
+    @property
+    def views(self) -> list[int]:
+        return [len(store.keyspace.history.call_views) for store in self.stores]
+
+    def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
+        assert op == OWN
+        return None, self._read(self.other, body[0])
+
+    async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
+        return await self._read(self.leader, query)
+
+    async def _read(self, store: KeyValueStore, query: bytes) -> bytes:
+        self.asked.append(type(kv.decode_query(query)))
+        if not self.knows_views and self.asked[-1] in (ViewFetch, CloseView):
+            return kv.encode(kv.Failed("bad_request", NOT_A_COMMAND))
+        return store.read(query)
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+        return self.write(command)
+
+    async def walk(self, meanwhile: dict[int, Callable[[], object]], *, rows: int = ROWS, writes: bool = False) -> int:
+        """Read row after row, and do something at some; returns how many runs came to the first of those."""
+        runs = []
+
+        def method(tx: Transaction) -> None:
+            row = 0
+            while row < rows:
+                runs.append(row)
+                meanwhile.get(row, int)()
+                row = int(tx.get(key_of(row)) or b"")
+            if writes:
+                tx.put("done", b"")
+
+        await runner_of(self).run_async(Invocation(method, "walk", is_query=not writes))
+        return runs.count(min(meanwhile, default=0))
+
+
+def key_of(row: int) -> str:
+    """A key that cannot be guessed from the value before it."""
+    return f"t/{row * 7919 % 1009:x}."
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+@pytest.mark.parametrize("writes", [False, True])
+async def test_writes_to_other_keys_do_not_restart_a_long_call(has_own: bool, writes: bool) -> None:
+    """It leaves no view behind."""
+    client = TwoServers(has_own=has_own)
+
+    assert await client.walk({40: client.flood, 50: client.flood}, writes=writes) == 1
+
+    assert client.views == [0, 0]
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+async def test_a_call_that_the_history_has_failed_has_a_view_from_its_next_beginning(has_own: bool) -> None:
+    """The writes come after its first fetch, in every run."""
+    client = TwoServers(has_own=has_own)
+
+    await client.walk({1: client.flood}, rows=3)
+
+    assert client.views == [0, 0]
+
+
+async def test_a_long_call_goes_on_at_the_next_leader() -> None:
+    """That one opens a view of its own."""
+    client = TwoServers()
+
+    def elect() -> None:
+        client.write(kv.put("elsewhere", b""))
+        client.leader = client.other
+
+    assert await client.walk({40: elect, 50: client.flood}) == 1
+
+
+async def test_a_restore_restarts_a_long_call() -> None:
+    """No answer is made of two epochs."""
+    client = TwoServers()
+    restores = [lambda: client.leader.keyspace.begin_epoch(0)]
+
+    assert await client.walk({40: lambda: restores and restores.pop()()}) == 2
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+async def test_a_long_call_works_with_servers_that_know_no_views(has_own: bool) -> None:
+    """It asks each of them once."""
+    client = TwoServers(has_own=has_own)
+    client.knows_views = False
+
+    assert await client.walk({40: int}) == 1
+
+    assert 0 < client.asked.count(ViewFetch) <= 3
+
+
+async def test_a_short_call_asks_for_no_view() -> None:
+    """So it pays nothing."""
+    client = TwoServers()
+
+    await client.walk({}, rows=8)
+
+    assert not {ViewFetch, CloseView} & {*client.asked}

@@ -1,0 +1,66 @@
+"""An excerpt gives the store's answer or none, whatever it learns, follows and forgets."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+
+from msgspec import msgpack
+
+from quorate.replicated.following.excerpt import Excerpt, Miss
+from quorate.replicated.following.stale import excerpt_of
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages.commit_protocol import Fetch, Fetched
+from storage.kv.messages.keys import ALL_KEYS
+from storage.kv.messages.protocol import ChangesIn, delete, encode, put
+from storage.kv.state.history import KeyChanges
+from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
+
+KEYS = [letter + tail for letter in "abcdeé" for tail in ("", "\0", "x")]
+
+
+def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
+    """Each step fetches, changes a row and evicts. The excerpt of the step before must stay as it was."""
+    random, store, excerpt = Random(seed), KeyValueStore(), Excerpt(0)
+    store.at_cluster_level(LEVEL)
+    rows: dict[str, bytes] = {}
+    answers = 0
+    for step in range(1_000):
+        earlier, earlier_rows, excerpt = excerpt, dict(rows), excerpt.copy()
+        key, (start, end) = random.choice(KEYS), sorted(random.sample(KEYS, 2))
+        request = Fetch([random.choice(KEYS)], [(start, end, step % 2 == 0, random.randint(1, 4))], [(start, end)])
+        fetched = excerpt_of(request, msgpack.decode(store.read(encode(request)), type=Fetched))
+        if random.random() < 0.6:
+            rows[key] = b"%d" % step
+            store.apply(put(key, rows[key]))
+        elif rows.pop(key, None):
+            store.apply(delete(key))
+        changed = msgpack.decode(store.read(encode(ChangesIn(ALL_KEYS, max(0, store.revision - 3)))), type=KeyChanges)
+        for one in (excerpt, fetched):
+            one.advance(changed.changes, changed.revision)
+        excerpt.merge(fetched)
+        excerpt.shrink(room := random.randrange(5_000))
+
+        assert excerpt.size <= room
+        answers += check(excerpt, rows, random) + check(earlier, earlier_rows, random)
+
+    assert answers > 2_000
+
+
+def check(excerpt: Excerpt, rows: dict[str, bytes], random: Random) -> int:
+    """Ask four questions; returns how many were answered."""
+    start, end = sorted(random.sample(KEYS, 2))
+    within = [row for row in rows.items() if start <= row[0] < end]
+    answers = 0
+    with suppress(Miss):
+        assert excerpt.get(start) == rows.get(start)
+        answers += 1
+    with suppress(Miss):
+        assert excerpt.count(start, end) == len(within)
+        answers += 1
+    for reverse in (False, True):
+        with suppress(Miss):
+            assert list(Transaction(excerpt).scan(start, end, reverse)) == sorted(within, reverse=reverse)
+            answers += 1
+    return answers

@@ -18,6 +18,11 @@ ARROWS = {
     "quorate": {"actors", "storage", "transport"},
     "commands": {"actors", "storage", "transport", "quorate"},
 }
+# The rooms of a folder, of which each imports only later ones. "" stands for the files directly in the folder.
+ROOMS = {
+    "quorate/replicated": ["workers", "", "following", "calls", "transactions", "encoding"],
+    "storage/kv": ["", "etcd", "tables", "state", "messages"],
+}
 # `python -m quorate` needs this file to be in the library. It only starts the command line, and nothing imports it.
 ENTRY_POINT = ("quorate/__main__.py", "cli.main")
 
@@ -126,6 +131,21 @@ def test_a_package_imports_only_those_below_it(package: str) -> None:
     ]
 
     assert against == []
+
+
+@pytest.mark.parametrize("folder", ROOMS)
+def test_a_room_imports_only_those_below_it(folder: str) -> None:
+    """Also for type checkers. A new room needs its place in the order."""
+    package = folder.replace("/", ".")
+    depth = {f"{package}.{room}".rstrip("."): number for number, room in enumerate(ROOMS[folder])}
+    upwards = [
+        f"{name(path)}:{line} imports {module}"
+        for path in (ROOT / folder).rglob("*.py")
+        for module, line in imports(path, for_types=True)
+        if module.startswith(f"{package}.") and depth[unit(module)] < depth[name(path.parent).replace("/", ".")]
+    ]
+
+    assert upwards == []
 
 
 def is_own(node: ast.expr) -> bool:

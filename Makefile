@@ -22,6 +22,7 @@ SEEDS ?= 0-1999
 PLATFORM_SEEDS ?= 0-99
 MINUTES ?= 30
 LATE ?= 1
+DEPLOYMENTS := $(addprefix tests/operating/,test_systemd.py test_containers.py test_replica_recipes.py)
 # Tests that make laptops runs again, with Linux's own calls hidden.
 PRETEND := PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=
 AS_BOTH := tests/unit/transport/client $(addprefix tests/unit/quorate/,test_memory.py test_sync_client.py test_watch.py)
@@ -128,10 +129,14 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 	@$(ACTIONLINT) .github/workflows/*.yml
 
 ##@ Longer suites
-.PHONY: long live simulate mutate linearizable chaos platform bookings neighbours soak fuzz page beat patroni deployments
+.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings neighbours soak fuzz page beat patroni deployments
 
 long: $(READY) ## The stories that take too long for CI (15 minutes)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
+
+long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long stories that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)
+	@$(RUN) -m bench.needs etcd etcdctl
+	@$(RUN) -m pytest tests/etcd tests/operating tests/recipes $(addprefix --ignore=,$(DEPLOYMENTS)) -m long -n 2 --dist loadfile
 
 live: $(READY)  ## All stories of real servers, also the slow and long ones, with new seeds (30 minutes)
 	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "cluster or chaos"
@@ -184,7 +189,7 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 
 deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose and Kubernetes (root; micromamba; Debian: debootstrap, systemd-container, buildah)
 	@$(INSTALL) --editable '.[deploy-tests]'
-	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py tests/operating/test_replica_recipes.py -m operating
+	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
 
 ##@ Benchmarks
 .PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-million bench-serf failover distance growth scale snapshots gossip-scale

@@ -294,7 +294,7 @@ def test_annotations_may_be_text_and_classes_may_inherit() -> None:
 
 
 @pytest.mark.parametrize("library", ["dataclasses", "attrs", "msgspec", "pydantic"])
-def test_records_of_each_library(library) -> None:
+def test_records_of_each_library_are_stored_and_read_back(library) -> None:
     """They are checked, changed in place, and keep the fields of newer code."""
     base = pydantic.BaseModel if library == "pydantic" else object
 

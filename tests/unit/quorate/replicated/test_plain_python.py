@@ -106,7 +106,7 @@ def test_a_counter_compares_as_its_value(shop, compare) -> None:
         lambda self: self.numbers.popitem() == (1, 10) and list(self.numbers) == [2],
     ],
 )
-def test_an_expression_means_what_it_says(shop, expression) -> None:
+def test_expressions_on_fields_give_what_plain_python_does(shop, expression) -> None:
     """Each of these holds for an int, a list or a dict too."""
     assert shop.change(expression) is True
 

@@ -164,7 +164,7 @@ def test_del_takes_an_index_as_a_list_does(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize(("name", "answer"), [("next_mail", "a"), ("first_of_all", "a"), ("has_mail", True)])
-async def test_an_equal_item_is_news_after_a_pop_from_elsewhere(shop: Shop, name: str, answer: object) -> None:
+async def test_a_watch_yields_an_equal_item_after_a_pop_from_elsewhere(shop: Shop, name: str, answer: object) -> None:
     shop.post("a", "a")
     answers = aiter(getattr(shop, name).watch())
     assert await anext(answers) == answer

@@ -394,7 +394,7 @@ async def test_many_watches_share_a_few_polls_and_a_change_runs_only_its_readers
 
 
 @pytest.mark.parametrize("watches", [1, 5 * FIELD_POLLS_MAX])
-async def test_watches_stop_hearing_what_none_has_read(hall: Hall, client: Counting, watches: int) -> None:
+async def test_polls_narrow_to_the_keys_that_watches_have_read(hall: Hall, client: Counting, watches: int) -> None:
     loops = await begun(*map(hall.seat.watch, range(watches)))
     await asyncio.gather(*map(hall.upload.aio, range(UNREAD_MAX)))
     await until(lambda: client.received >= UNREAD_MAX)

@@ -101,7 +101,7 @@ async def test_writes_to_other_keys_do_not_restart_a_long_call(has_own: bool, wr
 
 
 @pytest.mark.parametrize("has_own", [False, True])
-async def test_a_call_that_the_history_has_failed_has_a_view_from_its_next_beginning(has_own: bool) -> None:
+async def test_a_call_retries_with_a_view_after_a_compaction(has_own: bool) -> None:
     """The writes come after its first fetch, in every run."""
     client = TwoServers(has_own=has_own)
 

@@ -296,7 +296,7 @@ async def test_a_lost_lock_fences_a_call() -> None:
     assert await client.run(bump) == 2
 
 
-async def test_a_cluster_of_an_earlier_level_says_so() -> None:
+async def test_a_call_is_refused_below_level_3() -> None:
     """The error names the level that is needed."""
     client = Direct()
     client.store.at_cluster_level(2)

@@ -84,7 +84,7 @@ def test_a_bad_key_is_refused(kind, key) -> None:
         KeyCodec(kind, "seats").encode(key)
 
 
-def test_no_tenant_is_inside_another() -> None:
+def test_no_instance_prefix_starts_with_another() -> None:
     """A right to one prefix is a right to one instance."""
     prefixes = [instance_prefix("desk", name) for name in [*TEXTS[1:], "a/", "a%2Fb", ".", "..", "%2E"]]
     assert not any(one.startswith(other) for one, other in permutations(prefixes, 2))

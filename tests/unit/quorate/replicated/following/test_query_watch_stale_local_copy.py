@@ -29,7 +29,7 @@ def bank(request: pytest.FixtureRequest, client: SyncClient) -> Bank:
     return Bank.on(client, uuid4().hex) if request.param == "cluster" else Bank.in_memory()
 
 
-async def test_a_watch_tells_the_answer_and_then_each_other_one(bank: Bank) -> None:
+async def test_a_watch_yields_the_present_answer_and_each_changed_one(bank: Bank) -> None:
     answers = aiter(bank.balances.watch(1))
     first = await anext(answers)
     assert first == [0]

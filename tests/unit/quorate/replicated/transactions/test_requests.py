@@ -170,7 +170,7 @@ async def test_large_prefetched_values_do_not_keep_a_page_from_coming(shop) -> N
     assert [*await shop.ask.aio(lambda self: self.names.get_many(keys))] == keys
 
 
-async def test_a_prefetched_row_is_not_read(store, client, shop) -> None:
+async def test_a_change_of_a_row_that_was_only_prefetched_is_no_conflict(store, client, shop) -> None:
     """Its change costs the command nothing."""
     client.before_commit = lambda: store.apply(kv.put(f"{PREFIX}items/{KEYS[5]:020d}", b"0"))
     await shop.change.aio(lambda self, keys: setattr(self, "made", self.items[keys[0]] + self.items[keys[1]]), KEYS)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fixtures import earlier
-from tests.support.releases import LEVEL_2, LEVEL_3, PREVIOUS, export
+from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, export
 from tests.unit.project.sources import ROOT
 
 __all__ = ["earlier"]
@@ -22,6 +22,9 @@ for name in quorate.__all__:
     kind = getattr(quorate, name)
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         fields = {field: f"the {field}" for field in kind.__struct_fields__}
+        samples.append((name, kind(**fields), fields))
+    elif name == "FailedItem":
+        fields = {"id": "a1", "item": ["mail"], "error": "why", "attempts": 3}
         samples.append((name, kind(**fields), fields))
     elif isinstance(kind, type) and issubclass(kind, Exception):
         fields = {"revision": 7} if name in ("Compacted", "Conflict") else {}
@@ -37,7 +40,7 @@ for name, value, fields in pickle.load(sys.stdin.buffer):
     print(name)
 """
 EXPECTED = {b"Conflict", b"Found", b"Member", b"NoLeader", b"Stale", b"Update"}
-MODULES_OF_FOUND = [(LEVEL_2, b"storage.kv_protocol"), (LEVEL_3, b"quorate"), (PREVIOUS, b"quorate")]
+PICKLED_MODULES = [(LEVEL_2, b"storage.kv_protocol"), (LEVEL_3, b"quorate"), (LEVEL_4, b"quorate.replicated.queues")]
 
 
 def run(program: str, code: Path, stdin: bytes = b"") -> bytes:
@@ -53,7 +56,7 @@ def build_wheel(checkout: Path, folder: Path) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("earlier", "module"), MODULES_OF_FOUND, indirect=["earlier"])
+@pytest.mark.parametrize(("earlier", "module"), PICKLED_MODULES, indirect=["earlier"])
 def test_pickles_of_an_earlier_checkout_load(module: bytes, earlier: tuple[str, str]) -> None:
     """A pickle names the module that each class had when it was written."""
     pickled = run(DUMP, Path(earlier[1]).parent)
@@ -63,7 +66,7 @@ def test_pickles_of_an_earlier_checkout_load(module: bytes, earlier: tuple[str, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("release", "module"), MODULES_OF_FOUND)
+@pytest.mark.parametrize(("release", "module"), PICKLED_MODULES)
 def test_pickles_of_an_earlier_wheel_load(release: str, module: bytes, tmp_path: Path) -> None:
     """In a wheel, all modules are below `quorate`."""
     pickled = run(DUMP, build_wheel(export(tmp_path / "checkout", release), tmp_path / "old"))

@@ -108,7 +108,7 @@ def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monke
         hosted().start()
 
 
-def test_further_starts_use_nothing_up(host: Host) -> None:
+def test_repeated_starts_share_one_set_of_connections(host: Host) -> None:
     """Streamlit runs its script again at each click.  A client that is closed leaves the others open."""
     program = """if True:
         import os, quorate
@@ -180,7 +180,7 @@ def test_sigterm_stops_the_server_before_the_container_ends(host: Host) -> None:
     ],
     ids=["thread", "own-handler"],
 )
-def test_a_container_that_gets_no_handler(host: Host, program: str, said: str) -> None:
+def test_sigterm_is_left_alone_in_a_thread_or_beside_a_handler(host: Host, program: str, said: str) -> None:
     """Only the main thread may set one, and the program's own stays."""
     with host.running("-c", f"import quorate, signal, threading; {program}", under=CONTAINER) as main:
         assert main.wait() == 0

@@ -163,7 +163,7 @@ def test_metrics(shared: Cluster) -> None:
         ("PUT", "/v1/kv/" + "k" * 5_000, 413),
     ],
 )
-def test_what_makes_no_sense_is_said(shared: Cluster, method: str, path: str, expected: int) -> None:
+def test_bad_http_requests_get_json_errors(shared: Cluster, method: str, path: str, expected: int) -> None:
     """A wrong request has its status code and a JSON body that says what is wrong."""
     status, body = http(shared.servers[0], method, path, b"v" if method in ("PUT", "POST") else None)
 

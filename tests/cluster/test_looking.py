@@ -100,7 +100,7 @@ def test_a_bundle_has_every_server_and_no_secret(cluster: Cluster, tmp_path: Pat
         kept.close()
 
 
-def test_a_bundle_of_nobody(tmp_path: Path) -> None:
+def test_debug_bundle_without_a_server_exits_3(tmp_path: Path) -> None:
     """Exit code 3, one line, no file."""
     outcome = run("debug", "bundle", str(tmp_path / "b"), "--address", "127.0.0.1:1", "--timeout", "10")
     assert (outcome.code, list(tmp_path.iterdir())) == (3, [])

@@ -38,7 +38,7 @@ def saved(server, path):
 
 
 @pytest.mark.slow
-def test_a_state_is_taken_back(cluster, tmp_path):
+def test_restore_replaces_a_large_custom_state(cluster, tmp_path):
     """It is larger than a command may be."""
     server, file = start(cluster), tmp_path / "backup"
     names = [letter * 250_000 for letter in (b"a", b"b", b"c", b"d", b"e")]

@@ -135,7 +135,7 @@ async def test_keys_and_values_of_other_types_are_refused() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), float("inf"), 1e300])
-async def test_a_time_that_is_none(timeout_s: float) -> None:
+async def test_invalid_timeout_raises_before_sending(timeout_s: float) -> None:
     """Nothing is sent that nobody could wait for."""
     with pytest.raises(ValueError, match="timeout_s is seconds, more than 0"):
         Client(timeout_s=timeout_s)

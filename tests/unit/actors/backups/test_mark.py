@@ -104,7 +104,7 @@ def test_the_owner_writes_its_new_key_into_the_mark():
         (evolve(OLD, cluster_id="cccccccc", term=9, servers=("s4",)), BOTH, "belongs to cluster aaaaaaaa"),
     ],
 )
-def test_a_stale_mark_is_still_refused(me, backups, why):
+def test_an_unfit_claimant_is_refused_even_a_stale_mark(me, backups, why):
     """Waiting longer would not help."""
     with pytest.raises(MarkRefusedError, match=why) as refusal:
         take(me, backups=backups)

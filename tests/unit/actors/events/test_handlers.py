@@ -70,7 +70,7 @@ def test_a_command_is_split_as_a_shell_would_and_no_shell_runs_it() -> None:
         ("PATH=/bin run", "'PATH' is no event"),
     ],
 )
-def test_what_makes_no_sense_is_said(text: str, why: str) -> None:
+def test_a_malformed_handler_is_refused_with_the_reason(text: str, why: str) -> None:
     """Before the server starts, with the words that are known."""
     with pytest.raises(HandlerError, match=why):
         parse_handler(text)

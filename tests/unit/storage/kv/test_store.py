@@ -277,7 +277,7 @@ class TestHostileBytes:
             get("k"),  # a query is no command
         ],
     )
-    def test_clever_bytes(self, data: bytes) -> None:
+    def test_malformed_commands_change_nothing(self, data: bytes) -> None:
         store = KeyValueStore()
 
         assert code(apply(store, data)) in ("bad_request", "conflict")

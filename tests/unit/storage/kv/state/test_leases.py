@@ -102,7 +102,7 @@ def test_a_lease_that_is_not_there_holds_nothing(leased: KeyValueStore) -> None:
     assert leased.revision == revision
 
 
-def test_what_cannot_be_had(leased: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grant_refuses_bad_ttls_and_too_many_leases(leased: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """Limits on time and number."""
     for ttl_ms in (TTL_MIN_MS - 1, TTL_MAX_MS + 1, -1):
         assert code(apply(leased, grant(ttl_ms))) == "bad_request"

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from quorate.replicated.queues import FailedItem, Queue
     from quorate.replicated.workers.consumers import consume
     from quorate.replicated.workers.singletons import singleton
-    from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
+    from quorate.sync_client import AnyClient, SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
     from storage.kv.messages.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
     from storage.state_machine import StateMachine, Timed, frozen_view
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AddressError",
     "Answered",
+    "AnyClient",
     "BadRequest",
     "CallLimits",
     "Change",
@@ -205,7 +206,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.replicated import methods
 
         return methods
-    if name.startswith("Sync"):
+    if name == "AnyClient" or name.startswith("Sync"):
         from quorate import sync_client
 
         return sync_client

@@ -16,7 +16,7 @@ from weakref import WeakSet, ref
 from quorate.client import Client
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.settings.destination import Destination
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import Watch
 from storage.kv.messages.protocol import Changes
 from transport.client.blocking import CLOSED, ClientThread
@@ -29,22 +29,22 @@ from transport.system.forks import notice_fork
 T = TypeVar("T")
 
 
-def async_client(client: Client | SyncClient) -> Client:
+def async_client(client: AnyClient) -> Client:
     """The client itself, or the one that a SyncClient runs in this process.  The first use starts that one."""
     return client._thread().client if isinstance(client, SyncClient) else client
 
 
-def timeout_of(client: Client | SyncClient) -> float:
+def timeout_of(client: AnyClient) -> float:
     """The seconds that a call may take, unless it has a timeout of its own."""
     return client._timeout_s
 
 
-def connection_of(client: Client | SyncClient) -> object:
+def connection_of(client: AnyClient) -> object:
     """A value that stays equal until the client connects anew.  It keeps nothing alive."""
     return ref(async_client(client)._calls)
 
 
-def has_own_server(client: Client | SyncClient) -> bool:
+def has_own_server(client: AnyClient) -> bool:
     """Whether the client is connected to a server on this host, in a cluster of several."""
     return bool(async_client(client)._own_reads.address)
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeAlias, TypeVar
 
 from quorate.client import Client
 from quorate.key_value import KeyValue
@@ -150,6 +150,10 @@ class SyncClient(BlockingClient[Client]):
     def holder(self, name: str) -> Found | None:
         """The key of a lock's holder, or None.  Its `value` is the holder's, and its `revision` the fencing token."""
         return run_at_once(holder_of(KeyValue(_Machine(self)), name))
+
+
+AnyClient: TypeAlias = Client | SyncClient
+"""Either client, for annotations and `isinstance`.  It covers those of `hosted` and `quorate.testing` too."""
 
 
 class SyncKeyValue:

@@ -34,7 +34,7 @@ SECTIONS: Final = {
     "Queues": "Queue consume FailedItem",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
-    "Clients": "Client KeyValue Watch Lease Lock CallLimits ClusterKey",
+    "Clients": "Client AnyClient KeyValue Watch Lease Lock CallLimits ClusterKey",
     "Clients without asyncio": "SyncClient SyncKeyValue SyncWatch SyncLease SyncLock",
     "Transactions": "Compare Op Put Delete Get Answered",
     "Results": "Found Page Stale Update Change Leased",
@@ -105,6 +105,14 @@ def _entry(name: str) -> Iterator[str]:
             yield from _callable(module, name, ast.unparse(node.value.func))
         else:
             yield _code(f"{name} = {ast.unparse(node.value)}")
+            yield _markdown(_alias_docstring(module, node))
+
+
+def _alias_docstring(module: str, alias: ast.AnnAssign) -> str:
+    """The string that follows an alias in its module, or ""."""
+    source = (ROOT / f"{module.replace('.', '/')}.py").read_text("utf-8")
+    following = [node for node in ast.parse(source).body if node.lineno > alias.lineno]
+    return ast.get_docstring(ast.Module(following, [])) or ""
 
 
 def _callable(module: str, name: str, kind: str) -> Iterator[str]:

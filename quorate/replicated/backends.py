@@ -24,7 +24,7 @@ from quorate.replicated.following.change_feed import until_changed
 from quorate.replicated.following.stale import read_stale, read_stale_async
 from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient
 from transport.client.blocking import CLOSED
 from transport.client.errors import OutcomeUnknown, Unreachable
 from transport.protocol import Stale
@@ -54,8 +54,8 @@ _BODIES: Final[ContextVar[tuple[ref[LoopBody], ...]]] = ContextVar("quorate_loop
 class _Backend:
     """The client and the prefix of an instance."""
 
-    def __init__(self, client: Client | SyncClient, prefix: str) -> None:
-        if not isinstance(client, Client | SyncClient):
+    def __init__(self, client: AnyClient, prefix: str) -> None:
+        if not isinstance(client, AnyClient):
             raise TypeError(f"on() takes a Client or a SyncClient, not {type(client).__name__}")
         self.client = client
         self.prefix = prefix
@@ -159,7 +159,7 @@ class MemoryBackend(_Backend):
         return Stale(self._run(query, as_client=False).value, 0.0)
 
 
-def backend_for(client: Client | SyncClient, prefix: str) -> Backend:
+def backend_for(client: AnyClient, prefix: str) -> Backend:
     """Where a client's calls to the instance with this prefix go."""
     if isinstance(client, MemoryClient | AsyncMemoryClient):
         return MemoryBackend(client, prefix)

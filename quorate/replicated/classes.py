@@ -13,7 +13,6 @@ from contextlib import suppress
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
-from quorate.client import Client
 from quorate.memory import client_in_real_time
 from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.containers import Table
@@ -21,7 +20,7 @@ from quorate.replicated.encoding.layout import instance_prefix, path_segment
 from quorate.replicated.fields import Field, make_field
 from quorate.replicated.methods import Method
 from quorate.replicated.rows import ABSENT
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient
 
 T = TypeVar("T", bound="Replicated")
 
@@ -64,7 +63,7 @@ class Replicated:
         raise TypeError(f"{name} has no state of its own; use {name}.on(client), or {name}.in_memory() in a test")
 
     @classmethod
-    def on(cls, client: Client | SyncClient | Replicated, instance: str = "default") -> Self:
+    def on(cls, client: AnyClient | Replicated, instance: str = "default") -> Self:
         """The object in a client's cluster.  This makes no request, and threads and tasks can share the result.
 
         client: a replicated object stands for its own client, so a method can write `Room.on(self, "lobby")`.

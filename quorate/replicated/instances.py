@@ -18,7 +18,7 @@ from quorate.replicated.classes import Replicated
 from quorate.replicated.encoding.layout import RESERVATIONS_KEY, instance_of, path_segment
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import key_bytes, prefix_span
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
@@ -46,11 +46,11 @@ class _ListInstances:
     client: as for `on`.
     """
 
-    def __call__(self, cls: type[Replicated], client: Client | SyncClient | Replicated) -> list[str]:
+    def __call__(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
         backend, query = _listing(cls, client)
         return backend.run(query).value
 
-    async def aio(self, cls: type[Replicated], client: Client | SyncClient | Replicated) -> list[str]:
+    async def aio(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
         """The same from asyncio."""
         backend, query = _listing(cls, client)
         return (await backend.run_async(query)).value
@@ -98,7 +98,7 @@ def _refuse_in_method(function: str) -> None:
         raise TypeError(f"{function} cannot be a part of a transaction; call it outside of commands and queries")
 
 
-def _listing(cls: object, client: Client | SyncClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
+def _listing(cls: object, client: AnyClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
     _refuse_in_method("list_instances")
     if not (isinstance(cls, type) and issubclass(cls, Replicated)):
         raise TypeError(f"list_instances takes a class that derives from Replicated, not {cls!r:.80}")

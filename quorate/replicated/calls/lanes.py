@@ -20,12 +20,11 @@ from time import monotonic
 from types import MethodType
 from typing import Any, Final
 
-from quorate.client import Client
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Call, Clock, Leave
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import BlockingLink, LoopLink
-from quorate.sync_client import SyncClient, run_at_once
+from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.util.interrupts import is_from_signal
 
@@ -165,7 +164,7 @@ class LoopLane(_Lane):
         self._drivers: set[asyncio.Task[None]] = set()
         self._next_tick = 0.0
 
-    def join(self, client: Client | SyncClient, call: Call) -> asyncio.Future[None]:
+    def join(self, client: AnyClient, call: Call) -> asyncio.Future[None]:
         """Queue a call; the future is done when it has an ending. Its task then takes it out of `open_calls`."""
         ended: asyncio.Future[None] = self._loop.create_future()
         call.wake = MethodType(_resolve, ended)  # one object, where a closure has three
@@ -177,12 +176,12 @@ class LoopLane(_Lane):
             self._tick_soon(client)
         return ended
 
-    def _start_driver(self, client: Client | SyncClient) -> None:
+    def _start_driver(self, client: AnyClient) -> None:
         if self._waiting and (cache := self._take()):
             self._drivers = {task for task in self._drivers if not task.done()}
             self._drivers.add(self._loop.create_task(self._drive(client, cache), name="quorate calls"))
 
-    async def _drive(self, client: Client | SyncClient, cache: Cache) -> None:
+    async def _drive(self, client: AnyClient, cache: Cache) -> None:
         calls: list[Call] = []
         try:
             while self._next_batch(cache, calls := []):
@@ -208,11 +207,11 @@ class LoopLane(_Lane):
                 raise
             self._start_driver(client)
 
-    def _tick_soon(self, client: Client | SyncClient) -> None:
+    def _tick_soon(self, client: AnyClient) -> None:
         self._next_tick = monotonic() + 0.9 * _TICK_S  # a timer may ring a little early
         self._loop.call_later(_TICK_S, self._tick, client)
 
-    def _tick(self, client: Client | SyncClient) -> None:
+    def _tick(self, client: AnyClient) -> None:
         if self.open_calls and monotonic() >= self._next_tick:
             self._tick_soon(client)
         self._start_driver(client)

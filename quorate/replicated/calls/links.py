@@ -18,7 +18,7 @@ from quorate.key_value import result_of
 from quorate.replicated.calls.call import Call
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.transactions.store_source import finish_builds
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient, SyncClient
 from storage.kv.messages.commit_protocol import Fetched, Unindexed
 from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
@@ -89,7 +89,7 @@ class Link(ABC):
 class LoopLink(Link):
     """A link that never blocks the running loop, and needs no thread."""
 
-    def __init__(self, client: Client | SyncClient, calls: list[Call]) -> None:
+    def __init__(self, client: AnyClient, calls: list[Call]) -> None:
         super().__init__(async_client(client), calls)
         self._is_on_own_loop = self._client is not client
 

@@ -20,7 +20,6 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
-from quorate.client import Client
 from quorate.internals import connection_of, timeout_of
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Call, Clock, Guard, Leave, Outcome, is_in_method
@@ -29,7 +28,7 @@ from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.lanes import LoopLane, ThreadLane
 from quorate.replicated.calls.links import BlockingLink, LoopLink, StoreLink, ThreadLink
 from quorate.replicated.transactions.transaction import Transaction
-from quorate.sync_client import SyncClient, run_at_once
+from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
 from transport.system.greenlets import hub_of_caller
 from transport.util.interrupts import has_interrupted
@@ -54,10 +53,10 @@ class _Lanes:
         """Queries have lanes of their own: they need a fetch that commands can do without, and wait for no commit."""
 
 
-_lanes: WeakKeyDictionary[Client | SyncClient, _Lanes] = WeakKeyDictionary()
+_lanes: WeakKeyDictionary[AnyClient, _Lanes] = WeakKeyDictionary()
 
 
-def runner_of(client: Client | SyncClient) -> Runner:
+def runner_of(client: AnyClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
     if is_in_method.get() and not has_interrupted(Call.run.__code__):
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
@@ -73,7 +72,7 @@ def runner_of(client: Client | SyncClient) -> Runner:
 class Runner(Struct):
     """Runs methods as transactions. scope: the prefix of the instance's keys."""
 
-    _client: Client | SyncClient
+    _client: AnyClient
     _lanes: _Lanes
 
     def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:

@@ -15,7 +15,7 @@ from typing import ClassVar, Self
 from quorate.client import Client
 from quorate.internals import async_client, loop_of
 from quorate.replicated.calls.client_loop import call_soon, wait_for
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient, SyncClient
 from transport.client.errors import Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
@@ -29,7 +29,7 @@ class Background(ABC):
     _NOUN: ClassVar[str]
     """What that makes, such as "consumer"."""
 
-    def __init__(self, client: Client | SyncClient) -> None:
+    def __init__(self, client: AnyClient) -> None:
         self._client = client
         self._ended: Future[None]
         self._ask_to_stop: Callable[[], None]

@@ -24,7 +24,7 @@ from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
 from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_of
 from quorate.replicated.transactions.transaction import Pending, Transaction
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Ending
 from storage.kv.state.claims import Name, state_prefix
@@ -68,7 +68,7 @@ class Job(ClaimFence):
 class Handler:
     """A program's handler. Raises TypeError for one that cannot work."""
 
-    def __init__(self, function: Callable[[Any], object], client: Client | SyncClient) -> None:
+    def __init__(self, function: Callable[[Any], object], client: AnyClient) -> None:
         self._function, self._client = function, client
         inner, self._args, self._kwargs = function, tuple[Any, ...](), dict[str, Any]()
         if isinstance(function, partial):

@@ -23,7 +23,7 @@ from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.workers.background import Background
-from quorate.sync_client import SyncClient
+from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError, Unreachable
 from transport.system.greenlets import hub_of_caller, thread_starter
 from transport.telemetry.logs import logger
@@ -59,10 +59,8 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
 
     _NAME = _NOUN = "singleton"
 
-    def __init__(
-        self, client: Client | SyncClient, name: str, work: Callable[[], object], *, ttl_s: float = 10.0
-    ) -> None:
-        if not isinstance(client, Client | SyncClient):
+    def __init__(self, client: AnyClient, name: str, work: Callable[[], object], *, ttl_s: float = 10.0) -> None:
+        if not isinstance(client, AnyClient):
             raise TypeError(f"singleton takes a Client or a SyncClient first, not {type(client).__name__}")
         check_key(name)
         check_name(name)

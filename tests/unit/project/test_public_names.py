@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.testing import MemoryClient
 from tests.unit.project.sources import PACKAGES, ROOT
 
 PUBLIC = {name: getattr(quorate, name) for name in quorate.__all__}
@@ -99,6 +100,12 @@ def test_the_types_of_arguments_results_and_fields_can_be_imported(name: str) ->
     }
 
     assert missing == set()
+
+
+def test_any_client_covers_both_clients_and_the_one_in_memory() -> None:
+    """A program's helper takes whichever its caller has."""
+    assert typing.get_args(quorate.AnyClient) == (quorate.Client, quorate.SyncClient)
+    assert issubclass(MemoryClient, quorate.AnyClient)
 
 
 def test_help_names_the_public_package() -> None:

@@ -15,7 +15,7 @@ from quorate.client import Client
 from quorate.errors import LeaseLost
 from quorate.internals import async_client
 from quorate.memory import AsyncMemoryClient, MemoryClient, is_lost_in, memory_of
-from quorate.replicated.calls.call import CLAIM_LOST, Outcome
+from quorate.replicated.calls.call import CLAIM_LOST, LOCK_LOST, Outcome
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.calls.costs import is_counted
 from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
@@ -140,7 +140,7 @@ class MemoryBackend(_Backend):
             if is_here and not self._memory.revision_of(fence.guard.key):
                 raise LeaseLost(CLAIM_LOST)
         elif guard and fence and is_lost_in(self._memory, fence.lock):
-            raise LeaseLost("the lock of this call is not held any more; nothing was written")
+            raise LeaseLost(LOCK_LOST)
 
     async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """The same as `run`, but other tasks go first, as with a cluster.  A loop that polls would starve them."""

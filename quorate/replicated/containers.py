@@ -26,8 +26,8 @@ K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
 
-_TTL_MAX_S: Final = 3_660 * 86_400
-"""A Unix time that is given by mistake is above this."""
+DURATION_MAX_S: Final = 3_660 * 86_400
+"""The longest TTL or delay. A Unix time that is given by mistake is above this."""
 
 
 class Container:
@@ -255,9 +255,9 @@ def _ttl_ms(ttl_s: object, label: str) -> int:
     if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float):
         hint = "; write its total_seconds()" if isinstance(ttl_s, timedelta) else ""
         raise TypeError(f"{label}.set takes a number of seconds or None as ttl_s, not {ttl_s!r:.80}{hint}")
-    if not 0 < ttl_s <= _TTL_MAX_S:
+    if not 0 < ttl_s <= DURATION_MAX_S:
         raise ValueError(
-            f"{label}.set takes a ttl_s above 0 and up to {_TTL_MAX_S:,} (10 years), not {ttl_s!r:.80}; "
+            f"{label}.set takes a ttl_s above 0 and up to {DURATION_MAX_S:,} (10 years), not {ttl_s!r:.80}; "
             "give None for a row that never expires, or delete the row"
         )
     return max(1, round(ttl_s * 1000))

@@ -12,7 +12,7 @@ from itertools import count, islice
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
-from quorate.replicated.containers import Container
+from quorate.replicated.containers import DURATION_MAX_S, Container
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import Rows
 from quorate.replicated.transactions.transaction import prefix_end
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 V = TypeVar("V")
 
-_DELAY_MAX_S: Final = 3_660 * 86_400
-"""A Unix time that is given by mistake is above this."""
 
 _numbers: Final = count()
 
@@ -205,6 +203,6 @@ def delay_ms_of(seconds: object, what: str) -> int:
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         hint = "; write its total_seconds()" if isinstance(seconds, timedelta) else ""
         raise TypeError(f"{what} is a number of seconds, not {seconds!r:.80}{hint}")
-    if not 0 <= seconds <= _DELAY_MAX_S:
-        raise ValueError(f"{what} is from 0 to {_DELAY_MAX_S:,} seconds (10 years), not {seconds!r:.80}")
+    if not 0 <= seconds <= DURATION_MAX_S:
+        raise ValueError(f"{what} is from 0 to {DURATION_MAX_S:,} seconds (10 years), not {seconds!r:.80}")
     return ceil(round(seconds * 1_000, 6))

@@ -35,6 +35,7 @@ T = TypeVar("T")
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
 
+LOCK_LOST: Final = "the lock of this call is not held any more; nothing was written"
 CLAIM_LOST: Final = "the handler that makes this call does not have its item any more; nothing was written"
 
 is_in_method: Final = ContextVar("is_in_method", default=False)
@@ -266,7 +267,7 @@ class Call:
         if guard.revision is not None:
             transaction.get(guard.key)
             if not 0 < guard.revision == snapshot.row(guard.key)[1]:
-                raise LeaseLost("the lock of this call is not held any more; nothing was written")
+                raise LeaseLost(LOCK_LOST)
         elif not self.was_turned_back and guard.key not in transaction.pending.writes:
             transaction.held = guard.key  # saves a fetch
         elif not transaction.count(guard.key, guard.key + "\0"):

@@ -8,11 +8,11 @@ from typing import Final
 from quorate.errors import StoreFull
 from quorate.replicated.calls.call import Call, Leave
 from quorate.replicated.calls.links import IndexUnready, Link, decoded
-from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, Unindexed
-from storage.kv.messages.protocol import Changed, Put, encode
+from storage.kv.messages.protocol import Changed, encode
 from transport.client.errors import Refused
 from transport.protocol import ForStore
 
@@ -20,11 +20,6 @@ _SCAN_S: Final = 2.0
 """For so long runs do without an index, before one asks for it again."""
 _POLL_MIN_S: Final = 0.01
 _POLL_MAX_S: Final = 0.25
-
-
-def definition_put(index: StoredIndex) -> ForStore:
-    """The command that makes the servers keep an index."""
-    return ForStore(encode(Put(index.key, index.definition.value)))
 
 
 async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answer: Unindexed) -> None:

@@ -78,8 +78,7 @@ class Runner(Struct):
     def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
         client = self._client
-        if not isinstance(client, SyncClient):
-            raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
+        assert isinstance(client, SyncClient), "the backend has refused a Client"
         call = Call(method, guard, timeout_of(client), Clock())
         lane_of = self._lanes.of_queries if call.is_query else self._lanes.of_commands
         lane: ThreadLane = lane_of(ThreadLane, scope, hub_of_caller())

@@ -15,10 +15,9 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 import msgspec.inspect
 
-from quorate.replicated.encoding.values import SCALARS, ValueCodec, field_names, to_json
+from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, ValueCodec, field_names, to_json
 
 _SEQUENCES = (list, tuple, set, frozenset, deque)
-_COLLECTIONS = (dict, *_SEQUENCES)
 
 parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 """The tree of some JSON.  A number keeps all its digits."""
@@ -90,7 +89,7 @@ def parts_of(value: Any) -> list[Any]:
             for name in names:
                 if _has_parts(type(item := getattr(part, name, None))):
                     found.append(item)
-        elif isinstance(part, _COLLECTIONS):
+        elif isinstance(part, COLLECTIONS):
             items = part.values() if isinstance(part, dict) else part
             kinds: set[Any] = set(map(type, items))
             if len(kinds) == 1 and _deep_fields(*kinds) == ():
@@ -120,7 +119,7 @@ def has_objects(value: Any, objects: list[Any]) -> bool:
 
 
 def _can_have_parts(kind: Any) -> bool:
-    return issubclass(kind, _COLLECTIONS) or field_names(kind) is not None
+    return issubclass(kind, COLLECTIONS) or field_names(kind) is not None
 
 
 _has_parts: Callable[[Any], bool] = lru_cache(maxsize=1024)(_can_have_parts)

@@ -27,7 +27,7 @@ SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _FAILURES = (msgspec.MsgspecError, TypeError, ValueError, ArithmeticError, RecursionError)
 _EXACT = frozenset({str, int, bytes, type(None)})
 _SEQUENCES = (list, tuple, deque)
-_COLLECTIONS = (dict, set, frozenset, *_SEQUENCES)
+COLLECTIONS = (dict, set, frozenset, *_SEQUENCES)
 _MISSING = msgspec.UNSET
 
 _Place = tuple[Any, Any, Any]
@@ -168,7 +168,7 @@ def _check_same(value: Any, back: Any, place: _Place) -> None:
                 _check_same(mine, theirs, (place, back, name))
         if all_attributes is None or not all_attributes.issuperset(getattr(value, "__dict__", ())):
             _check_attributes(value, back, place)
-    elif isinstance(value, _COLLECTIONS):
+    elif isinstance(value, COLLECTIONS):
         _check_collection(value, back, place)
     elif not _is_same_leaf(value, back):
         raise _changed(value, back, place)
@@ -183,7 +183,7 @@ def _check_conversion(value: Any, back: Any, place: _Place) -> None:
         is_allowed = _generic_origin(value) is _generic_origin(back)
     elif isinstance(value, type(back)):
         is_allowed = bool(_declared_types(place))
-    elif isinstance(value, _COLLECTIONS):
+    elif isinstance(value, COLLECTIONS):
         is_allowed = isinstance(back, kind) or (value == back and not isinstance(value, tuple))
     else:
         is_allowed = not (isinstance(value, Enum) and isinstance(back, Enum))
@@ -198,7 +198,7 @@ def _generic_origin(record: Any) -> Any:
 
 def _check_collection(value: Any, back: Any, place: _Place) -> None:
     _check_items(value, back, place)
-    if type(value) not in _COLLECTIONS:
+    if type(value) not in COLLECTIONS:
         _check_attributes(value, back, place)
 
 
@@ -351,7 +351,7 @@ def _changed(value: Any, back: Any, place: _Place, hint: str = "") -> TypeError:
     path = ""
     while place[0] is not None:
         place, holder, step = place
-        path = ("[...]" if isinstance(holder, _COLLECTIONS) else f".{step}") + path
+        path = ("[...]" if isinstance(holder, COLLECTIONS) else f".{step}") + path
     return TypeError(f"{value!r:.80} would be read back as {back!r:.80} - at `${path}`{hint}")
 
 

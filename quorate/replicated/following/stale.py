@@ -18,11 +18,10 @@ from quorate.errors import Compacted
 from quorate.internals import copies_of
 from quorate.key_value import check_key, result_of
 from quorate.replicated.calls.client_loop import submit, wait_for
-from quorate.replicated.calls.index_builds import definition_put
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.replicated.following.local_copy import View, load, open_view
-from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import fetch_of
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows

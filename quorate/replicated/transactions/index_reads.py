@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
 from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.protocol import Put, encode
+from transport.protocol import ForStore
 
 if TYPE_CHECKING:
     from quorate.replicated.transactions.transaction import Transaction
@@ -54,6 +56,11 @@ class StoredIndex:
 def stored_index(definition: Definition, table: str) -> StoredIndex:
     """The index of the table with this prefix."""
     return StoredIndex(table, definition, definition.key(table))
+
+
+def definition_put(index: StoredIndex) -> ForStore:
+    """The command that makes the servers keep an index."""
+    return ForStore(encode(Put(index.key, index.definition.value)))
 
 
 class Overlay:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from itertools import islice
 
 from quorate.key_value import result_of
-from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.transaction import Transaction, encode_commit
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import Fetched, IndexFetch, PageRequest, Rows, Unindexed
 from storage.kv.messages.keys import key_bytes, key_text
-from storage.kv.messages.protocol import Changed, Put, decode_result, encode
+from storage.kv.messages.protocol import Changed, decode_result, encode
 from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
@@ -51,14 +51,14 @@ class StoreSource:
         answer = decode_result(self.store.read(query))
         if isinstance(answer, Unindexed) and answer.state != "unavailable":
             if answer.state == "missing":
-                self.store.apply(encode(Put(index.key, index.definition.value)))
+                self.store.apply(definition_put(index))
             finish_builds(self.store)
             answer = decode_result(self.store.read(query))
         return answer.pages[0] if isinstance(answer, Fetched) else None
 
     def commit(self, transaction: Transaction) -> int:
         """Make the writes of a transaction; returns the store's revision."""
-        if not transaction.has_writes:
+        if not transaction.writes:
             return self.store.revision
         transaction.keep()
         answer = self.store.apply(encode_commit([transaction], self, self.store.revision))

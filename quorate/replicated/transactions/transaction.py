@@ -33,6 +33,7 @@ from storage.kv.messages.commit_protocol import (
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
 from storage.kv.tables.commits import added, commit_error
+from storage.kv.tables.reservations import joined
 from transport.client.errors import TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 
@@ -126,7 +127,7 @@ class Pages:
         self._size += _PAGED_ROW_BYTES * len(rows) + sum(map(len, map(itemgetter(1), rows)))
         # U+FFFD may stand for any byte, so the store can sort such a key elsewhere than Python does.
         if span and "\ufffd" not in span[0] + span[1]:
-            self._spans = _joined([*self._spans[-_PAGED_SPANS_MAX:], span])
+            self._spans = joined([*self._spans[-_PAGED_SPANS_MAX:], span])
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, None if it is absent, or else _UNKNOWN."""
@@ -177,11 +178,6 @@ class Transaction:
         self.pages: Pages | None = None
         self.saw_pending = False
         """Whether it may have read a write of an earlier transaction."""
-
-    @property
-    def has_writes(self) -> bool:
-        """Whether it needs a commit."""
-        return bool(self.writes)
 
     def has_read(self, key: str) -> bool:
         """Whether a change of this key could change what it has read."""
@@ -526,7 +522,7 @@ def encode_commit(
     commit.absent.extend(absent)
     if spans:
         ordered = sorted(scanned)
-        for start, end in _joined(spans):
+        for start, end in joined(spans):
             commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
     for start, end in counted:
         commit.counts.append((start, end, source.count(start, end)))
@@ -559,17 +555,6 @@ def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
     timed = TimedCommit(**asdict(commit))
     timed.claims.extend(claims)
     return timed
-
-
-def _joined(spans: list[Range]) -> list[Range]:
-    """The same keys in ranges that do not overlap."""
-    joined: list[Range] = []
-    for start, end in sorted(spans):
-        if joined and start <= joined[-1][1]:
-            joined[-1] = joined[-1][0], max(end, joined[-1][1])
-        elif start < end:
-            joined.append((start, end))
-    return joined
 
 
 def _sum(key: str, value: bytes | None, amount: int) -> bytes:

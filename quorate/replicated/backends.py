@@ -36,7 +36,7 @@ LAST_WRITE: Final = ContextVar("quorate_last_write", default=0)
 
 
 class LoopBody:
-    """What the commands came to in one pass of a loop over a watch, also those in the tasks that it has started.
+    """Records whether one pass of a loop over a watch, or a task that it has started, may have written.
 
     Such a task has a copy of the loop's context, so it can change this object, but not the loop's LAST_WRITE.
     """

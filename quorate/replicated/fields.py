@@ -111,7 +111,7 @@ def make_field(owner: type, name: str, annotation: Any, default: Any) -> Field:
 
 
 def _indexes_of(owner: type, name: str) -> Declared:
-    """Those that a class and its bases declare for a table. The methods of a base rely on its own."""
+    """The indexes that a class and its bases declare for a table. A base's methods still need that base's indexes."""
     found: Declared = {}
     for base in reversed(owner.__mro__):
         member = vars(base).get(name)

@@ -31,7 +31,7 @@ _Claim: TypeAlias = tuple[str, Any, str | None, bool]
 
 
 class RunIndex:
-    """One index in one run."""
+    """An index that includes this run's uncommitted writes."""
 
     __slots__ = ("_codec", "_keys", "_own", "_reuses", "_rows", "_rows_seen", "_settled", "_values", "layout", "stored")
 
@@ -150,7 +150,7 @@ class RunIndex:
             self.check({key: self._rows.value(key) for key in written})
 
     def _note(self, key: str) -> None:
-        """Put a row of the run where it is now."""
+        """Move one of the run's rows to the place in the index that its present value has."""
         value = self._values[key] = self._value(key)
         self._own.set(key, self._entry(value))
         self._settled.discard(key)
@@ -276,7 +276,7 @@ class IndexedTable(Table[K, V]):
     _key: str
     _layouts: dict[tuple[str, ...], IndexLayout]
     _indexes: dict[tuple[str, ...], RunIndex]
-    """Those that the run has used, and in a command all unique ones."""
+    """The indexes that the run has used, and in a command all unique ones."""
 
     def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
         """The index on these attributes."""

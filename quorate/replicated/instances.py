@@ -128,7 +128,7 @@ def _names(prefix: str, transaction: Transaction) -> list[str]:
 
 
 class _Deletion:
-    """The steps of the store's delete of a range.  A block around a request tells what its failure means."""
+    """Deletes an instance's keys in steps.  Its `with` turns a failure after the first step into OutcomeUnknown."""
 
     def __init__(self, instance: Replicated) -> None:
         _refuse_in_method("delete_instance")

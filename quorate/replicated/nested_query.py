@@ -58,7 +58,7 @@ def _parts(value: Any) -> list[Any]:
 
 
 def _json_of(value: Any) -> bytes | None:
-    """None if it has no JSON: an argument need not be data, and a command may yet complete a row."""
+    """A value's JSON, or None if it has none: an argument need not be data, and a row may still be incomplete."""
     try:
         return to_json(value)
     except Exception:

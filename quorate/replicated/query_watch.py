@@ -44,7 +44,7 @@ class QueryWatch(Generic[R]):
 
 
 class _News:
-    """Picks the answers that are news to one loop."""
+    """Picks the answers to yield to one loop, and skips repeated ones."""
 
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher

@@ -53,7 +53,7 @@ class Rows:
     classes: dict[str, set[type]] | None = None
     """The classes through which the run has reached each instance, once it has called through a handle."""
     indexes: Mapping[tuple[str, ValueCodec], dict[tuple[str, ...], RunIndex]] = MappingProxyType({})
-    """Those of each table that the run has used, by their attributes."""
+    """The indexes of each table that the run has used, by their attributes."""
 
     def __init__(
         self, transaction: Transaction, scope: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
@@ -177,12 +177,12 @@ class Rows:
         return key in self._rows
 
     def value(self, key: str) -> Any:
-        """That object, or ABSENT."""
+        """The run's object for a row; ABSENT if the run has deleted the row or does not hold it."""
         row = self._rows.get(key)
         return ABSENT if row is None else row.value
 
     def keys_after(self, first: int) -> list[str]:
-        """The keys that the run holds, without so many that came first."""
+        """The keys of the run's rows in the order of their first use, skipping the first `first`."""
         return [*islice(reversed(self._rows), len(self._rows) - first)][::-1]
 
     def held(self) -> Iterator[tuple[str, Any]]:

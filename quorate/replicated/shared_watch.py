@@ -71,7 +71,7 @@ class Answer:
         return self._changed
 
     def release(self, holder: object) -> None:
-        """Let go of it."""
+        """Remove a holder, and stop watching for changes after the last one."""
         self.holders.discard(holder)
         if not self.holders and self._changed and self.pid == os.getpid():
             self._changed.cancel()
@@ -167,7 +167,7 @@ class Watcher(ABC):
         return answer
 
     def close(self) -> None:
-        """The loop has ended."""
+        """Release the last answer and leave the shared query, at the end of the loop."""
         self._hold(None)
         self._leave()
 
@@ -211,7 +211,7 @@ class Watcher(ABC):
             run.over.cancel()
 
     def _join(self) -> _SharedQuery | None:
-        """Each run looks anew, since arguments, context variables and stand-ins may change while a loop goes on."""
+        """Join the watchers of equal queries.  Each run does, since arguments, variables and stand-ins may change."""
         identity = self._identity()
         if self._shared is None or self._shared.identity != identity:
             self._leave()
@@ -239,7 +239,7 @@ class Watcher(ABC):
 
     @abstractmethod
     def _home(self) -> object:
-        """Watchers share only with those of the same home, since another event loop may be blocked or stopped."""
+        """The watcher's event loop, or None.  Runs are shared only within one, since another may be blocked."""
 
     @abstractmethod
     async def _run(self) -> Outcome[Any]: ...
@@ -271,7 +271,7 @@ class ThreadWatcher(Watcher):
     """The watcher of a `for`.  Its coroutines block their thread, and so end in one step."""
 
     def close(self) -> None:
-        """The loop has ended, and may have been the last reason for a thread in uWSGI's master."""
+        """Close the watcher, and let idle client threads end: uWSGI's master must have none when it forks."""
         super().close()
         rest_loops()
 
@@ -325,7 +325,7 @@ def identity_of(handle: Any, method: object, args: tuple[Any, ...], kwargs: dict
 
 
 class _Same:
-    """Stands for one object, whatever that is equal to."""
+    """Wraps an object so that it is compared and hashed by identity."""
 
     def __init__(self, value: object) -> None:
         self._value = value

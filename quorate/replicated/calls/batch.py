@@ -103,7 +103,7 @@ class Batch:
                 call.end(error=error if call.is_sent else unsent)
 
     async def _split(self, error: ClientError) -> None:
-        """Find the calls that a refusal is about, by halves."""
+        """Retry each half of a refused batch, so that only the calls that cause the refusal get its error."""
         calls = self._open_calls()
         for call in self._calls:
             if call.ending is None:

@@ -101,7 +101,7 @@ class Clock(Struct, eq=False):
             self.stopped_at = 0.0
 
     def set_back(self, earlier: float) -> None:
-        """Leave out the time since an earlier reading."""
+        """Turn the clock back to an earlier reading, so that the time since does not count as waiting."""
         self._stood_s += self.now() - earlier
 
 
@@ -150,7 +150,7 @@ class Call:
     contested: str = ""
     """A key over which it lost, if that is known."""
     followers: Sequence[tuple[Invocation[Any], Guard]] = ()
-    """Those of its invocation, until a batch takes them."""
+    """The calls that its commit may take along, until a batch takes them."""
     follows: Call | None = None
     """The call after which it has to come, in the same commit."""
     _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
@@ -200,7 +200,7 @@ class Call:
         return calls
 
     def foresee(self, snapshot: Snapshot, pending: Pending) -> bool:
-        """Before the first run: miss the row at which that run would stop. False if it has to run."""
+        """Ask for the row that the method usually reads first, without running it; returns whether it has asked."""
         method = self.method
         if self.runs or self._foreseen or not isinstance(method, Invocation):
             return False
@@ -291,7 +291,7 @@ class Call:
             self.wake()
 
     def extend(self, seconds: float) -> None:
-        """Leave a wait out of its time."""
+        """Postpone the call's deadline, so that a wait does not count towards its timeout."""
         self._limit += seconds
         self.began += seconds
 

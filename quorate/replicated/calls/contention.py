@@ -76,17 +76,17 @@ class Contender:
 
     @property
     def has_just_committed(self) -> bool:
-        """Whether it calls without a break."""
+        """Whether the last commit is so recent that the client seems to call without a break."""
         return monotonic() - self._committed_at < self.step_s / 2
 
     def note_commit(self, took_s: float) -> None:
-        """Follow the duration of commits. One that waited for an election counts little."""
+        """Update the estimate of a commit's duration. It rises slowly, so that one election counts little."""
         self._committed_at = monotonic()
         self.commit_s = min(took_s, 1.25 * self.commit_s) if self.commit_s else min(took_s, _HOLD_MS / 1_000)
         self._recent_s.append(self.commit_s)
 
     def ticket(self, hold_ms: int, other_keys: list[str], *, is_eager: bool = False) -> Ticket:
-        """What asks for a reservation of this length, or gives one up if that is 0."""
+        """Build a request to reserve rows for `hold_ms`; 0 gives the reservation up."""
         # The store spaces a whole queue by this time, so a busy moment must not count.
         commit_s = min(self._recent_s, default=0) * (_SINGLE_CALL_SHARE if is_eager else 1)
         if other_keys:
@@ -105,7 +105,7 @@ class Contender:
 
 
 class Contention:
-    """The losses of one batch."""
+    """Handles the conflicts of one batch: counts its losses, reserves its rows, and waits for its turn."""
 
     def __init__(self, link: Link, contender: Contender, snapshot: Snapshot) -> None:
         self._link, self._contender, self._snapshot = link, contender, snapshot
@@ -132,7 +132,7 @@ class Contention:
         return is_current
 
     def ticket(self, runs: list[Transaction], took_s: float) -> Ticket:
-        """The ticket of a commit whose runs took so long."""
+        """Build a commit's reservation request; slower runs and more losses reserve longer."""
         for run in runs:
             if run.other_scopes and self._may_be_wide:
                 keys = {*self._other_keys, *(scope + RESERVATIONS_KEY for scope in run.other_scopes)}
@@ -262,7 +262,7 @@ def _range_of(question: Question) -> Range:
 
 
 def _note_contested(calls: list[Call], contested: list[Range]) -> None:
-    """Tell each call a contested key that it has used itself, or the start of such a range, and the others none."""
+    """Set each call's `contested` to a key that it has used in these ranges, or to "". If none has one, all stay."""
     keys = [_contested_key(call, contested) for call in calls] if contested else []
     if any(keys):
         for call, key in zip(calls, keys, strict=True):

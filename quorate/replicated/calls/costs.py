@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 SLOW_S: Final = 1.0
 MANY_LOSSES: Final = 5
 MANY_FETCHES: Final = 20
-"""In one attempt. A batch makes fewer, so a call is not blamed for the fetches of the others."""
+"""So many fetches in one attempt draw a warning. A batch makes fewer, so no call is blamed for those of others."""
 
 _log = logger("quorate.calls")
 

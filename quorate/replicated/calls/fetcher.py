@@ -48,11 +48,11 @@ class OwnServerNotes:
         return self._skips < 0
 
     def note_loss(self) -> None:
-        """A commit has lost on an old state."""
+        """Note a commit that lost after reading the own server. Each such loss makes more batches avoid that server."""
         self._skips, self._penalty = self._penalty, min(2 * self._penalty + 1, _SKIPS_MAX)
 
     def note_commit(self, pending: Pending, revision: int, *, was_unconfirmed: bool) -> None:
-        """A commit has won."""
+        """Remember a successful commit's keys for `lacks_write`, and lower the penalty if it read the own server."""
         self._commits.append((revision, sorted(pending.writes), {*pending.appended.values()}))
         if was_unconfirmed:
             self._penalty //= 2
@@ -75,7 +75,7 @@ class OwnServerNotes:
         return may
 
     def note_fetch_again(self, calls: list[Call]) -> None:
-        """These calls need a second fetch."""
+        """Remember that the methods of these calls have needed a second fetch."""
         self._fetches_again.update((call.label, _REMEMBERED_BATCHES) for call in calls)
 
 
@@ -137,7 +137,7 @@ class Fetcher:
             self._resume(calls[0])
 
     def _resume(self, call: Call) -> None:
-        """A query that has turned out to be long has made its trip already, and goes on at that revision."""
+        """Continue a long query at the fresh revision that its first batch got, which saves a trip between hosts."""
         if call.is_query and call.fresh_revision is not None:
             self._snapshot.learn(Fetch([], [], []), Fetched([], [], [], call.fresh_revision))
             self.is_fresh = True
@@ -194,7 +194,7 @@ class Fetcher:
         )
 
     async def _fetch_unconfirmed(self, calls: list[Call]) -> bool | None:
-        """Move to the own server's present; None if that is of no use."""
+        """Fetch from this host's server; returns whether the runs hold, or None if a linearizable fetch is needed."""
         snapshot = self._snapshot
         self._may_be_old = False
         if not snapshot.missed and not any(call.transaction.writes for call in calls):
@@ -209,7 +209,7 @@ class Fetcher:
         return snapshot.learn(query, answer)
 
     async def _fetch_fresh(self, calls: list[Call]) -> bool:
-        """Move to the cluster's present, in one trip between hosts."""
+        """Fetch linearizably, in one trip between hosts; returns whether the runs so far hold."""
         snapshot, query, answer = self._snapshot, self._first_query(), None
         # The leader answers sooner. But the own server has to catch up for its answer, and can then serve the rest.
         if self._has_own_server and (self.is_unconfirmed or self._cache.own.may_fetch_again(calls)):

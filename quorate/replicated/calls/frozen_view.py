@@ -23,7 +23,7 @@ _PLAIN_FETCHES: Final = 3
 
 
 class FrozenView:
-    """Sends the fetches of one batch, and asks for a view once it is long or the history has failed it."""
+    """Sends the fetches of one batch, and asks for a view once they are many or have met a compaction."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
@@ -38,13 +38,13 @@ class FrozenView:
         return bool(self._reader)
 
     def note_long_fetch(self) -> None:
-        """A method waits for the next fetch."""
+        """Count a fetch that a running method waits for, and ask for a view after a few of them."""
         self._long_fetches += 1
         if self._long_fetches > _PLAIN_FETCHES:
             self._want()
 
     async def ask_own(self, query: Fetch, consistency: str) -> Fetched | None:
-        """None also for a revision that it has not reached, or has forgotten. Errors are for the leader to give."""
+        """Fetch from this host's server; None if it is silent, lacks the revision, or answers with an error."""
         self._is_at_own |= bool(self._reader)
         result = await self._link.read_own(self._encoded(query), consistency)
         try:

@@ -40,7 +40,7 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
 
 
 async def _is_needless(link: Link, calls: list[Call], index: StoredIndex) -> bool:
-    """A query must leave no key in an instance that is misspelt, or has been deleted."""
+    """Whether only queries ask, and the table is empty. They must leave no key in a misspelt or deleted instance."""
     if not all(call.is_query for call in calls):
         return False
     count = Fetch([], [], [(index.table, prefix_end(index.table))])
@@ -48,7 +48,7 @@ async def _is_needless(link: Link, calls: list[Call], index: StoredIndex) -> boo
 
 
 async def _define(link: Link, index: StoredIndex) -> bool:
-    """False if the client may not write the definition."""
+    """Store an index's definition; returns False if the client may not write it, or the store is full."""
     try:
         decoded(await link.propose(definition_put(index)), Changed)
     except (Refused, StoreFull):

@@ -77,7 +77,7 @@ class _Lane:
         return bool(calls)
 
     def _rescue(self, calls: list[Call]) -> None:
-        """Save the calls of a batch whose driver was interrupted."""
+        """After a driver was interrupted: queue its unsent calls again, and end the sent ones with OutcomeUnknown."""
         for call in reversed(calls):
             if call.is_sent or call.ending is not None:
                 call.end(error=OutcomeUnknown("this call's commit was interrupted: it may have been applied or not"))

@@ -26,7 +26,7 @@ from transport.client.errors import BadRequest, OutcomeUnknown, Refused
 from transport.frozen_texts import NOT_A_COMMAND
 
 _REQUEST_MIN_S: Final = 0.1
-"""A commit that had no time for its answer would only make the outcome unknown."""
+"""The shortest timeout of a request. A commit without time for its answer would only make the outcome unknown."""
 
 _FETCH_ANSWERS: Final[Any] = Fetched | Unindexed
 
@@ -139,7 +139,7 @@ class StoreLink(BlockingLink):
     """A link to a store in this process, which answers as a leader on another host would."""
 
     def has_own_server(self) -> bool:
-        """Never."""
+        """False: the store stands for a leader on another host."""
         return False
 
     async def propose(self, command: bytes) -> bytes:

@@ -192,7 +192,7 @@ def omitted(record: Any, tree: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
 
 
 def unwrapped(value: Any) -> Any:
-    """A Pydantic `RootModel` is written as its one field."""
+    """The content of a Pydantic `RootModel`, which is stored in its place; any other value as it is."""
     while _is_root_model(type(value)):
         value = value.root
     return value
@@ -207,7 +207,7 @@ def _written_key(key: Any) -> str | None:
 
 
 def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
-    """Items are written in their order, unless a serializer sorts them."""
+    """The item at each index of a JSON array, even if a serializer sorted them; None if the lengths differ."""
     if len(items) != len(tree):
         return None
     try:

@@ -45,7 +45,7 @@ _RECORDS: Final = (described.StructType, described.DataclassType, described.Type
 
 
 def declared(unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tuple[str, ...]]) -> Declared:
-    """The arguments of `Table(...)`."""
+    """Check the arguments of `Table(...)`, and return the indexes that they declare."""
     found: Declared = {}
     for argument, given in (("index", index), ("unique", unique)):
         # A tuple could mean one index or several.

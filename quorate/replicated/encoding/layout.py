@@ -22,7 +22,7 @@ from msgspec import convert
 from quorate.replicated.encoding.values import real_class
 
 RESERVATIONS_KEY = "~turns"
-"""Follows an instance's prefix."""
+"""The key of an instance's reservations, after its prefix."""
 
 _DIGITS = 20
 _INT_END: int = 10**_DIGITS

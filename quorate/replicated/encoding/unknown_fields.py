@@ -56,7 +56,7 @@ class Part:
     records: list[Any] = field(default_factory=list)
     """The records in an opaque part."""
     has_unknown: bool = False
-    """At any depth."""
+    """Whether it has unknown fields, at any depth."""
 
     def own_fields(self) -> dict[Any, Any]:
         """The unknown fields, with those in the record's envelope."""
@@ -220,7 +220,7 @@ class _Merge:
         return tree, additions
 
     def refuse_stray_copies(self) -> None:
-        """A record may be a copy of one that is gone, and then the fields of that one would be lost or swapped."""
+        """Raise TypeError if a new record may be a copy of a removed one, whose fields would be lost or swapped."""
         gone: dict[tuple[type, Any, int], list[Part]] = defaultdict(list)
         for part in self._parts.values():
             if part.own_fields() and id(part.value) not in self._alive:
@@ -243,7 +243,7 @@ class _Merge:
                         raise _refusal(draft, f"{why}; {_COPIED}")
 
     def refuse_moved_equals(self) -> None:
-        """A value that was edited outside the call may have a record in another place than the stored row has."""
+        """Raise TypeError if a new record equals one that had unknown fields elsewhere in the stored row."""
         lost: dict[str, dict[tuple[type, bytes], Part]] = {}
         for draft, record, tree in self._unplaced:
             if draft.key not in lost:
@@ -336,7 +336,7 @@ class _Merge:
         return None  # The fields have moved away with their record.
 
     def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: Part | None = None) -> None:
-        """A serializer has written a value in a form in which its records cannot be found."""
+        """Raise _DoubtError if a serializer's output has no place for the unknown fields of a record in the value."""
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
         reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
@@ -441,7 +441,7 @@ def _likeness(tree: Any, part: Part | None) -> int:
 
 
 def _shared(record: Any, part: Part) -> list[Any]:
-    """`replace`, `evolve` and `model_copy` put the very objects of the original into the copy."""
+    """The objects that a new record shares with an old one, as after `replace`, `evolve` or `model_copy`."""
     return [item for name, item in members(record).items() if name in part.held and item is part.held[name]]
 
 
@@ -451,7 +451,7 @@ def _is_made_from(record: Any, part: Part) -> bool:
 
 
 def _may_be_copy(record: Any, part: Part) -> bool:
-    """Small numbers and letters are shared by chance too, so they count only if at most one field differs."""
+    """Whether a record may be a copy. Shared small numbers and letters count only if at most one field differs."""
     shared = _shared(record, part)
     return _is_made_from(record, part) or (
         any(_is_telling(item, record) for item in shared) and len(shared) >= len(part.held) - 1
@@ -459,7 +459,7 @@ def _may_be_copy(record: Any, part: Part) -> bool:
 
 
 def _is_telling(item: Any, record: Any) -> bool:
-    """Unrelated records share None, flags, constants, zeros and empty values all the time."""
+    """Whether sharing this object suggests a copy. None, flags, constants, zeros and empty values do not."""
     kind: Any = type(record)
     if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
         return False
@@ -467,7 +467,7 @@ def _is_telling(item: Any, record: Any) -> bool:
 
 
 def _is_interned(item: Any) -> bool:
-    """Python has one object for each small number and for each letter."""
+    """Whether Python keeps only one object with this value, as for small numbers and single letters."""
     return -5 <= item <= 256 if isinstance(item, int) else isinstance(item, str | bytes) and len(item) == 1
 
 

@@ -45,7 +45,7 @@ def real_class(kind: Any) -> Any:
 
 
 def _is_model(kind: type) -> bool:
-    """Recognises Pydantic without importing it."""
+    """Whether a class is a Pydantic model.  This does not import Pydantic."""
     return hasattr(kind, "model_validate_json")
 
 
@@ -69,7 +69,7 @@ def _load_model(kind: Any, tree: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _by_name(kind: Any) -> dict[str, bool]:
-    """Rows have the names of fields, since an alias may work in one direction only.  The option is new in 2.11."""
+    """The options that make Pydantic 2.11 and later read fields by name.  An alias may work in one direction only."""
     has_option = "by_name" in inspect.signature(kind.model_validate_json).parameters
     return {"by_name": True, "by_alias": False} if has_option else {}
 
@@ -175,7 +175,7 @@ def _check_same(value: Any, back: Any, place: _Place) -> None:
 
 
 def _check_conversion(value: Any, back: Any, place: _Place) -> None:
-    """A value may read back as an equal one of its declared class: 1 as 1.0, a defaultdict as a dict."""
+    """Raise TypeError unless a value's change of class is harmless, as from a defaultdict to its declared dict."""
     kind: Any = type(value)
     if isinstance(value, bool) or isinstance(back, bool):
         is_allowed = False
@@ -192,7 +192,7 @@ def _check_conversion(value: Any, back: Any, place: _Place) -> None:
 
 
 def _generic_origin(record: Any) -> Any:
-    """Pydantic makes a class of `Page[int]`, whose instances equal those of `Page`."""
+    """A record's class without type arguments: Pydantic makes `Page[int]` another class than `Page`."""
     return getattr(record, "__pydantic_generic_metadata__", {}).get("origin") or type(record)
 
 
@@ -227,7 +227,7 @@ def _check_sequence(value: Any, back: Any, place: _Place) -> None:
 
 
 def _check_keys(value: Any, back: Any, place: _Place) -> None:
-    """The keys of a dict, or the members of a set."""
+    """Raise TypeError unless the keys of a dict, or the members of a set, read back unchanged."""
     if not (value.keys() == back.keys() if isinstance(value, dict) else value == back):
         raise _changed(value, back, place)
     if not _are_exact(value, back):
@@ -237,7 +237,7 @@ def _check_keys(value: Any, back: Any, place: _Place) -> None:
 
 
 def _are_exact(items: Iterable[Any], others: Iterable[Any]) -> bool:
-    """Whether `==` is enough, which is much faster."""
+    """Whether all items have types that `==` compares exactly, which is much faster than `_check_same`."""
     return _EXACT.issuperset(map(type, items)) and _EXACT.issuperset(map(type, others))
 
 
@@ -275,7 +275,7 @@ def _fields_and_other_slots(kind: Any) -> tuple[frozenset[str], tuple[str, ...]]
 
 
 def _is_cached_property(member: Any) -> bool:
-    """That of functools, or of any library."""
+    """Whether a class's member is a cached property, from functools or any library."""
     return hasattr(member, "__get__") and not hasattr(member, "__set__") and not callable(member)
 
 

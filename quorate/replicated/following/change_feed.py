@@ -281,7 +281,7 @@ class _Poll:
             await (self._gather() if unread_answers > 1 else asyncio.sleep(0))
 
     async def _gather(self) -> None:
-        """A new reader ends the pause: a loop that has just written waits for its own change."""
+        """Pause so that changes come in batches. A new reader ends the pause, since it may wait for its own write."""
         self._has_new_reader.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(GATHER_S):

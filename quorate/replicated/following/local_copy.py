@@ -161,7 +161,7 @@ class LocalCopy:
             self._recent_after = oldest.revision
 
     async def _begin_anew(self) -> None:
-        """Changes are missing, as after a compaction or a restore."""
+        """Load the copy again when changes are missing, as after a compaction or a restore."""
         view = await load(self._client, self._prefix, FIRST_ROWS)
         self._recent.clear()
         self._recent_bytes, self._recent_after = 0, view.excerpt.revision
@@ -190,5 +190,5 @@ async def load(client: Client, prefix: str, limit: int) -> View:
 
 
 def _fresh_at(asked_at: float, age_s: float | None) -> float:
-    """It counts from the question, since the answer may have been under way for long."""
+    """When an answer was last known to be current. This counts from the request, since the answer may be delayed."""
     return -inf if age_s is None else asked_at - age_s

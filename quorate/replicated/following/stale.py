@@ -124,7 +124,7 @@ class _FetchingSource:
         return self._fetch(Fetch([], [], [(start, end)], self._excerpt.revision)).counts[0]
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
-        """The copy does not keep the answer: only the whole table would show which rows come into the range."""
+        """A page of an index, or None if it cannot answer. The copy does not keep it, since it cannot update it."""
         with suppress(Miss):
             return self._excerpt.lookup(index, page)
         query = ForStore(encode(IndexFetch([], [page], [], self._excerpt.revision)))

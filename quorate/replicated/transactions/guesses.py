@@ -37,7 +37,7 @@ class Trust:
         self.proofs_needed = proofs_needed
 
     def lose(self) -> None:
-        """Note that one of its keys existed."""
+        """Stop guessing at this place for a while, because one of its keys existed."""
         self.proofs_needed = _PROOFS_AFTER_ERROR
 
 
@@ -72,7 +72,7 @@ class Guesses:
         return earlier is not None and len(earlier[0]) == len(run.read) and earlier == self.past_of(run)
 
     def past_of(self, run: Transaction) -> _Past | None:
-        """None if it depends on other calls of the batch."""
+        """What a run has read, to compare with the next run; None if it depends on other calls of the batch."""
         ranges = [*run.read_spans, *run.counted]
         if run.indexes:
             ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans]

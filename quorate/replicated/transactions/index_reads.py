@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from quorate.replicated.transactions.transaction import Transaction
 
 FIRST_PAGE_ROWS: Final = 32
-"""Of every lookup without a limit, so that one answer serves a `find` and the check of a unique value."""
+"""The size of every unlimited lookup's first page, so that one answer serves a `find` and a check of uniqueness."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -64,7 +64,7 @@ def definition_put(index: StoredIndex) -> ForStore:
 
 
 class Overlay:
-    """Where rows are in an index that the store does not have in this form."""
+    """The places of uncommitted rows in an index."""
 
     __slots__ = ("_index", "_sorted", "places")
 
@@ -75,7 +75,7 @@ class Overlay:
         self._sorted: list[tuple[str, str]] = []
 
     def set(self, key: str, entry: str | None) -> None:
-        """Move a row."""
+        """Give a row the place of this entry, or with None take it out of the index."""
         if old := self.places.get(key):
             del self._sorted[bisect_left(self._sorted, (old, key))]
         place = self.places[key] = self._index.place(key, entry)
@@ -83,7 +83,7 @@ class Overlay:
             insort(self._sorted, (place, key))
 
     def add_writes(self, writes: dict[str, Write]) -> None:
-        """Move the table's rows among these."""
+        """Update the places of the table's rows that these writes change."""
         for key, write in writes.items():
             if key.startswith(self._index.table):
                 self.set(key, self._index.entry(write))
@@ -137,11 +137,11 @@ class IndexReads:
         return self._with_pending(run, (), span, reverse=False)
 
     def validated(self) -> list[tuple[str, str, int]]:
-        """What a commit has to find."""
+        """The ranges that a commit must validate, each with the number of rows that the run has seen or guessed."""
         return [one for one in self.spans if one[0] < one[1]] + [(*span, 0) for span in self._guessed]
 
     def forget_guesses(self) -> None:
-        """The method begins again."""
+        """Forget which ranges were guessed to be empty, before the method runs again."""
         self._guessed.clear()
 
     def would_show(self, key: str, value: bytes | None) -> bool:

@@ -54,7 +54,7 @@ class Opening:
 
 
 class OpeningLookup:
-    """The same for a method that first finds rows by an argument."""
+    """The lookup that a method makes first, if an argument is its value. A batch can fetch it before the first run."""
 
     keys = None
 
@@ -116,7 +116,7 @@ class Prefetch:
             self.expect_beside(key, prefix, keys)
 
     def before_count(self, written: list[str], prefix: str, keys: KeyCodec, caller: FrameType) -> None:
-        """The same for keys that the run has written, since `len` depends on whether they are new."""
+        """Guess that written keys are new, or else expect the keys beside them: `len` depends on which existed."""
         trust = self._habits.trusts[keys, caller.f_code, caller.f_lineno]
         if self._guesses.is_trusted(self._run, trust, written):
             self._guesses.make(self._run, trust, written)
@@ -248,7 +248,7 @@ def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | No
 
 
 def _added(rows: dict[str, Any], earlier: int) -> list[str]:
-    """The keys of a dict that came after its first ones."""
+    """The keys that a dict has gained since it had `earlier` items, at most the last _COLUMN_MAX."""
     return [*islice(reversed(rows), min(len(rows) - earlier, _COLUMN_MAX))][::-1]
 
 

@@ -55,9 +55,9 @@ class Snapshot:
         self.on_miss: Callable[[], None] | None = None
         self._known: dict[Question, Any] = {}
         self.indexes: dict[str, StoredIndex] = {}
-        """Those that its runs have used, by their keys."""
+        """The indexes that its runs have used, by their keys."""
         self.unready: dict[str, float] = {}
-        """Those that the store has lately been without, each with the time until which runs scan its table."""
+        """The indexes that the store has lately lacked, each with the time until which runs scan its table."""
 
     def knows(self, key: Question) -> bool:
         """Whether a key can be read without a fetch."""
@@ -126,7 +126,7 @@ class Snapshot:
         return True
 
     def require(self, questions: Sequence[Question]) -> None:
-        """Miss all of these at once that are not known."""
+        """Ask for all unknown answers together: fetch them through `on_miss`, or else raise Restart."""
         while questions := [question for question in questions if question not in self._known]:
             for question in questions:
                 if isinstance(question, str):

@@ -184,7 +184,7 @@ class Transaction:
         return self._has_read_key(key) or any(key.startswith(one.index.table) for one in self.indexes.values())
 
     def is_changed_by(self, key: str, value: bytes | None) -> bool:
-        """The same for a key's new value, which most lookups would not have shown."""
+        """Whether giving a key this value could change what it has read. For lookups this is finer than `has_read`."""
         if not self.indexes or len(self.scanned) > ROWS_READ_MAX:
             return self.has_read(key)
         is_shown = key in self.scanned or any(one.would_show(key, value) for one in self.indexes.values())

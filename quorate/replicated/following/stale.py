@@ -23,7 +23,7 @@ from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.replicated.following.local_copy import View, load, open_view
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import fetch_of
-from quorate.replicated.transactions.transaction import Transaction
+from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode
@@ -132,7 +132,9 @@ class _FetchingSource:
             stale = wait_for(submit(self._client, partial(self._client.read_stale, query)))
             rows: Rows = decoded(stale.answer, Fetched).pages[0]
         except IndexUnready as unready:
-            if unready.answer.state == "missing":  # It is for later queries: this one must not wait for a quorum.
+            # A query must leave no key in an instance that is misspelt, or has been deleted.
+            if unready.answer.state == "missing" and self.count(index.table, prefix_end(index.table)):
+                # The index is for later queries: this one must not wait for a quorum.
                 submit(self._client, partial(self._client.propose, definition_put(index)))
             return None
         except Refused:  # Servers before 0.4.0 know no indexes. The scan meets any other refusal too.

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from itertools import takewhile
 from uuid import uuid4
 
 import pytest
 
-from quorate import Client, SyncClient, Unreachable, query
+from quorate import Client, Replicated, SyncClient, Table, Unreachable, command, query
 from quorate.internals import async_client, copies_of
 from quorate.replicated.following import local_copy, stale
 from quorate.testing import Servers
@@ -133,3 +134,31 @@ def test_a_copy_does_not_grow_with_a_table(client: SyncClient, monkeypatch: pyte
 
     (copy,) = copies_of(async_client(client)).values()
     assert copy.view.excerpt.size < 3_000
+
+
+def test_a_stale_lookup_leaves_no_key_in_an_empty_instance(client: SyncClient) -> None:
+    @dataclass
+    class Guest:
+        name: str
+
+    class Room(Replicated, name="room"):
+        guests: Table[int, Guest] = Table(index=["name"])
+
+        @command
+        def enter(self, name: str) -> None:
+            self.guests[1] = Guest(name)
+
+        @query
+        def has(self, name: str) -> bool:
+            return bool(self.guests.by("name").find(name))
+
+        @query
+        def other_has(self, room: str, name: str) -> bool:
+            return Room.on(self, room).has(name)
+
+    Room.on(client, "lobby").enter("ann")
+
+    assert [Room.on(client).other_has.stale(room, "ann").answer for room in ("misspelt", "lobby")] == [False, True]
+
+    wait_until("the lobby has its index", lambda: client.kv.list("replicated/room/lobby/~index/").items)
+    assert not client.kv.list("replicated/room/misspelt/").items

@@ -360,7 +360,7 @@ def nested(value: Any) -> Iterator[Any]:
     kind: Any = type(value)
     if (names := field_names(kind)) is not None:
         items = [getattr(value, name, None) for name in names]
-    elif isinstance(value, dict | list | tuple | set | frozenset):
+    elif isinstance(value, COLLECTIONS):
         items = list(value.values() if isinstance(value, dict) else value)
     else:
         return
@@ -378,7 +378,9 @@ def copy_data(value: Any) -> Any:
         return {key: copy_data(item) for key, item in value.items()}
     if kind in (list, tuple):
         return kind(value if SCALARS.issuperset(map(type, value)) else map(copy_data, value))
-    if kind in (set, bytearray) or isinstance(value, dict | list | tuple) or field_names(kind) is not None:
+    if kind is deque:
+        return deque(map(copy_data, value), value.maxlen)
+    if isinstance(value, dict | list | tuple | set | deque | bytearray) or field_names(kind) is not None:
         try:
             return copy.deepcopy(value)
         except TypeError:

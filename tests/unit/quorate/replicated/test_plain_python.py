@@ -382,3 +382,27 @@ def test_a_long_key_ends_alike_in_memory_and_in_a_cluster() -> None:
                 assert [outcome(shop.ask.stale, read, key) for read in reads] == [TooLarge] * 5
         assert outcomes(real, "x" * room) == outcomes(Shop.in_memory(), "x" * room)
         assert TooLarge not in outcomes(real, "x" * room)
+
+
+class Tags(set[int]):
+    """A program's own kind of set."""
+
+
+@pytest.mark.parametrize("kind", [list, set, deque, Tags])
+def test_a_discarded_run_leaves_a_collection_among_the_arguments_whole(shop, kind) -> None:
+    """Otherwise the run that counts would find it empty, and store nothing."""
+
+    def drain(self, numbers):
+        self.numbers.clear()
+        while numbers:
+            self.numbers[numbers.pop()] = 0
+
+    shop.change(drain, kind([1, 2]))
+
+    assert shop.ask(lambda self: list(self.numbers)) == [1, 2]
+
+
+def test_a_nested_query_cannot_change_a_row_that_it_gets_in_a_deque(shop) -> None:
+    """A deque is searched for rows as a list is."""
+    with pytest.raises(TypeError, match="is a query and cannot change"):
+        shop.change(lambda self: self.ask(lambda _, rows: rows[0].tags.append("x"), deque([self.items[1]])))

@@ -2,6 +2,26 @@
 
 from __future__ import annotations
 
-from tests.support.fixtures import cluster, earlier, level_2, level_3, old, previous, pytest_runtest_makereport
+from tests.support.fixtures import (
+    cluster,
+    earlier,
+    launchers,
+    level_2,
+    level_3,
+    old,
+    previous,
+    pytest_runtest_makereport,
+    quick_starts,
+)
 
-__all__ = ["cluster", "earlier", "level_2", "level_3", "old", "previous", "pytest_runtest_makereport"]
+__all__ = [
+    "cluster",
+    "earlier",
+    "launchers",
+    "level_2",
+    "level_3",
+    "old",
+    "previous",
+    "pytest_runtest_makereport",
+    "quick_starts",
+]

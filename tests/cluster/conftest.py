@@ -2,6 +2,28 @@
 
 from __future__ import annotations
 
-from tests.support.fixtures import cluster, earlier, level_2, level_3, old, previous, pytest_runtest_makereport, shared
+from tests.support.fixtures import (
+    cluster,
+    earlier,
+    launchers,
+    level_2,
+    level_3,
+    old,
+    previous,
+    pytest_runtest_makereport,
+    quick_starts,
+    shared,
+)
 
-__all__ = ["cluster", "earlier", "level_2", "level_3", "old", "previous", "pytest_runtest_makereport", "shared"]
+__all__ = [
+    "cluster",
+    "earlier",
+    "launchers",
+    "level_2",
+    "level_3",
+    "old",
+    "previous",
+    "pytest_runtest_makereport",
+    "quick_starts",
+    "shared",
+]

@@ -8,10 +8,13 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from attrs import frozen
 from click.testing import CliRunner
+
+from tests.support.launcher import Launched, can_launch
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = (sys.executable, str(ROOT / "cli.py"))
@@ -73,12 +76,27 @@ def run(
     *arguments: str, stdin: bytes = b"", env: Mapping[str, str] | None = None, program: tuple[str, str] = PROGRAM
 ) -> Outcome:
     """Run `python cli.py ARGUMENTS` to its end."""
+    variables = environment({"QUORATE_TIMEOUT": str(PATIENCE_S), **(env or {})})
+    # Input comes through a pipe, as from a shell.  Other variables may be read while Python starts.
+    if can_launch(program) and not stdin and all(name.startswith("QUORATE_") for name in env or ()):
+        return _launch([*program, *arguments], variables)
     done = subprocess.run(
         [*program, *arguments],
         input=stdin,
         capture_output=True,
-        env=environment({"QUORATE_TIMEOUT": str(PATIENCE_S), **(env or {})}),
+        env=variables,
         timeout=COMMAND_TIMEOUT_S,
         check=False,
     )
     return Outcome(done.returncode, done.stdout.decode("utf-8", "replace"), done.stderr.decode("utf-8", "replace"))
+
+
+def _launch(line: list[str], env: Mapping[str, str]) -> Outcome:
+    with TemporaryDirectory() as folder:
+        outputs = Path(folder, "out"), Path(folder, "err")
+        process = Launched(line, env, *outputs)
+        try:
+            code = process.wait(COMMAND_TIMEOUT_S)
+        finally:
+            process.kill()
+        return Outcome(code, *(path.read_bytes().decode("utf-8", "replace") for path in outputs))

@@ -12,6 +12,7 @@ from typing import Any
 
 from storage.kv.messages.protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
 from tests.support.command import PROGRAM, Outcome, environment, run
+from tests.support.launcher import Launched, can_launch
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.errors import NoLeader, NotFound, OutcomeUnknown
 from transport.client.one_server import OneServerClient
@@ -45,7 +46,7 @@ class Server:
         self.key = key
         self.options = options
         self.program: tuple[str, ...] = PROGRAM
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | Launched | None = None
 
     def __repr__(self) -> str:
         return self.name
@@ -72,13 +73,17 @@ class Server:
     def start(self) -> None:
         """Start the process; returns at once."""
         assert not self.is_running, f"{self} runs already"
+        line, env = [*self.program, *self.command], environment({"QUORATE_FAULT_HOOKS": "1"})
+        if can_launch(self.program):
+            self._process = Launched(line, env, self.log, self.log)
+            return
         with self.log.open("ab") as output:
             self._process = subprocess.Popen(
-                [*self.program, *self.command],
+                line,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=environment({"QUORATE_FAULT_HOOKS": "1"}),
+                env=env,
                 start_new_session=True,
             )
 

@@ -5,7 +5,7 @@ import pickle
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from threading import Event
+from threading import Event, Thread
 
 import pytest
 
@@ -90,6 +90,25 @@ def writing(client):
         writes.result()
 
 
+@contextmanager
+def watching(client):
+    """Watch a busy prefix, and a key that stays quiet until the end.  Each change must come once, and in order."""
+    first, busy, quiet = client.kv.put("shop/quiet", ""), [], []
+
+    def follow(key, revisions):
+        for update in client.kv.watch(key, prefix=True, after=first):
+            revisions.append(update.revision)
+            if update.changes[0].key == "shop/quiet":
+                return
+
+    for arguments in (("shop/", busy), ("shop/quiet", quiet)):
+        Thread(target=follow, args=arguments, daemon=True).start()
+    yield
+    last = client.kv.put("shop/quiet", "end")
+    wait_until("both watches have the last change", lambda: last in busy and last in quiet)
+    assert (busy, quiet) == ([*range(first + 1, last + 1)], [last])
+
+
 @pytest.mark.parametrize(("under", "given_as"), [(RUN, "text"), ((), "file")], ids=["run", "hosted"])
 def test_old_new_and_forked_workers_follow_their_server_to_the_new_key(host, under, given_as):
     if given_as == "text":
@@ -97,7 +116,7 @@ def test_old_new_and_forked_workers_follow_their_server_to_the_new_key(host, und
         host.variables[KEY_TEXT] = one_line(host.old.read_text())
     server = hosted(timeout_s=DEADLINE_S)
     with host.serving(*under, "-c", FORKS_LATER), server as client:
-        with client.lock("job", ttl_s=60) as lock, writing(client):
+        with client.lock("job", ttl_s=60) as lock, watching(client), writing(client):
             host.rotate()
             assert client.call("keys.list")[0]["holds"] == [load(host.new).fingerprint]
             assert client.holder("job").revision == lock.token
@@ -136,10 +155,14 @@ def test_a_limited_worker_is_not_ready_until_its_own_file_is_replaced(host, monk
                 client.kv.put("till", "")
 
 
-def test_a_client_whose_file_is_replaced_before_the_rotation_loses_no_write(host):
+def test_a_client_whose_file_is_replaced_before_the_rotation_loses_no_write_or_update(host):
     with host.serving("-c", HOLD):
         host.mount_limited(host.old)
-        with SyncClient(host.address, key=host.secret, timeout_s=DEADLINE_S) as client, writing(client):
+        with (
+            SyncClient(host.address, key=host.secret, timeout_s=DEADLINE_S) as client,
+            watching(client),
+            writing(client),
+        ):
             host.mount_limited(host.new)
             host.rotate()
             client.kv.put("shop/a", "")

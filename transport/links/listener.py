@@ -496,13 +496,10 @@ class Listener:
 
     def _turn_away(self, routing_id: bytes, header: Header, origin: Origin, refused: str) -> None:
         """Count a refused frame. A client is told why: it would wait for an answer."""
-        # Servers that found a cluster together do not all learn its id at the same moment.
-        is_early = refused == OTHER_CLUSTER and not (origin.cluster_id and self._stamp.cluster_id())
         what = f"{header.kind!r} from {origin.sender or 'a client'} {origin.address}"[:200]
-        if is_early:
-            self._drops.count(refused, f"{what}; one of the two has not joined a cluster yet", level=logging.INFO)
-        else:
-            self._drops.count(refused, what)
+        # Addresses are reused, and founders learn their cluster's id one by one. Only gossip can tell these from a
+        # second cluster, and it reports that.
+        self._drops.count(refused, what, level=logging.DEBUG if refused == OTHER_CLUSTER else logging.WARNING)
         answer: ErrorReply | Response
         if refused == OTHER_CLUSTER and not origin.sender:
             own, theirs = self._stamp, shortened(origin.cluster_id)

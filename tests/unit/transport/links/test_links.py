@@ -94,15 +94,16 @@ async def test_what_no_client_may_say_is_dropped() -> None:
         assert server.dropped("not for clients") == 2
 
 
-@pytest.mark.parametrize(("ours", "theirs", "warns"), [("c1", "c2", True), ("", "c1", False), ("c1", "", False)])
-async def test_only_a_second_cluster_is_worth_a_warning(caplog, ours, theirs, warns) -> None:
-    """At a first start with --bootstrap-expect, a vote request may come before the id of the cluster."""
+@pytest.mark.parametrize(("ours", "theirs"), [("c1", "c2"), ("", "c1"), ("c1", "")])
+async def test_frames_of_another_cluster_are_counted_without_an_alarm(caplog, ours, theirs) -> None:
+    """A neighbour calls its dead member's address.  Among founders, a vote request may come before the cluster's id."""
+    caplog.set_level("DEBUG", "quorate")
     async with Server(cluster_id=ours) as server:
         with RawPeer(server.address) as peer:
             peer.send(pack(header(cluster_id=theirs, to="raft"), b"vote"))
             await until(lambda: server.dropped("other cluster"), "it is dropped")
 
-    assert any(one.levelname == "WARNING" and "other cluster" in one.message for one in caplog.records) == warns
+    assert [one.levelname for one in caplog.records if "other cluster" in one.message] == ["DEBUG"]
 
 
 async def test_other_clusters_and_versions_are_dropped_and_counted() -> None:

@@ -23,11 +23,14 @@ from quorate.settings.server_options import DEFAULTS, read_settings
 from storage.disk.data_dir import make_folder
 from transport.address import format_address, parse_address
 from transport.errors import QuorateError
+from transport.key_text import variable_of
 from transport.system.processes import container_variable
 from transport.telemetry.logs import logger
 
 VARIABLE: Final = "QUORATE_RUN"
-_CHOOSE_THE_STORE: Final = frozenset({"data_dir", "bind", "peers", "bootstrap_expect", "key_file", "app", "backup_to"})
+_CHOOSE_THE_STORE: Final = frozenset(
+    {"data_dir", "bind", "peers", "bootstrap_expect", "key_file", "app", "backup_to", "cluster_name"}
+)
 """The settings without which a program would work on other data than it means."""
 _POLL_S: Final = 0.05
 _JOIN_S: Final = 20.0
@@ -60,7 +63,9 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
     # With these, `Client()` and the commands of `quorate` reach the server too.
     address = environment("--address")
     variables = {VARIABLE: note, address: os.environ.get(address) or local_address(config)}
-    if key_file and os.path.isfile(key_file):  # A key's text is in a variable already.
+    if key_file and (name := variable_of(key_file)):
+        variables[environment("--key")] = f"env:{name}"
+    elif key_file and os.path.isfile(key_file):  # A pipe cannot be read twice.
         variables[environment("--key")] = key_file
     return locks.descriptor, variables
 
@@ -103,7 +108,7 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
 
 
 def _compare_settings(own: NodeConfig, given: set[str]) -> None:
-    """The settings of `run` win, as variables do.  Those that only the program has are not in force."""
+    """Warn of settings that the program has and `run` lacks.  Raises ConfigError if they choose the store."""
     names = [one.name for one in fields(NodeConfig) if one.name not in given]
     missing = [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]
     line = (

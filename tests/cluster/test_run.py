@@ -147,6 +147,8 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
             assert "lacks (max_voters)" in caplog.text
         with pytest.raises(ConfigError, match=r"lacks \(peers\)"):
             hosted(NodeConfig(host.data_dir, peers=host.address)).start()
+        with pytest.raises(ConfigError, match=r"lacks \(cluster_name\)"):
+            hosted(NodeConfig(host.data_dir, cluster_name="staging")).start()
         assert "another `quorate run` uses" in _typed(host, *RUN, "true").stderr
 
         monkeypatch.chdir(host.folder)
@@ -342,6 +344,15 @@ def test_a_key_as_text_closes_the_server_and_serves_the_application_and_commands
         run.send_signal(signal.SIGUSR2)
         assert run.wait(DEADLINE_S) == 0
     assert host.log.count("serving as") == 1
+
+
+@pytest.mark.slow
+def test_a_key_in_a_variable_of_any_name_reaches_the_applications_clients(host: Host) -> None:
+    """Only the option of `run` names that variable."""
+    host.variables["SHOP_SECRET"] = one_line(generate())
+    program = "import quorate; quorate.SyncClient(timeout_s=60).kv.put('seat', 'ann')"
+    done = _typed(host, *RUN, *PATIENT, "--key", "env:SHOP_SECRET", sys.executable, "-c", program)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.long

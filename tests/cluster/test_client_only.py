@@ -120,8 +120,11 @@ def test_a_worker_follows_its_cluster_past_a_stranger_at_the_old_address(site):
         production.kill()
         staging = site.start("staging", 1)
         wait_until("the worker is not ready", lambda: not store.is_ready())
-        with pytest.raises(ClusterReplaced):
+        with pytest.raises(ClusterReplaced, match=r"restart the program.*QUORATE_CLUSTER_NAME"):
             client.kv.put("lost", "1")
+        assert not store.is_ready()
+        with hosted(timeout_s=DEADLINE_S) as restarted:
+            assert restarted.call("status")["cluster_id"] == staging.ask("status")["cluster_id"]
         with pickle.loads(pickle.dumps(client)) as copy, pytest.raises(ClientError):  # noqa: S301
             copy.kv.put("lost", "1", timeout_s=1)
 

@@ -448,7 +448,10 @@ class Client:
         self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
         if now >= self._replaced_at + REPLACED_S:
             why = f"the cluster was replaced, as by a restore or a recovery ({said[0]})"
-            self._calls.end(ClusterReplaced(f"{why}: restart the program, or make a new client"))
+            advice = "restart the program, or make a new client"
+            if self._meant is not None:
+                advice += "; workers follow by themselves if they and the servers have one QUORATE_CLUSTER_NAME"
+            self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
     def _is_place_taken(self, meant: MeantCluster) -> bool:
         """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
@@ -607,7 +610,7 @@ class Client:
                 self._move_to(successor)
 
     async def _search(self, meant: MeantCluster, own: str) -> str:
-        """Ask all addresses of the seeds for their cluster.  Returns the client's own or first one, if it is there."""
+        """Ask each address of the seeds for its cluster.  Returns the id of the one to use; "" if none fits."""
         listed = await self._link_to_seeds()
         found: dict[str, Status] = {}
         until = self._loop.time() + min(SEARCH_S, self._timeout_s / 2)

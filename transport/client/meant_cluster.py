@@ -33,8 +33,9 @@ class MeantCluster:
     _ready_until: float = field(default=0.0, init=False)
 
     def choose(self, answers: Mapping[str, Status], asked: int, *, is_final: bool) -> str:
-        """The id of the cluster to begin with; "" if the answers of so many addresses leave that open.
+        """The id of the cluster to begin with; "" if the answers leave that open.
 
+        asked: the number of addresses that were asked.
         is_final: no more answers will come.
         """
         possible = [one for one in answers.values() if self.may_be(one)]
@@ -70,7 +71,7 @@ class MeantCluster:
         return f"several clusters answer ({found}): name them, and set QUORATE_CLUSTER_NAME"
 
     def hear(self, status: Status) -> None:
-        """Take the status of one of the cluster's servers; an empty one if none answers."""
+        """Update readiness and name from a server's status.  An empty status means that none has answered."""
         self._ready_until = time.monotonic() + READY_S if _serves(status) else 0.0
         if (name := status.get("cluster_name")) and name not in self.names:
             self.names = frozenset({name})

@@ -191,7 +191,7 @@ class BackupsActor(Actor):
         return is_alike and backup.is_of(self._identity.cluster_id) and await self._is_whole(backup)
 
     async def _is_whole(self, backup: Backup) -> bool:
-        """A damaged backup of a store that never changes would else stay the latest for ever."""
+        """Download and verify a backup, once.  Otherwise a damaged one of an idle store would stay the latest."""
         if backup != self._whole:
             async with self._copy.scratch_file() as file:
                 await self._target.download(backup.name, file)
@@ -217,7 +217,7 @@ class BackupsActor(Actor):
         return stored
 
     async def _prune(self, *, below: int) -> None:
-        """Higher numbers may be those of a successor, if this server was paused since it has asked the mark."""
+        """Delete surplus backups with numbers under `below`.  After a pause, higher ones may be a successor's."""
         backups = [one for one in await self._list() if one.number <= below]
         for old in surplus(backups, self._config.backup_keep, self._identity.cluster_id):
             if old.number < below:

@@ -46,7 +46,7 @@ class InterruptedRestoreError(AskError):
 
 
 async def check_first_start(place: str) -> None:
-    """Raise ConfigError if a server without peers and data could only wait: its backups may be somewhere else.
+    """Refuse the first start of a lone server if its target is empty and may be the wrong one.  Raises ConfigError.
 
     Founders with peers may still join a cluster.  The actor `mark` refuses them, and this one if the target fails now.
     """
@@ -91,7 +91,7 @@ async def end_restore(raft: Ref, term: int) -> None:
 
 
 def _check(file: BinaryIO, app: str, shown: str, backups: Sequence[Backup]) -> tuple[BackupReader, Survey | None]:
-    """Read the whole file.  A backup of keys has a survey."""
+    """Verify that founders may restore this file.  Returns its reader, and a survey if it is a backup of keys."""
     try:
         checked = BackupReader(file, shown)
         survey = None if checked.head.app else Survey(checked)

@@ -36,7 +36,7 @@ NAME: Final = "quorate.mark"
 
 
 class Mark(Struct, frozen=True):
-    """What is stored.  A later release may add fields.
+    """The content of the mark's file.  A later release may add fields.
 
     term, servers: of the owner's Raft; founders write term 0.
     keys: the fingerprints of its keys: none, one, or two during a rotation.
@@ -108,14 +108,14 @@ class Watch:
         self._since = self._seen_at = -inf
 
     def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
-        """Take in a read.  version: None for an absent mark."""
+        """Record a read; returns whether the mark has been unchanged for long enough.  version: None without a mark."""
         if version != self._version or answered_at - self._seen_at > self._stale_s / 2:
             self._version, self._since = version, answered_at
         self._seen_at = answered_at
         return asked_at - self._since >= self._stale_s
 
     def failed(self) -> None:
-        """The target has failed."""
+        """Begin the count anew, since the target has failed."""
         self._seen_at = -inf
 
 
@@ -156,7 +156,7 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
     else:
         _check_inherited(me, found, backups, place, is_stale=is_stale)
     if me.is_empty:
-        check_latest(found, backups, place)
+        _check_latest(found, backups, place)
     awaits_restore = me.is_empty and me.restored is None
     mark = found or Mark("", 0, (), (), "")
     if backups and not is_own and backups[-1].number >= mark.latest_number:
@@ -194,7 +194,7 @@ def released(mark: Mark, backups: Sequence[Backup]) -> Mark:
     return replace(mark, released=True, ended=ended)
 
 
-def check_latest(found: Mark | None, backups: Sequence[Backup], place: str) -> None:
+def _check_latest(found: Mark | None, backups: Sequence[Backup], place: str) -> None:
     """Raise MarkRefusedError unless founders may restore the last of these backups, or begin empty without any."""
     if (
         found

@@ -60,11 +60,11 @@ _log = logger("quorate.backups")
 
 
 class NotLeaderError(MarkRefusedError):
-    """Another server has to do it."""
+    """This server does not lead, so it may not write the mark."""
 
 
 class MarkActor(Actor):
-    """One incarnation.  It keeps nothing that the mark and Raft cannot tell the next one."""
+    """Claims, renews and releases the mark.  After a restart it learns all that it needs from the mark and Raft."""
 
     def __init__(
         self, context: Context, *, identity: Identity, config: NodeConfig, keyring: Keyring, target: Target
@@ -161,7 +161,7 @@ class MarkActor(Actor):
 
     @handles(Died)
     def on_raft_died(self, msg: Died, sender: Sender) -> None:
-        """The next incarnation knows no subscribers, and answers no step of a restore."""
+        """Subscribe again and cancel a restore: the restarted Raft actor knows of neither."""
         self.context.ref("raft").tell(WhoLeads(subscribe=True))
         if self._restoring is not None:
             self._restoring.cancel()
@@ -179,7 +179,7 @@ class MarkActor(Actor):
             mark, _ = await self._write(me, change)
         except (MarkRefusedError, BackupError, AskError) as error:
             return Permit(str(error))
-        return Permit("", mark.number, mark.latest)
+        return Permit("", mark.number)
 
     # --- the leader's work ---
 

@@ -29,16 +29,14 @@ class Release(Struct, frozen=True):
 
 @message("mark.permit", retry=False)
 class Permit(Struct, frozen=True):
-    """The answer.
+    """Whether this cluster holds the mark.
 
     why_not: one line for people; "" for a yes.
     number: for a backup whose state is read from now on.  It is above all that the mark has given to any cluster.
-    latest: the name of the backup that was recorded last; "" if none was.
     """
 
     why_not: str = ""
     number: int = 0
-    latest: str = ""
 
 
 @message("mark.news_request", retry=False)

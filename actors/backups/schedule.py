@@ -30,5 +30,5 @@ def next_wait_s(every_s: float, took_s: float) -> float:
 
 
 def retry_wait_s(every_s: float, failures: int) -> float:
-    """The pause after so many failures in a row."""
+    """The pause before a retry, which doubles with each failure in a row."""
     return min(every_s, RETRY_MAX_S, RETRY_MIN_S * 2.0 ** min(failures - 1, 16))

@@ -60,7 +60,7 @@ class Spool:
 
     @property
     def digest(self) -> str:
-        """Of the content, without locks: these come and go in a store in which nothing else happens."""
+        """A hash of the content without locks, which come and go in a store in which nothing else happens."""
         return self._hash.hexdigest()[:DIGEST_CHARS]
 
     def add(self, page: BackupPage | StatePage) -> None:

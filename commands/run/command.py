@@ -103,7 +103,7 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
 
 
 def _plan_without_server(grace: float, options: dict[str, Any]) -> supervisor.Plan:
-    """The application gets the whole grace, and the settings that lead to the cluster."""
+    """The plan for QUORATE_CLIENT_ONLY: the application gets the whole grace, and the peers, key and cluster name."""
     names = ("data_dir", "peers", "key_file", "cluster_name")
     config = NodeConfig(**{name: options[name] for name in names if options[name]})
     key_file = of_client_only(config).key_file
@@ -138,7 +138,7 @@ def _application_share(grace: float, stop_timeout: float | None) -> float:
 
 
 def _check_command(name: str) -> None:
-    """Refuse before the server starts: it would join its cluster only to leave it."""
+    """Raise if the application cannot be executed.  Otherwise the server would join its cluster only to leave it."""
     if shutil.which(name):
         return
     if name and (Path(name).exists() if os.sep in name else shutil.which(name, os.F_OK)):
@@ -148,7 +148,7 @@ def _check_command(name: str) -> None:
 
 
 def _server_line(arguments: list[str], config: NodeConfig) -> list[str]:
-    """The server's command line.  It stays where the application knows it, even if the file of --config is edited."""
+    """The server's command line.  It pins address and data directory, since --config may change before a restart."""
     options = arguments[:-1] if arguments[-1:] == ["--"] else arguments
     place = ["--bind", config.bind, "--data-dir", str(config.data_dir.absolute())]
     return [sys.executable, "-P", "-c", _SERVER, ":".join(sys.path), *options, *place]

@@ -67,7 +67,7 @@ _KILL_S: Final = 0.5
 
 
 class Plan(NamedTuple):
-    """What `run` has worked out.
+    """The supervisor's settings, which the command `run` has checked.
 
     server: the server's command line; empty with QUORATE_CLIENT_ONLY.
     variables: what the application gets beside the environment of `run`.
@@ -136,7 +136,7 @@ def main(command: list[str]) -> int:
 
 
 def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
-    """Hand signals in and notifications out, and reap orphans, until the supervisor ends; returns how it has."""
+    """Relay signals and notifications, and reap orphans.  Returns the supervisor's exit code, or -N for signal N."""
     fcntl.fcntl(channel.socket, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(channel.socket, fcntl.F_SETFL, os.O_ASYNC)
     keep_blocked_signals(HEARD)
@@ -160,7 +160,7 @@ def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
 
 
 def _notify_systemd(text: str) -> None:
-    """By default systemd listens only to the process that it has started."""
+    """Send a notification from the front: by default systemd listens only to the process that it has started."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.sendto(text.encode(), socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
@@ -225,8 +225,7 @@ class Supervisor:
             return _exit_code(self._server_code) or EXIT_SERVER_FAILED
         if self._stop_at == inf:
             self._application = self._spawn(self._command, self._prepare_application)
-            self._wait(lambda: self._code is not None or self._stop_at < inf)
-            self._begin_stop()
+            self._wait(self._must_stop)
             self._end_application()
         self._end_server()
         _kill(self._below)
@@ -238,12 +237,14 @@ class Supervisor:
         self._front.send("READY=1")
         watchdog_us = os.environ.get("WATCHDOG_USEC", "")
         feed_s = (int(watchdog_us) / 3e6 if watchdog_us.isdecimal() else 0) or inf
-        while not self._wait(lambda: self._code is not None or self._stop_at < inf, time.monotonic() + feed_s):
+        while not self._wait(self._must_stop, time.monotonic() + feed_s):
             self._front.send("WATCHDOG=1")
-        self._begin_stop()
         self._end_application()
         _kill(self._below)
         return self._outcome()
+
+    def _must_stop(self) -> bool:
+        return self._code is not None or self._stop_at < inf
 
     def _outcome(self) -> int:
         """The application's exit code, or the server's if only that has failed."""
@@ -341,6 +342,7 @@ class Supervisor:
 
     def _end_application(self) -> None:
         """Wait for the application, then end the processes that it has left.  What overstays is killed."""
+        self._begin_stop()
         until = self._stop_at + self._plan.application_s
         if self._wait(lambda: self._code is not None, until):
             if self._code not in _CLEAN_ENDS and not self._stop_signal and self._plan.server:

@@ -28,7 +28,7 @@ _OPTION: Final = re.compile(r"`[^`]*`|(?<![^\s('])(--[a-z][a-z-]*[a-z])(?![\w/-]
 
 
 def advise(error: QuorateError, config: NodeConfig) -> str:
-    """The text of an error at a server's start, with who is in its way."""
+    """The text of an error at a server's start, with the process or file owner that has caused it."""
     found = ""
     if isinstance(error, LinkError):
         found = _port_holder([config.bind])
@@ -55,7 +55,7 @@ def as_variables(text: str) -> str:
 
 
 def _port_holder(addresses: list[str | None]) -> str:
-    """Who listens on the port of one of these addresses; "" if nobody does."""
+    """A sentence that names the process on the port of one of these addresses; "" if all are free."""
     for port in (parse_address(address).port for address in addresses if address):
         if (holder := port_holder(port)) is None:
             continue
@@ -72,7 +72,7 @@ def _port_holder(addresses: list[str | None]) -> str:
 
 
 def _file_owner(config: NodeConfig) -> str:
-    """Whose file the server needs and may not use; "" if there is none."""
+    """A sentence that names another user's file which the server needs and cannot use; "" if there is none."""
     for path, access in _needed_files(config):
         with suppress(OSError):
             if (owner := path.stat().st_uid) != os.geteuid() and not os.access(path, access, effective_ids=True):

@@ -32,7 +32,7 @@ def store_of_tests() -> MemoryStore | None:
 
 
 def _is_test_command() -> bool:
-    """The arguments alone do not tell: `worker.py test` may name a stage, and must keep its data."""
+    """Whether Django's command `test` runs.  In `worker.py test` the word may name a stage, whose data must stay."""
     if "django.core.management" not in sys.modules or sys.argv[1:2] != ["test"]:
         return False
     is_manager = os.path.basename(sys.argv[0]) in ("manage.py", "django-admin")
@@ -41,7 +41,7 @@ def _is_test_command() -> bool:
 
 
 def _is_pytest_django() -> bool:
-    """The plugin is loaded wherever it is installed, but Django has settings only in a project."""
+    """Whether pytest runs a Django project's tests.  The plugin is no proof: it loads wherever it is installed."""
     conf = sys.modules.get("django.conf")
     if "pytest_django.plugin" not in sys.modules or conf is None or not _has_settings(conf):
         return False
@@ -80,7 +80,7 @@ def _store_under_pytest() -> MemoryStore:
 
 
 class _PytestStore(MemoryStore):
-    """It is emptied at its first use in each test."""
+    """A store that is emptied at its first use in each test."""
 
     _test = ""
 

@@ -24,7 +24,7 @@ RECOVERED: Final = "recovered"
 RUN: Final = "run"
 """The note that describes the server of `quorate run`."""
 NEW: Final = "new"
-"""The note that a server has found the directory empty, and none has said so yet."""
+"""The note that a server has found the directory empty, and has not yet warned of the new store."""
 ACCEPTED: Final = "accepted"
 """The note with the fingerprints of the keys that the server accepts."""
 MANAGER: Final = "manager-"
@@ -32,14 +32,16 @@ MANAGER: Final = "manager-"
 
 
 class Flag(IntEnum):
-    """The locks."""
+    """The locks, each with its byte in the lock file."""
 
     WORKERS = 0
     """All workers share it.  A server that stops after them takes it, so a late worker waits for the end."""
     ALIVE = 1
     """The worker that starts the server takes it, and passes it on."""
     SERVING = 2
+    """The server has it once it answers."""
     READY = 3
+    """The server has it while `health` says that it is ready."""
     RUN = 4
     """`quorate run` has it for as long as it lives."""
 
@@ -72,7 +74,7 @@ class Locks:
 
 
 class Folder:
-    """The folder.  A note that cannot be written is dropped, since a server has to start on a full disk too."""
+    """Reads and writes the notes.  A failed write is ignored, since a server has to start on a full disk too."""
 
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir / "hosted"

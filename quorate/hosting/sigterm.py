@@ -20,7 +20,10 @@ _actions: list[Callable[[], None]] = []
 
 
 def call_at_sigterm(action: Callable[[], None]) -> bool:
-    """Have the signal call this first, if it needs to; returns False if it needs to and cannot."""
+    """Have SIGTERM call `action` before it ends a container's program that has no handler.
+
+    Returns False if a handler is needed, and this thread cannot set one.
+    """
     if _actions or _would_kill_server():
         if not _actions:
             try:

@@ -44,10 +44,27 @@ def _fail_a_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None
         report.longrepr = f"{path}:{line}: {reason}; no test may skip in CI, so let .ci/run install what it needs"
 
 
-def pytest_collection_finish() -> None:
-    """A full collection of garbage would walk all modules and tests, and pause a test's clients for a second."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Of a test with `slow_after(N)`, the cases after the first N are slow."""
+    cases = yield
+    for number, case in enumerate(cases if isinstance(cases, list) else ()):
+        if (mark := case.get_closest_marker("slow_after")) and number >= mark.args[0]:
+            case.add_marker("slow")
+    return cases
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """The garbage collector leaves modules and tests alone: a walk of them pauses a test's clients for a second."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(10_000)  # as in cli.py
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

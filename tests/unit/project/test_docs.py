@@ -144,11 +144,19 @@ def test_every_target_is_in_the_makefile() -> None:
 
 
 @pytest.mark.parametrize("page", [name(page) for page in WRITTEN if programs(name(page))])
-def test_the_programs_of_a_page_are_python(page: str, tmp_path: Path) -> None:
-    """All compile, fragments too, and what they import from quorate is there."""
+def test_the_programs_of_a_page_are_python(page: str) -> None:
+    """All compile, fragments too."""
     for program in programs(page):
         compile(program, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    said("\n".join(re.findall(r"^from quorate import .+$", "\n".join(programs(page)), re.MULTILINE)), tmp_path)
+
+
+def test_the_names_that_pages_import_from_quorate_are_there(tmp_path: Path) -> None:
+    """One new Python runs the imports of all pages."""
+    code = "\n".join(program for page in WRITTEN for program in programs(name(page)))
+    lines = re.findall(r"^from quorate import .+$", code, re.MULTILINE)
+
+    assert lines
+    said("\n".join(lines), tmp_path)
 
 
 def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) -> None:

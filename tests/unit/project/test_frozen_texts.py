@@ -47,16 +47,26 @@ NO_MESSAGES: dict[str, tuple[str, ...]] = {
 def definition(module: ast.Module, dotted: str) -> tuple[ast.Module, ast.expr] | None:
     """The value of a constant and the module that defines it; None for a frozen text, and for what is no constant."""
     first, dot, rest = dotted.partition(".")
+    assigned, imported = globals_of(module)
+    if first in imported:
+        *parts, constant = f"{imported[first]}{dot}{rest}".split(".")
+        path = ROOT.joinpath(*parts).with_suffix(".py")
+        return definition(tree(path), constant) if path.is_file() and path != FROZEN else None
+    return (module, assigned[dotted]) if dotted in assigned else None
+
+
+@cache
+def globals_of(module: ast.Module) -> tuple[dict[str, ast.expr], dict[str, str]]:
+    """The first value of each name that a module assigns, and the dotted path of each that it imports."""
+    assigned, imported = dict[str, ast.expr](), dict[str, str]()
     for node in module.body:
         if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
-            if dotted in map(ast.unparse, node.targets if isinstance(node, ast.Assign) else [node.target]):
-                return module, node.value
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                assigned.setdefault(ast.unparse(target), node.value)
         elif isinstance(node, ast.ImportFrom) and node.module:
-            for alias in (alias for alias in node.names if (alias.asname or alias.name) == first):
-                *parts, constant = f"{node.module}.{alias.name}{dot}{rest}".split(".")
-                path = ROOT.joinpath(*parts).with_suffix(".py")
-                return definition(tree(path), constant) if path.is_file() and path != FROZEN else None
-    return None
+            for alias in node.names:
+                imported.setdefault(alias.asname or alias.name, f"{node.module}.{alias.name}")
+    return assigned, imported
 
 
 def texts_in(module: ast.Module, node: ast.AST) -> Iterator[str]:
@@ -182,17 +192,15 @@ def needed_since() -> dict[str, str]:
     return found
 
 
-def literals_of(folder: Path) -> set[str]:
-    """The texts in a release's code, without its docstrings."""
-    found = set()
-    for path in folder.rglob("*.py"):
+def literals_of(folder: Path) -> Iterator[str]:
+    """The texts in a release's code, without its docstrings.  Its frozen texts come first."""
+    for path in sorted(folder.rglob("*.py"), key=lambda path: path.name != FROZEN.name):
         nodes: list[ast.AST] = [ast.parse(path.read_bytes())]
         for node in nodes:
             if isinstance(node, ast.Constant | ast.JoinedStr):
-                found.add(template(node))
+                yield template(node)
             elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
                 nodes += ast.iter_child_nodes(node)
-    return found
 
 
 # The literals of the releases of which a frozen text is only a part.
@@ -206,19 +214,22 @@ WITHIN = {
 }
 
 
-@pytest.mark.parametrize("release", VERSIONS, ids=VERSIONS.get)
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("release", [*reversed(VERSIONS)], ids=VERSIONS.get)
 def test_a_release_has_each_text_that_is_frozen_for_it(release: str, tmp_path: Path) -> None:
     """A reworded text is not among the literals of the release's code."""
-    literals = literals_of(export(tmp_path, release, *PACKAGES, "quorate"))
     needed = {one: getattr(frozen_texts, one) for one, since in needed_since().items() if since <= VERSIONS[release]}
     needed = {one: value.decode() if isinstance(value, bytes) else value for one, value in needed.items()}
-
     assert needed
-    assert {
-        one: value
-        for one, value in needed.items()
-        if value not in literals and WITHIN.get(one, "{text}").replace("{text}", value) not in literals
-    } == {}
+
+    missing = set(needed.values())
+    parts = {WITHIN[one].replace("{text}", value): value for one, value in needed.items() if one in WITHIN}
+    for literal in literals_of(export(tmp_path, release, *PACKAGES, "quorate")):
+        missing -= {literal, parts.get(literal)}
+        if not missing:
+            break
+
+    assert missing == set()
 
 
 # --- msgspec's words --------------------------------------------------------------------------------------------------

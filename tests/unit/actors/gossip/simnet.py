@@ -274,6 +274,7 @@ class Net:
         self._events: list[tuple[float, int, Callable[..., None], tuple[object, ...]]] = []
         self._numbers = count()
         self._directory: dict[str, Host] = {}
+        self._laggard: Host | None = None
 
     # --- servers ---
 
@@ -371,11 +372,19 @@ class Net:
         """Whether each of these sees exactly these alive."""
         hosts = list(hosts)
         names = {host.name for host in hosts}
-        return all({name for name, status in host.statuses().items() if status == "alive"} == names for host in hosts)
+        return self._each(hosts, lambda seen: {name for name, status in seen.items() if status == "alive"} == names)
 
     def see(self, observers: Iterable[Host], of: Host, status: str) -> bool:
         """Whether each of these sees that member in that status."""
-        return all(host.statuses().get(of.name) == status for host in observers if host is not of)
+        return self._each([host for host in observers if host is not of], lambda seen: seen.get(of.name) == status)
+
+    def _each(self, hosts: list[Host], holds: Callable[[dict[str, str]], bool]) -> bool:
+        """Whether it holds of each host's statuses.  `until` asks after every event, so the last laggard goes first."""
+        for host in sorted(hosts, key=lambda host: host is not self._laggard):
+            if not holds(host.statuses()):
+                self._laggard = host
+                return False
+        return True
 
     # --- messages ---
 

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from statistics import median
 
+import pytest
+
 from tests.membership.experiments import detect, leaves, load, mass_restart, partition, spread, starved
 from tests.membership.starving import Hunger
 from tests.unit.project.sources import ROOT
@@ -17,6 +19,7 @@ from tests.unit.project.sources import ROOT
 LATE = Hunger(late_s=8)
 
 
+@pytest.mark.slow
 def test_swim_3_detection_of_a_silent_host_at_100_members() -> None:
     """SWIM, section 3: a silent host is found within a few periods and the suspicion, and nobody else comes to harm."""
     found = [detect(seed, 100) for seed in range(3)]
@@ -57,6 +60,7 @@ def test_scale_down_shows_nobody_failed() -> None:
     assert max(one.known_s for one in found) < 1.0
 
 
+@pytest.mark.slow
 def test_mass_restart_takes_no_incarnation_twice() -> None:
     """memberlist#311: all start again at once, above every incarnation they ever had, and find each other."""
     found = mass_restart(1, 60, off_s=30.0)
@@ -67,6 +71,7 @@ def test_mass_restart_takes_no_incarnation_twice() -> None:
     assert found.joins < 35
 
 
+@pytest.mark.slow
 def test_partition_heals_long_after_all_are_dead_on_both_sides() -> None:
     """memberlist#222: longer than gossip is sent to the dead."""
     found = partition(1, 20, apart_s=120.0)
@@ -75,6 +80,7 @@ def test_partition_heals_long_after_all_are_dead_on_both_sides() -> None:
     assert found.whole_s < 30.0
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_run() -> None:
     """Byte for byte, under any order of sets and dictionaries."""
     print_run = "from tests.membership.trace import digest; print(digest(7))"

@@ -33,6 +33,7 @@ def test_held_seeds_are_summed_up(capsys: pytest.CaptureFixture[str]) -> None:
     assert captured.err == ""
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("promises_without_a_disk")
 def test_a_failing_seed_has_a_line_that_replays_it(capsys: pytest.CaptureFixture[str]) -> None:
     """1, and the command; run again it says the same."""

@@ -220,6 +220,7 @@ def keep(process: GuardedProcess) -> list[dict[str, Any]]:
     return answers
 
 
+@pytest.mark.slow
 def test_a_copy_and_its_descendant_outvote_nobody_across_restarts_and_leaders(simulation: Simulation) -> None:
     """Until an operator decides, which mends both."""
     processes = bad, good, heir = dispute(simulation)
@@ -255,6 +256,7 @@ def test_the_doubt_outlasts_the_server_that_disagreed(simulation: Simulation) ->
     assert not simulation.counts["store quarantined"]
 
 
+@pytest.mark.slow
 def test_a_catch_up_spares_the_other_side_until_an_operator_decides(simulation: Simulation) -> None:
     """The decision works also when nothing can be committed without the server that was left behind."""
     bad, good, heir = dispute(simulation)
@@ -270,6 +272,7 @@ def test_a_catch_up_spares_the_other_side_until_an_operator_decides(simulation: 
     assert simulation.counts["store quarantined"]
 
 
+@pytest.mark.slow
 def test_a_decision_that_was_lost_on_its_way_can_be_repeated(simulation: Simulation) -> None:
     """Nothing is committed without the server that was left behind, so no later verdict could tell it."""
     bad, good, heir = dispute(simulation)
@@ -325,6 +328,7 @@ def test_a_server_that_missed_the_dispute_keeps_evidence_before_it_catches_up(si
     assert (balance_of(absent), balance_of(good), simulation.counts["store quarantined"]) == (FLIPPED, GOOD, 1)
 
 
+@pytest.mark.slow
 def test_servers_that_all_came_from_snapshots_repair_one_of_them(simulation: Simulation) -> None:
     """They have been equal since, and remember that over a restart."""
     processes = with_balance(simulation)
@@ -364,6 +368,7 @@ def as_of_0_3_0(process: GuardedProcess) -> AbstractContextManager[Any]:
     return stack
 
 
+@pytest.mark.slow
 def test_a_descendant_gives_a_leader_of_0_3_0_no_majority(simulation: Simulation) -> None:
     """So it outvotes no server, of whichever release."""
     bad, good, heir = with_balance(simulation)
@@ -406,6 +411,7 @@ def test_a_costly_state_is_compared_seldom() -> None:
     assert digester.rested_at > 24 * 3600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 def test_a_refill_in_a_storm_keeps_the_promises_of_raft(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower is put into quarantine among crashes, cuts and failing disks, and the judge looks on."""

@@ -12,8 +12,8 @@ from tests.simulation.invariants import Violation
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(10),
-        pytest.param(range(10, 70), marks=pytest.mark.slow),
+        range(2),
+        pytest.param(range(2, 70), marks=pytest.mark.slow),
         *(pytest.param(range(first, first + 106), marks=pytest.mark.long) for first in range(70, 600, 106)),
     ],
     ids=str,
@@ -24,6 +24,7 @@ def test_the_last_quorum_saves_every_write(seeds: range) -> None:
         EndingRun(seed).run()
 
 
+@pytest.mark.slow
 def test_a_server_that_counts_on_stopping_voters_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """So the runs can fail."""
     monkeypatch.setattr(Roll, "staying", property(lambda roll: set(roll.stops)))

@@ -26,6 +26,7 @@ SERVERS_MAX = 3
 LONG_S = 8.0
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_who_finds_no_room_keeps_nobody_from_voting(seed: int) -> None:
     """One server founds a cluster and four join, of whom two find room: these vote, and the others are refused."""

@@ -65,6 +65,7 @@ BROKEN: dict[str, tuple[type, str, Any, Invariant]] = {
 }
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("part", BROKEN)
 def test_a_broken_part_is_found_out(part: str) -> None:
     """By what it breaks."""

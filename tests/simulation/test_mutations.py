@@ -42,6 +42,7 @@ def test_mutation_is_caught(name: str) -> None:
     assert caught(mutation, SEEDS_MAX, jobs=1)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("story", ["", "actors/raft/core/test_guard_clients.py"])
 def test_mutation_that_no_longer_fits_is_not_caught(story: str) -> None:
     """It breaks every run and every story, and shows nothing of what it was to switch off."""

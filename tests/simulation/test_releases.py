@@ -8,6 +8,8 @@ from __future__ import annotations
 from itertools import chain
 from unittest import mock
 
+import pytest
+
 from storage.errors import BadSnapshotError
 from storage.state_machine import frozen_view
 from tests.simulation.invariants import Invariant
@@ -31,6 +33,7 @@ def test_a_command_before_its_level_is_found_out() -> None:
         assert first_violation() == Invariant.STATE_MACHINE_SAFETY
 
 
+@pytest.mark.slow
 def test_a_snapshot_before_its_level_is_found_out() -> None:
     """Servers of today's release cannot read it, and it is not what they make of the same state."""
     marked = frozen_view(lambda self: chain([MARK], WatchedStore.snapshot(self)))

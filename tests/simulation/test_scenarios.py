@@ -24,6 +24,7 @@ def test_a_deposed_leader_confirms_no_read() -> None:
     assert outcome.counts["client: attested read confirmed"]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_renewed_lease_outlives_every_kind_of_stall(seed: int) -> None:
     """Disks hang or are full, with and without a change of leader.  Afterwards the lease ends on time."""
@@ -32,6 +33,7 @@ def test_a_renewed_lease_outlives_every_kind_of_stall(seed: int) -> None:
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_identical_replicas_found_one_cluster(seed: int) -> None:
     """DNS lags or differs between hosts, and replicas crash.  Later ones join, and all find each other after a move."""
@@ -40,6 +42,7 @@ def test_identical_replicas_found_one_cluster(seed: int) -> None:
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", [0, 2, 3, 6])
 def test_staging_and_production_stay_apart_at_each_others_addresses(seed: int) -> None:
     """They have one key.  Their peers, their targets or their names tell them apart, and both stay healthy."""

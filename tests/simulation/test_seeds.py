@@ -90,6 +90,7 @@ def test_storm_and_calm() -> None:
     assert missing == []
 
 
+@pytest.mark.slow
 def test_the_raw_engine_violates_what_the_guard_holds() -> None:
     """The same faults without the guard: committed entries change, and servers never agree again.
 

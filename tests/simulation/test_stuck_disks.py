@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
+import pytest
 from attrs import evolve
 
 from actors.config import RaftTiming
@@ -64,6 +65,7 @@ def test_a_stall_keeps_the_leader_and_a_stuck_disk_does_not() -> None:
         assert run.leadership[1] == term + 1
 
 
+@pytest.mark.slow
 def test_slow_disks_do_not_pass_the_lead_around() -> None:
     """Each sync takes 2 to 6 s, so the leader's is often seconds behind the others'."""
     with serving() as run:

@@ -18,6 +18,7 @@ def shell(line: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("command", ["kv put x - <&-", "kv put x - 0>/dev/null", "restore - <&-"])
 def test_nothing_to_read_from(command: str) -> None:
     """A stdin that is closed, or that cannot be read."""
@@ -37,6 +38,7 @@ def test_no_file_to_read_from() -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("buffering", ["", "PYTHONUNBUFFERED=1"])
 @pytest.mark.parametrize("command", ["version", "version --format json", "--help"])
 def test_a_full_disk_behind_stdout(command: str, buffering: str) -> None:

@@ -7,6 +7,7 @@ import pytest
 from tests.support.command import run
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_a_script_for_each_shell(shell: str) -> None:
     """It names the command and the variable by which the shell asks."""

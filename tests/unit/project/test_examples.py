@@ -33,6 +33,7 @@ def test_the_counter_counts_and_remembers(tmp_path: Path) -> None:
     assert said(counter, tmp_path) == "after a write: 14\nread back: 14\n"
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_the_counter_service_counts_each_once(tmp_path: Path) -> None:
     """Three servers, the leader killed in the midst of four clients' counting."""

@@ -126,6 +126,7 @@ def sought_texts(module: ast.Module) -> Iterator[tuple[int, str]]:
         yield from ((node.lineno, one) for one in found if SENTENCE.search(one) or (is_in_error and one.strip()))
 
 
+@pytest.mark.slow
 def test_no_code_looks_for_a_text_that_is_not_frozen() -> None:
     """Comparisons, searches and patterns count, also by way of constants."""
     found = [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 from tests.unit.project.sources import ROOT, tree
@@ -51,6 +52,7 @@ def test_the_tests_of_the_page_exist() -> None:
     assert missing == []
 
 
+@cache
 def functions(path: Path) -> set[str]:
     """The names of a file's functions and methods."""
     return {node.name for node in ast.walk(tree(path)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}

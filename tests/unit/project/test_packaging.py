@@ -137,6 +137,7 @@ def test_the_installed_command_runs_a_server(installed: Path, tmp_path: Path) ->
             server.kill()
 
 
+@pytest.mark.slow
 def test_the_installed_command_runs_an_app_of_the_folder(installed: Path, tmp_path: Path) -> None:
     """From where it was started, though an installed command has another folder first; its names are its own."""
     quorate, port = installed.parent / "quorate", free_ports(2)
@@ -149,6 +150,7 @@ def test_the_installed_command_runs_an_app_of_the_folder(installed: Path, tmp_pa
     assert said == "b'7'\n"
 
 
+@pytest.mark.slow
 def test_the_installed_command_starts_a_local_cluster(installed: Path, tmp_path: Path) -> None:
     """Its servers are processes of the installed package, whatever lies in the folder they are started from."""
     quorate = installed.parent / "quorate"

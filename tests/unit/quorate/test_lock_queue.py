@@ -176,6 +176,7 @@ async def test_a_long_queue_is_not_looked_through_when_the_lock_is_passed_on(mon
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(4))
 async def test_who_came_crosswise_is_served_by_token(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Leases are granted in one order and places taken in another: nobody gets the lock before an older one is gone."""

@@ -346,10 +346,12 @@ class World:
                     del self.processes[process]
 
 
-def test_no_history_puts_an_older_backup_on_top_or_keeps_founders_out():
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("seeds", [(0, 1, 2, 15), range(40)], ids=["few", "many"])
+def test_no_history_puts_an_older_backup_on_top_or_keeps_founders_out(seeds):
     """Each seed has 15 minutes of trouble, and then new founders."""
     seen = Counter()
-    for seed in range(40):
+    for seed in seeds:
         world = World(seed)
         world.found()
         world.run(900)

@@ -40,6 +40,7 @@ def clusters(hosts: list[Host]) -> set[str]:
     return {host.disk.cluster_id for host in hosts}
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_b1_no_cluster_with_one_or_two_and_one_with_three(seed: int) -> None:
     """B1: expect 3: nothing with one, nothing with two, and with three one cluster of three [BootstrapExpect]."""
@@ -233,6 +234,7 @@ def test_a_peer_that_is_this_server_by_another_name() -> None:
     assert len(clusters(hosts)) == 1
 
 
+@pytest.mark.slow_after(8)
 @pytest.mark.parametrize("seed", range(60))
 def test_b11_sets_that_are_founded_share_no_server(seed: int) -> None:
     """B11: whatever is named, lost, cut off and started again (actors/gossip/bootstrap.py, rule 3)."""

@@ -133,6 +133,7 @@ def test_unsound_addresses_of_another_founder_are_ignored(addresses: list[str]) 
     assert_founded(net)
 
 
+@pytest.mark.slow
 def test_more_founders_than_a_configuration_holds_are_told_so() -> None:
     """Nobody chooses some of them."""
     net = Replicas(8)

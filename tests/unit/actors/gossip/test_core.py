@@ -22,6 +22,7 @@ def failures(observers: list[Host], *, but: tuple[Host, ...] = ()) -> list[tuple
     ]
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("size", [2, 3, 5, 10, 30])
 def test_a_killed_server_is_known_failed_within_a_second(size: int, seed: int) -> None:
     """Refused connections, seen by two members, need no suspicion time."""
@@ -47,6 +48,7 @@ def test_two_servers_of_three_are_killed_at_once(seed: int) -> None:
     assert took < 1.0
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("config", "limit_s"), [(LOCAL, 5.0), (LAN, 12.0)])
 @pytest.mark.parametrize("size", [3, 10])
 def test_a_silent_host_is_found_by_probes(config: object, limit_s: float, size: int, seed: int) -> None:

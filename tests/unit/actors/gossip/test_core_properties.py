@@ -99,6 +99,7 @@ class Chaos:
                 host.carry_out(host.core.force_leave(self.net.now, other.id, prune=self.rng.random() < 0.3)[1])
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("run", range(CHAOS_RUNS))
 def test_chaos_ends_in_agreement(run: int, seed: int) -> None:
     """However things broke: once they work, all see the same, and no incarnation was ever used twice or went back."""
@@ -111,6 +112,7 @@ def test_chaos_ends_in_agreement(run: int, seed: int) -> None:
         assert host.used == sorted(host.used)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("run", range(CALM_RUNS))
 def test_nobody_dies_without_a_cause(run: int, seed: int) -> None:
     """A tenth of all messages lost and the rest slow, five minutes long: nobody is ever shown as failed."""
@@ -145,6 +147,7 @@ def test_a_leave_never_shows_as_failed(run: int, seed: int) -> None:
     assert [change for host in stayers for change in host.changes() if change[2] == "failed"] == []
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("run", range(CALM_RUNS))
 def test_believed_incarnations_never_go_back(run: int, seed: int) -> None:
     """What a server believes of a member's incarnation only grows while it runs, replays and all."""

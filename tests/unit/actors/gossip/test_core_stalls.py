@@ -21,6 +21,7 @@ def blamed(hosts: list[Host]) -> set[str]:
     return {name for host in hosts for _, name, status in host.changes() if status == "failed"}
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("config", [LAN, LOCAL], ids=["lan", "local"])
 @pytest.mark.parametrize("size", [3, 5, 9])
 def test_one_server_stands_still(config: GossipConfig, size: int) -> None:
@@ -37,6 +38,7 @@ def test_one_server_stands_still(config: GossipConfig, size: int) -> None:
         assert blamed(hosts) == {sleeper.name}, seed
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("config", [LAN, LOCAL], ids=["lan", "local"])
 @pytest.mark.parametrize("size", [3, 5, 9])
 def test_the_whole_machine_stands_still(config: GossipConfig, size: int) -> None:

@@ -9,6 +9,7 @@ from tests.unit.actors.gossip.core_harness import Lone, claim, notes, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("size", [2, 3, 5, 10, 30])
 def test_servers_that_name_one_peer_find_together(size: int, seed: int) -> None:
     """A cluster forms well under two seconds, whatever its size here."""

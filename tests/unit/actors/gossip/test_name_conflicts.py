@@ -204,6 +204,7 @@ def test_a_healed_partition_with_two_namesakes(left: int, right: int, stays: str
     )
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("run", range(CHAOS_RUNS))
 def test_chaos_leaves_one_server_to_a_name(run: int, seed: int) -> None:
     """Namesakes come on every side of partitions and restarts, under loss: a name has one live server in the end."""

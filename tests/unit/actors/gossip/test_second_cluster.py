@@ -74,6 +74,7 @@ def reports(net: Net, host: Host) -> list[str]:
     return host.core.report.other_clusters(net.now)
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("config", [LOCAL, LAN, WAN], ids=["local", "lan", "wan"])
 @pytest.mark.parametrize("how", ["leave", "kill", "vanish"])
 @pytest.mark.parametrize("away_s", [0, 100])
@@ -141,6 +142,7 @@ def test_a_call_to_one_founder_holds_all_back_even_if_the_caller_is_gone() -> No
     assert_joined(net, empty, others)
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_founders_that_are_restarted_while_they_found_make_one_cluster(seed: int) -> None:
     """One has founded, and calls those that have forgotten that they were ready."""
@@ -156,6 +158,7 @@ def test_founders_that_are_restarted_while_they_found_make_one_cluster(seed: int
     assert not any(reports(net, host) for host in hosts)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_a_peer_with_a_recovered_cluster_comes_before_an_old_server_that_calls(seed: int) -> None:
     """The old server and the recovered one report each other."""
@@ -232,6 +235,7 @@ def test_a_cluster_of_another_app_holds_no_founder_back() -> None:
     assert net.until(lambda: net.agree(empty), 30)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("are_names", [False, True])
 def test_two_clusters_that_meet_report_each_other_until_one_is_gone(are_names: bool) -> None:
     """Founders were cut off from all living members, or got the names of members that still live."""

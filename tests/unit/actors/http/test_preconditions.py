@@ -38,6 +38,7 @@ def lists(header: str, revision: int, *, is_weak: bool) -> bool:
     return f'"{revision}"' in tags or (is_weak and f'W/"{revision}"' in tags)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("is_there", [True, False])
 @pytest.mark.parametrize("revision", [None, 0, 2])
 async def test_every_condition_has_to_hold(http: Http, revision: int | None, *, is_there: bool) -> None:

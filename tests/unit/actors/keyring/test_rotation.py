@@ -214,6 +214,7 @@ def test_a_rotation_to_a_third_key_is_not_begun_beside_another() -> None:
         INSTALLED.at(OTHER, Stage.INSTALLED)
 
 
+@pytest.mark.slow_after(10)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_any_weather(seed: int) -> None:
     """Lost answers, deaths, returns with either file and interruptions: always a key in common, and an end."""

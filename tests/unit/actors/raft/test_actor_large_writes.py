@@ -21,6 +21,7 @@ TOTAL_BYTES = 24 << 20
 LARGE = bytes(1 << 20)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("count", [24, 4 * GATHERED_MAX])
 @story
 async def test_a_burst_goes_to_the_disk_in_portions_and_in_order(tmp_path, monkeypatch, count):
@@ -80,6 +81,7 @@ async def test_a_snapshot_keeps_ahead_of_a_bulk_load(tmp_path):
         assert status["applied_index"] - began <= began // 2 + (WRITE_BYTES >> 20)
 
 
+@pytest.mark.slow
 @story
 async def test_a_snapshot_stays_in_small_writes_while_every_turn_brings_more(tmp_path, monkeypatch):
     """It made one chunk in a turn and fell behind, until it held up the log with a write of 16 MiB."""

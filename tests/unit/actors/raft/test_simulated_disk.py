@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from storage.disk.raft_db import RaftDb
@@ -71,6 +72,7 @@ def mirrored(seed: int, folder: Path) -> tuple[Simulation, list[MirroredDisk]]:
     return simulation, disks
 
 
+@pytest.mark.slow
 def test_raft_db_takes_every_write_of_a_storm(tmp_path: Path) -> None:
     """Whatever the core writes in a storm, raft.db accepts, and gives back what the simulation believes."""
     restarts = installs = 0

@@ -35,6 +35,7 @@ MIXES = {
 }
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("mix", MIXES)
 def test_2000_operations_of_50_clients_are_accepted_soon(mix: str) -> None:
     """All on one key and nearly all 50 at once, which is the worst, or on a few keys.
@@ -47,6 +48,7 @@ def test_2000_operations_of_50_clients_are_accepted_soon(mix: str) -> None:
     assert verdict.steps <= STEPS_MAX
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("mix", [mix for mix in MIXES if not MIXES[mix].values])
 def test_one_stale_read_among_2000_operations_is_found_soon(mix: str, seed: int) -> None:
     """Where values are written once, the answer no takes no longer than the answer yes."""

@@ -163,6 +163,7 @@ def play(table, model: dict[int, Any], wrap, chance: random.Random, depth: int =
                 assert next(loop, None) is None
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize(("name", "wrap"), [("numbers", int), ("items", Item)])
 @pytest.mark.parametrize("seed", range(15))
 def test_a_loop_visits_the_rows_that_were_there_at_its_start_and_still_are(name, wrap, seed) -> None:

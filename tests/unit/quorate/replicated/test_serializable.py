@@ -105,6 +105,7 @@ UNVALIDATED: dict[str, Callable[[Keyspace, Commit], Commit]] = {
 }
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("kind", UNVALIDATED)
 async def test_weakened_validation_is_found(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The store overlooks one kind of outdated read."""
@@ -114,6 +115,7 @@ async def test_weakened_validation_is_found(kind: str, monkeypatch: pytest.Monke
         await run_and_check(*range(100), operations=[book, cancel, invite] if kind == "deleted keys" else ROWS)
 
 
+@pytest.mark.slow
 async def test_a_commit_that_trusts_a_replica_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """What the own server has given counts as read at the leader's revision, so its age is not validated."""
     is_settled = Fetcher.is_settled
@@ -139,6 +141,7 @@ async def test_a_query_that_trusts_a_replica_is_found(monkeypatch: pytest.Monkey
         await run_and_check(*range(100), lags=LAGS)
 
 
+@pytest.mark.slow
 async def test_an_exception_that_trusts_a_replica_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """A command that declines on the own server's state is not confirmed."""
     is_settled = Fetcher.is_settled

@@ -463,6 +463,7 @@ async def test_closing_the_client_ends_every_loop(hall: Hall, client: Counting) 
     assert not feeds_of(client)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(4))
 async def test_no_loop_misses_a_change_while_polls_merge_split_and_go_back(
     hall: Hall, monkeypatch: pytest.MonkeyPatch, seed: int

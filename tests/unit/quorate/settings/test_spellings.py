@@ -73,13 +73,14 @@ def from_file(content):
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_every_setting_means_the_same_in_each_spelling(setting):
+@pytest.mark.parametrize("step", [pytest.param(8, id="some"), pytest.param(1, id="all", marks=pytest.mark.slow)])
+def test_every_setting_means_the_same_in_each_spelling(setting, step):
     """A new setting needs a line in VALUES."""
     command, option = SETTINGS[setting]
     key = option.opts[0][2:]
     for way in ("variable", "file") if option.is_flag else ("flag", "variable", "file"):
         for text, meant in [("True", True), ("off", False)] if option.is_flag else [VALUES[key]]:
-            for spelling in SPELLINGS + (() if key in ("tag", "event-handler") else COMMENTS):
+            for spelling in (SPELLINGS + (() if key in ("tag", "event-handler") else COMMENTS))[::step]:
                 assert read(way, key, spelling.format(text), command) == meant, (way, spelling)
 
 

@@ -51,6 +51,7 @@ def content(machine):
     return {key: (record, leases.get(key, 0)) for key, record in keys.records.freeze()}
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("mode", ["overwrite", "replace"])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, seed):

@@ -146,6 +146,7 @@ class TestFilesOfAnEarlierRelease:
         unpack(tmp_path / "left")
         return sorted(file.parent for file in tmp_path.glob("left/*/*/raft.db"))
 
+    @pytest.mark.slow
     def test_they_hold_what_they_held_and_can_shrink(
         self, tmp_path: Path, left: list[Path], old: tuple[str, str]
     ) -> None:

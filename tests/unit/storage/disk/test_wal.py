@@ -89,6 +89,7 @@ LOG_GONE: dict[str, Callable[[Path, Path], object]] = {
 class TestWhileTheServerRuns:
     """Found at the next write, and within a second without one."""
 
+    @pytest.mark.slow_after(3)
     @pytest.mark.parametrize("how", LOG_GONE)
     @pytest.mark.parametrize("writes", [0, 1, 3])
     def test_a_log_that_is_gone_costs_nothing(

@@ -85,6 +85,7 @@ class Requests:
         return choices[type(kind)]
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_no_request_makes_the_store_raise(seed: int) -> None:
     """The level rises on the way, and each state that comes about can be saved and restored."""

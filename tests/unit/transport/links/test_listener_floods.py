@@ -100,6 +100,7 @@ async def test_of_a_crowd_with_unfinished_frames_the_largest_are_dropped(opening
             assert not has_ended(small)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.usefixtures("always_measured")
 @pytest.mark.parametrize("secured", ["no key", "one key", "during a rotation"])
 async def test_what_has_been_read_does_not_count(caplog, secured):

@@ -127,6 +127,7 @@ def takes_no_connection(server: Server) -> bool:
     return False
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("heartbeat_ms", "theirs"), [(20, b""), (3_600_000, PING)], ids=["its own heartbeat", "the client's heartbeat"]
 )
@@ -145,6 +146,7 @@ async def test_a_stalled_server_survives_a_reset_behind_many_requests(heartbeat_
         assert process.returncode == 0, errors
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("who", ["client", "server"])
 async def test_a_closing_server_survives_a_reset_by_one_that_has_not_read(who):
     """ZeroMQ also stops reading while the last frames leave."""

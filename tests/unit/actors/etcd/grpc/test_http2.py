@@ -122,6 +122,7 @@ class Conversation:
             self.pings -= isinstance(event, events.PingAckReceived)
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_request_of_h2_arrives_and_every_answer_returns(seed):
     """`h2` raises if the core exceeds a window, or sends a frame out of place."""

@@ -509,6 +509,7 @@ class Client:
         self.desk.ask(self._asked, self.key, self.after, is_prefix=self.is_prefix, timeout_s=rng.choice([0.1, 1.0, 20]))
 
 
+@pytest.mark.slow_after(10)
 @pytest.mark.parametrize("case", range(60))
 def test_each_watcher_is_told_everything_once_and_in_order(
     seed: int, case: int, monkeypatch: pytest.MonkeyPatch

@@ -175,6 +175,7 @@ def test_a_write_that_expires_in_the_queue_was_certainly_not_applied(leader, cod
     assert 2 not in sent(bench)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_every_write_is_sent_once_in_the_order_of_its_connection(seed):
     """Sizes, clients, deadlines and the order of answers are random.  Afterwards the whole window is free."""

@@ -275,6 +275,7 @@ def test_divergence_ends_when_the_server_leads() -> None:
     assert why(stage, "s1") == ""
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "elections", [0, 1, 3], ids=["its term is older", "its term is the others'", "its term is newer"]
 )

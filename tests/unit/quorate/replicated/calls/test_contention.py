@@ -41,6 +41,7 @@ async def contend(
     return sum(counts) * 4 * HOP_S / (now() - began), max(max(one.took_s) for one in processes), counts
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("rows", "seconds", "least_rate", "longest_s"),
     [("aa", 1, 0.85, 0.12), ("a" * 8, 0.75, 0.75, 0.3), ("az" * 4, 0.75, 1.5, 0.25), ("a" * 32, 2, 0.5, 0.75)],
@@ -236,6 +237,7 @@ def bump_in(own: str, instances: str, work_s: float = 0) -> Method:
     return lambda bank: Bank.on(bank, own).bump_in.aio([*instances], work_s)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "methods",
     [

@@ -60,6 +60,7 @@ def test_a_view_outlasts_the_history_until_it_is_closed(store: KeyValueStore) ->
     assert ask(store, whole(1)) == "compacted"
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_a_fetch_of_a_past_revision_shows_that_revision_with_and_without_a_view(
     store: KeyValueStore, seed: int

@@ -244,6 +244,7 @@ def test_many_removals_are_dropped_in_steps(monkeypatch: pytest.MonkeyPatch) -> 
     assert floors == [40, 80, 120, 160, 192]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", range(4))
 def test_every_known_revision_is_as_it_was(seed: int) -> None:

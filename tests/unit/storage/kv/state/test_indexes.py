@@ -186,6 +186,7 @@ class Story:
         return encode(rng.choice(commands))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))])
 def test_lookups_agree_with_a_scan_on_every_server(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(indexes, "AT_ONCE_ROWS", 6)

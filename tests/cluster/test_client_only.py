@@ -97,7 +97,6 @@ def test_a_client_only_process_without_address_and_peers_is_refused(site, monkey
             connect()
 
 
-@pytest.mark.slow
 def test_run_gives_a_task_its_peers_and_key_and_starts_no_server(site):
     server = site.start("one", 1)
     line = ["run", "--peer", server.address, "--key", str(site.key), "--", sys.executable, "-c", TASK]

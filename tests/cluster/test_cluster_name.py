@@ -5,9 +5,8 @@ import shutil
 import pytest
 
 from tests.support.command import PROGRAM
-from tests.support.releases import LEVEL_4, program_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def start_as(server, cluster_name):
@@ -18,9 +17,10 @@ def start_as(server, cluster_name):
     server.start()
 
 
-def test_a_cluster_of_the_release_before_gets_its_name_by_a_rolling_restart(cluster, tmp_path):
+@pytest.mark.slow
+def test_a_cluster_of_the_release_before_gets_its_name_by_a_rolling_restart(cluster, previous):
     """Meanwhile an old member bridges to no other name, neither as a peer nor by its own restart."""
-    cluster.program = program_of(tmp_path / "0.4.0", LEVEL_4)
+    cluster.program = previous
     first, second, third = members = cluster.form(3).servers[:]
     first.put("price", "100")
     start_as(first, "production")

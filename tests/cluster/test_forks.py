@@ -164,6 +164,7 @@ async def value_of(folder: Path, port: int, key: str) -> bytes | None:
     return found.value if found else None
 
 
+@pytest.mark.slow
 async def test_a_node_starts_again_beside_workers_of_before(tmp_path: Path) -> None:
     """In the same program, and in another one when that was killed: the worker has neither lock nor ports."""
     port = free_ports(6)

@@ -16,7 +16,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from transport.key_text import KEY_TEXT, one_line
 from transport.keys import generate, limited_client, load, save
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 RUN = ("-m", "quorate", "run", "--", sys.executable)
 FORKS_LATER = """
@@ -110,6 +110,7 @@ def watching(client):
 
 
 @pytest.mark.parametrize(("under", "given_as"), [(RUN, "text"), ((), "file")], ids=["run", "hosted"])
+@pytest.mark.slow
 def test_old_new_and_forked_workers_follow_their_server_to_the_new_key(host, under, given_as):
     if given_as == "text":
         del host.variables["QUORATE_KEY"]
@@ -129,6 +130,7 @@ def test_old_new_and_forked_workers_follow_their_server_to_the_new_key(host, und
             assert late.kv.put("late", "") == copy.kv.get("late").revision
 
 
+@pytest.mark.slow
 def test_a_limited_worker_is_not_ready_until_its_own_file_is_replaced(host, monkeypatch):
     with host.serving(*RUN, "-c", HOLD), ExitStack() as stack:
         host.mount_limited(host.old)

@@ -58,6 +58,7 @@ def test_a_key_in_a_variable_is_rotated(cluster, tmp_path):
 
 
 @pytest.mark.parametrize(("closed", "warnings"), [("", 1), ("true", 0), ("false", 0)])
+@pytest.mark.slow_after(1)
 def test_hosted_takes_the_text_and_warns_once_if_it_is_left_open(closed, warnings, tmp_path):
     """Two workers share its server, and its notes do not have the key."""
     host, text = Host(tmp_path / "host"), one_line(keys.generate())

@@ -21,7 +21,6 @@ def recover(server: Server, *options: str) -> str:
     return done.out
 
 
-@pytest.mark.slow
 def test_q3_one_of_three_is_left(cluster: Cluster) -> None:
     """Two are destroyed: the third goes on alone with everything, two new ones join, the destroyed stay outside."""
     cluster.form(3)

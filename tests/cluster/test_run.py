@@ -120,6 +120,7 @@ def test_the_application_gets_each_signal_once_and_has_the_server_until_its_end(
         (["--stop-timeout", "9", "--", "true"], 2, "raise --grace to 11"),
     ],
 )
+@pytest.mark.slow_after(1)
 def test_a_wrong_command_line_starts_no_server(host: Host, arguments: list[str], code: int, words: str) -> None:
     """It would join its cluster only to leave it."""
     done = _typed(host, *RUN, *arguments)

@@ -34,6 +34,8 @@ _IMPORTS = (
     *(f"actors.{name}.actor" for name in _ACTORS),
     "actors.backups.mark_actor",
     "actors.server.process",
+    "actors.server.survivor",
+    "transport.client.one_server",
     "unittest.mock",
 )
 """A module that is missing here costs only time: each child imports it."""

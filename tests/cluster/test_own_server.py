@@ -12,10 +12,9 @@ from uuid import uuid4
 
 import pytest
 
-from quorate import Client, Replicated, SyncClient, Table, command, instance_name, query
+from quorate import Client, Replicated, SyncClient, Table, command, query
 from quorate.internals import async_client, has_own_server
 from quorate.replicated.calls import lanes
-from quorate.replicated.calls.links import Link
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT
@@ -27,8 +26,6 @@ from transport.protocol import LINEARIZABLE, LOCAL, decode_payload
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROWS = 1_000
-LEFT_OUT = "the own server is left out"
-TRIES = 4
 
 
 @dataclass
@@ -91,12 +88,8 @@ class Shop(Replicated, name="shop"):
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The reads and commits of all clients. Only a LOCAL read causes no message between hosts.
-
-    LEFT_OUT marks where a call has had no own server, or no answer from it.
-    """
+    """The reads and commits of all clients. Only a LOCAL read causes no message between hosts."""
     kinds, begin = list[str](), Client._begin
-    has_server, read_own = Link.has_own_server, Link.read_own
 
     def note(client: Client, call: Call) -> None:
         if call.op == own_server.OWN:
@@ -105,19 +98,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
             kinds.append(call.op)
         begin(client, call)
 
-    def note_absence(link: Link) -> bool:
-        if not (is_there := has_server(link)):
-            kinds.append(LEFT_OUT)
-        return is_there
-
-    async def note_silence(link: Link, query: bytes, consistency: str) -> bytes | None:
-        if (answer := await read_own(link, query, consistency)) is None:
-            kinds.append(LEFT_OUT)
-        return answer
-
     monkeypatch.setattr(Client, "_begin", note)
-    monkeypatch.setattr(Link, "has_own_server", note_absence)
-    monkeypatch.setattr(Link, "read_own", note_silence)
     return kinds
 
 
@@ -146,27 +127,9 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[SyncClient]:
 
 @pytest.mark.usefixtures("patient")
 def test_one_request_of_a_call_leaves_the_host(cluster: Cluster, client: SyncClient, sent: list[str]) -> None:
-    """That is the commit of a command that writes, and else one read.
-
-    A stall can still cost a client its own server for a while, and calls then rightly ask the leader. Only such a try
-    is repeated, on a new instance.
-    """
-    own = wait_until("it has its server", lambda: async_client(client)._own_reads.address)
-    for number in range(1, TRIES + 1):
-        shop = Shop.on(client, f"try {number}")
-        shop.fill()
-        wait_used(client, own)
-        try:
-            check_requests(cluster, shop, sent)
-        except AssertionError:
-            if LEFT_OUT not in sent or number == TRIES:
-                raise
-        else:
-            return
-
-
-def check_requests(cluster: Cluster, shop: Shop, sent: list[str]) -> None:
-    """Make each kind of call. If one fails the check, `sent` has its requests."""
+    """That is the commit of a command that writes, and else one read."""
+    shop = Shop.on(client)
+    wait_used(client, async_client(client)._own_reads.address)
 
     def leaving(call: Callable[..., Any], *arguments: Any) -> list[str]:
         applied_everywhere(cluster)
@@ -197,7 +160,7 @@ def check_requests(cluster: Cluster, shop: Shop, sent: list[str]) -> None:
     # What this client has cached is outdated, though no call runs beside it.
     shop.transfer("ann", "bob")
     with SyncClient(cluster.leader().address, key=cluster.key, timeout_s=80) as other:
-        Shop.on(other, instance_name(shop)).transfer("ann", "bob")
+        Shop.on(other).transfer("ann", "bob")
     assert leaving(shop.transfer, "ann", "bob") == [SESSION_COMMANDS]
 
 

@@ -35,6 +35,9 @@ class _Asked(NamedTuple):
     is_linearizable: bool
     began: float
     ends: float
+    """When the caller stops waiting."""
+    due: float
+    """When the server counts as silent. A caller's short timeout does not bring that forward."""
 
 
 class OwnReads:
@@ -63,13 +66,14 @@ class OwnReads:
         query, consistency = decode_payload(bytes(call.body))
         if self._probe_at is None:
             is_linearizable = consistency == LINEARIZABLE
+            patience_s = PATIENCE_S + 2 * self._trip_s * is_linearizable
             # Most of a short timeout is left for the leader.
-            patience_s = min(PATIENCE_S + 2 * self._trip_s * is_linearizable, (call.deadline - now) / 4)
-            if self._send(bytes(call.body), _Asked(call, is_linearizable, now, now + patience_s), patience_s):
+            ends = now + min(patience_s, (call.deadline - now) / 4)
+            if self._send(bytes(call.body), _Asked(call, is_linearizable, now, ends, now + patience_s), patience_s):
                 return
         elif self._probe_at <= now:
             self._probe_at = now + PROBE_S
-            self._send(encode_payload([query, LINEARIZABLE]), _Asked(None, True, now, self._probe_at), PROBE_S)
+            self._send(encode_payload([query, LINEARIZABLE]), _Asked(None, True, now, now, self._probe_at), PROBE_S)
         _finish(call, None)
 
     def _send(self, payload: bytes, asked: _Asked, timeout_s: float) -> bool:
@@ -82,7 +86,7 @@ class OwnReads:
 
     def answered(self, now: float, response: Response) -> None:
         """Take the answer to a request in `asked`."""
-        call, is_linearizable, began, _ = self.asked.pop(response.id)
+        call, is_linearizable, began, _, _ = self.asked.pop(response.id)
         try:
             answer = _decode_answer(response.payload)[0] if response.code == Code.OK else None
         except ValueError:
@@ -95,11 +99,12 @@ class OwnReads:
         _finish(call, answer)
 
     def expire(self, now: float) -> None:
-        """End the reads that have waited too long."""
-        for number in [number for number, asked in self.asked.items() if asked.ends <= now]:
-            if call := self.asked.pop(number).call:
+        """End the reads that have waited too long, and leave out a server that is overdue."""
+        for number, asked in [*self.asked.items()]:
+            if asked.due <= now and self.asked.pop(number).call:
                 self._probe_at = now
-                _finish(call, None)
+            if asked.ends <= now:
+                _finish(asked.call, None)
 
     def end(self) -> None:
         """End all reads, and forget the server."""

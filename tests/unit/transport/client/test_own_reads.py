@@ -100,3 +100,19 @@ def test_only_a_connected_server_on_this_host_is_chosen() -> None:
         host.reads.choose(links[:known], leader)
         assert host.reads.address == chosen
     assert read.result(0) is None
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_hurried_read_leaves_the_server_its_whole_time(answers: bool) -> None:
+    """Every long call ends with such a read, which closes its view."""
+    host = Host()
+    hurried = host.ask(0, timeout_s=PATIENCE_S)
+    host.reads.expire(PATIENCE_S / 2)
+    assert hurried.result(0) is None
+
+    if answers:
+        host.answer(PATIENCE_S / 2)
+    host.reads.expire(PATIENCE_S)
+
+    is_left_out = host.ask(PATIENCE_S).done()
+    assert is_left_out != answers

@@ -151,6 +151,8 @@ def peer(host: Host, tmp_path: Path) -> Iterator[SyncClient]:
     peers = " ".join(one.address for one in (host, *others))
     for one in (host, *others):
         one.variables |= {"QUORATE_PEER": peers, "QUORATE_BOOTSTRAP_EXPECT": "3"}
+        # By default a stall of half a second causes an election, and a deposed leader has nothing to hand over.
+        one.variables |= {"QUORATE_PROFILE": "wan"}
     with ExitStack() as stack:
         for one in others:
             stack.enter_context(one.running("-c", HOLD))

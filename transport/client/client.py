@@ -678,7 +678,9 @@ class Client:
         for row in live:
             with contextlib.suppress(AddressError):
                 self._open_link(parse_address(row["address"]))
-        self._followers = [row["address"] for row in live if row["role"] == "follower"]
+        # A server whose raft actor answers late knows no roles. That does not say that the followers have gone.
+        if all(row["role"] is not None for row in live):
+            self._followers = [row["address"] for row in live if row["role"] == "follower"]
         if leaders:
             self._leader = leaders[0]
             self._resend_stalled()

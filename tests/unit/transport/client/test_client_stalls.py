@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from quorate import Client
-from tests.unit.transport.client.fakes import FakeServer, Script, count, row
+from quorate.internals import has_own_server
+from tests.unit.transport.client.fakes import FakeServer, Script, count, ok, row
 from tests.unit.transport.client.harness import until
 from transport.client.requests import CallLimits
 
@@ -78,3 +79,22 @@ async def test_what_a_server_owes_that_is_asked_no_more_is_not_forgotten() -> No
 
         async with asyncio.timeout(15):
             assert await first == 1
+
+
+async def test_members_without_roles_do_not_cost_a_client_its_own_server() -> None:
+    """A server lists them so when its raft actor answers late. Only a known lack of followers ends local reads."""
+    script = Script()
+
+    def answer(request):
+        return ok(request, {"cluster_id": "c"}) if request.op == "status" else script(request)
+
+    with FakeServer(answer) as own, FakeServer(answer) as leader:
+        script.rows = [row(own, "follower"), row(leader, "leader")]
+        async with Client(own.address, timeout_s=30) as client:
+            await until(lambda: has_own_server(client))
+
+            client._learn([member | {"role": None} for member in script.rows])
+            assert has_own_server(client)
+
+            client._learn([row(own, "standby"), row(leader, "leader")])
+            assert not has_own_server(client)

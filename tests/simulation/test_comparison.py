@@ -240,6 +240,7 @@ def test_a_copy_and_its_descendant_outvote_nobody_across_restarts_and_leaders(si
     )
 
 
+@pytest.mark.slow
 def test_the_doubt_outlasts_the_server_that_disagreed(simulation: Simulation) -> None:
     """The others agree with each other, also after a restart, and that proves nothing."""
     bad, good, heir = dispute(simulation)
@@ -381,6 +382,7 @@ def test_a_descendant_gives_a_leader_of_0_3_0_no_majority(simulation: Simulation
         assert not bad.server.comparison.differences[good.id].is_outvoted
 
 
+@pytest.mark.slow
 def test_a_leader_of_0_3_0_replaces_no_store_of_this_release(simulation: Simulation) -> None:
     """Neither by its verdict, nor by a snapshot afterwards."""
     bad, good, heir = with_balance(simulation)

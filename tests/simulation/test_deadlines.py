@@ -175,6 +175,7 @@ def test_no_read_shows_an_overdue_key(story: Callable[[Cluster, str], bool], how
         assert why_not_the_same(cluster.simulation.servers) == ""
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("story", STORIES)
 def test_a_leader_that_ignores_deadlines_at_reads_is_found_out(story: Callable[[Cluster, str], bool]) -> None:
     """So the stories can fail."""

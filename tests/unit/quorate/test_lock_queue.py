@@ -106,6 +106,7 @@ def _changes(answer: bytes) -> bool:
     return bool(result.changes)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_all_get_the_lock_in_the_order_of_their_tokens(*, is_old: bool) -> None:
     """And who waits is told of a few keys, however many wait; only a server of the first release has to tell all."""

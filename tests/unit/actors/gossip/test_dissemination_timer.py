@@ -81,6 +81,7 @@ def test_a_change_is_new_for_half_its_sends(n: int, sends: int) -> None:
     assert 2 * sends == LAN.retransmit_limit(n)
 
 
+@pytest.mark.slow
 def test_thirty_members_know_long_before_the_interval_is_over() -> None:
     """Told on once by each, one of 30 is passed over in most runs; told twice, in hardly any."""
     took_s = [_join_of_thirty(seed) for seed in range(4)]

@@ -56,6 +56,7 @@ def test_everybody_hears_it_once(seed: int) -> None:
     assert all(heard(host) == ["deploy"] for host in hosts)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_member_requests_missed_event(seed: int) -> None:
     """Told so many times, an event misses one of 30 now and then: the next answer to a probe says that there is one."""

@@ -101,6 +101,7 @@ def test_a_successor_that_comes_before_the_death_is_known(death: str, seed: int)
     assert twin.is_up
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.parametrize("run", range(2))
 def test_two_namesakes_at_once_through_different_members(size: int, run: int, seed: int) -> None:

@@ -75,6 +75,7 @@ def test_no_vote_moves_while_a_server_is_in_doubt(doubt: str) -> None:
     assert stage.run() == []
 
 
+@pytest.mark.slow_after(8)
 @pytest.mark.parametrize("seed", range(40))
 def test_moves_end_at_the_best_spread_and_cost_nothing_on_the_way(seed: int) -> None:
     """For any tags, and again when they change."""

@@ -47,6 +47,7 @@ def test_the_order_given_is_one(operations: list[Operation]) -> None:
         assert {operation for operation in operations if operation.is_definite} <= set(judgement.order)
 
 
+@pytest.mark.slow
 @MANY
 @given(small_histories())
 def test_the_search_alone_knows_too(operations: list[Operation]) -> None:
@@ -56,6 +57,7 @@ def test_the_search_alone_knows_too(operations: list[Operation]) -> None:
         assert (found is not None) == has_order(operations, Register())
 
 
+@pytest.mark.slow
 def test_a_search_in_short_rounds_gives_the_same_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A search that starts anew every few steps still ends, and with the right answer."""
     monkeypatch.setattr(search, "ROUND_STEPS", 5)
@@ -69,6 +71,7 @@ def test_a_search_in_short_rounds_gives_the_same_verdicts(monkeypatch: pytest.Mo
     holds()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("round_steps", [5, 20, search.ROUND_STEPS])
 def test_a_search_by_chance_keeps_the_later_of_two_alike_writes_for_later(
     monkeypatch: pytest.MonkeyPatch, round_steps: int

@@ -89,6 +89,7 @@ def test_what_is_possible_is_never_rejected(operations: list[Operation]) -> None
         assert not has_order(operations, Register())
 
 
+@pytest.mark.slow
 @MANY
 @given(small_histories(functions=("read", "write"), once=True))
 def test_reads_and_writes_of_values_written_once_are_decided(operations: list[Operation]) -> None:
@@ -96,6 +97,7 @@ def test_reads_and_writes_of_values_written_once_are_decided(operations: list[Op
     assert is_impossible(operations) != has_order(operations, Register())
 
 
+@pytest.mark.slow
 @MANY
 @given(small_histories(functions=("read", "cas"), once=True))
 def test_compare_and_sets_that_build_on_each_other_are_decided(operations: list[Operation]) -> None:

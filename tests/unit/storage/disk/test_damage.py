@@ -68,6 +68,7 @@ class TestFlippedBytes:
 
         assert refused > FLIPS // 4, "most of the file is content"
 
+    @pytest.mark.slow
     def test_in_the_write_ahead_log_a_crash_left(self, tmp_path: Path, seed: int) -> None:
         """SQLite drops what stands behind a damaged frame in silence; acknowledged transactions stand there."""
         source, copy = tmp_path / "source", tmp_path / "copy"

@@ -56,6 +56,7 @@ def stop():
 """
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "story", [FORKS_IN_A_LONG_COMMIT, FORKS_IN_SHORT_COMMITS, WRITES_AT_EXIT], ids=["long", "short", "exit"]
 )

@@ -55,6 +55,7 @@ def test_only_a_watch_that_has_missed_a_change_is_compacted(is_prefix, server_di
     assert [desk.answer(number).changes for number in (0, 1)] == [[kv.Change(key, b"", 83)] for key in keys[:2]]
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_a_watch_from_before_the_floor_never_has_a_gap(seed):
     """Whatever was joined, cut short or restored."""

@@ -37,6 +37,7 @@ class FarStage(Stage):
                 self.hand(letter)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_process_gone", [True, False])
 def test_a_far_leader_is_replaced_in_a_few_round_trips(is_process_gone: bool) -> None:
     """Whether its process is known to be gone, or its host is silent: six at most, the first timeout aside."""

@@ -88,6 +88,7 @@ def test_a_slow_follower_under_load_is_never_stalled() -> None:
         stage.settle()
 
 
+@pytest.mark.slow
 def test_a_follower_that_stores_too_little_stays_stalled(monkeypatch: pytest.MonkeyPatch) -> None:
     """It ends a write every second, but ever older ones."""
     monkeypatch.setattr(leader, "WINDOW_MESSAGES", 1)

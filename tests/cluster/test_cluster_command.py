@@ -179,6 +179,7 @@ def test_there_is_nothing_to_stop_where_nothing_was_started(cli: Tool) -> None:
     assert str(cli.folder) in cli.run("down", expected=1).stderr
 
 
+@pytest.mark.slow
 def test_a_server_that_cannot_start_shows_why(cli: Tool) -> None:
     """`up` ends with the words of the server's own log."""
     folder = cli.folder / "server-0"

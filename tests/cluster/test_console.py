@@ -35,6 +35,7 @@ async def test_a_console_is_attached_to(cluster: Cluster) -> None:
     server.put("k", "v")
 
 
+@pytest.mark.slow
 def test_a_console_needs_a_terminal(cluster: Cluster) -> None:
     """`console` in a script says what to use instead; without a console it says how to get one."""
     port = cluster.port(0) + 2

@@ -181,6 +181,7 @@ async def test_a_node_starts_again_beside_workers_of_before(tmp_path: Path) -> N
 # From Python 3.14 on, asyncio itself hangs in such a child, also without Quorate.
 if sys.version_info < (3, 14):
 
+    @pytest.mark.slow
     async def test_a_child_that_unwinds_takes_nothing_with_it(tmp_path: Path) -> None:
         """Its copies of the node and the client are closed: the parent goes on, and keeps what it acknowledges."""
         port = free_ports(6)

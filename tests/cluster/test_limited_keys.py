@@ -89,6 +89,7 @@ async def test_a_refusal_is_of_one_request_alone(cluster: Cluster, tmp_path: Pat
             await client.kv.watch("", prefix=True)
 
 
+@pytest.mark.slow
 def test_an_older_server_refuses_limited_keys_and_the_others_serve_them(
     cluster: Cluster, old: tuple[str, str], tmp_path: Path
 ) -> None:

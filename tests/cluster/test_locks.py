@@ -261,6 +261,7 @@ def test_a_command_does_not_outlive_the_lock_it_runs_under(
 
 
 @takes_a_compiler
+@pytest.mark.slow
 def test_a_command_ends_when_its_machine_has_slept_the_lock_away(shared: Cluster, tmp_path: Path) -> None:
     """It was to be renewed every few hours, by a clock that stands still in sleep: the holder asks when it wakes."""
     machine, one = Sleeper(tmp_path), shared.servers[0]

@@ -223,6 +223,7 @@ def test_the_backup_of_a_programs_own_state_is_restored(cluster: Cluster, tmp_pa
         assert int(client.read(b"")) == expected["count"]
 
 
+@pytest.mark.slow_after(1)
 def test_keys_and_tokens(left: Left) -> None:
     """The key files of a server and of a client, the ring that a rotation has left, and the tokens of HTTP."""
     for cluster in made(left.folder / "keyed", left.folder / "cluster.key"):
@@ -240,6 +241,7 @@ def test_keys_and_tokens(left: Left) -> None:
             answer.value.close()
 
 
+@pytest.mark.slow
 def test_releases_alternate_on_one_data_directory(cluster: Cluster, earlier: tuple[str, str]) -> None:
     """An upgrade that is taken back, and made after all: each opens what the other one leaves when it is killed.
 

@@ -50,6 +50,7 @@ def test_a_server_outlives_a_full_disk_behind_its_stdout_and_ends_with_its_termi
     assert "Traceback" not in said
 
 
+@pytest.mark.slow
 def test_a_server_under_nohup_outlives_its_terminal(cluster: Cluster) -> None:
     """A signal that was to be ignored still is."""
     server = cluster.add()

@@ -93,6 +93,7 @@ def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
     shell.until(etcdctl, "^greeting\nhello$")
 
 
+@pytest.mark.slow
 def test_the_diagram_shows_the_supervisors_of_a_real_server(shell: Terminals) -> None:
     """Each box has the actors that its supervisor has when all options are on."""
     (diagram,) = blocks("README.md", "Inside a server")

@@ -71,6 +71,7 @@ def test_the_stories_find_the_defects_of_0_3_0(level_3: tuple[str, str], address
 
 
 @pytest.mark.parametrize("stories", [6, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.slow
 def test_rows_that_0_3_0_wrote_read_as_before(level_3: tuple[str, str], address, client, seed, stories) -> None:
     """That includes the rows into which it merged the wrong fields."""
     instance, readable = f"before-{stories}", 0

@@ -167,6 +167,7 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
         assert run.wait(DEADLINE_S) == 0
 
 
+@pytest.mark.slow
 def test_a_server_without_a_key_warns_that_it_is_open(host: Host) -> None:
     """A secret that the platform has left empty must not open the store without a word."""
     host.variables["QUORATE_KEY_TEXT"] = ""

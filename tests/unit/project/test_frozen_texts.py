@@ -186,7 +186,7 @@ def test_no_messagepack_prefix_is_spelled_by_hand() -> None:
 @cache
 def needed_since() -> dict[str, str]:
     """The first release that needs each text, by the heading above it."""
-    found = {}
+    found: dict[str, str] = {}
     for section in text(FROZEN).split("\n# --- ")[1:]:
         if since := re.match(r"since (\d+\.\d+\.\d+)", section):
             found |= dict.fromkeys(re.findall(r"^(\w+): Final", section, re.MULTILINE), since[1])

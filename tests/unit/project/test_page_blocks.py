@@ -42,7 +42,7 @@ LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
 SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_poll"
-FAST = "unit/quorate/replicated/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
+FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_files_or_linux"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
@@ -217,8 +217,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Deploying an application": [DOCKERFILE],
     },
     "docs/queues.md": {
-        "A job service": ["unit/quorate/replicated/test_consumers.py::test_the_manuals_job_service_retries"],
-        "A durable timer": ["unit/quorate/replicated/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"],
+        "A job service": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],
+        "A durable timer": [
+            "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
+        ],
         "Unreadable items": [
             "unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"
         ],

@@ -27,8 +27,8 @@ does not open it; and what the leader sends above level 1 has a name that 0.1.0 
 
 from typing import Final
 
-LEVEL: Final = 4
-"""The highest level that this release knows. Release 0.1.0 knows level 1, 0.2.0 level 2, and 0.3.0 level 3."""
+LEVEL: Final = 5
+"""The highest level that this release knows. Releases 0.1.0 to 0.4.0 know levels 1 to 4."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -51,6 +51,10 @@ NEW_AT: Final = {
         "reservations of only the contested rows",
         "indexes",
         "rows that expire",
+    ),
+    5: (
+        "deadlines by the majority's clocks",
+        "claims that last by elapsed time",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -93,6 +93,7 @@ from transport.telemetry.logs import logger
 from transport.wire import Json
 
 LOAD_TIMEOUT_S = 120.0
+RESTORING_FROM_LEVEL = 4
 
 APPLY_ENTRIES_PER_TURN = 64
 APPLY_TURN_S = 0.02
@@ -439,8 +440,9 @@ class RaftActor(Actor):
         # If entries have arrived already, others have founded the cluster, and this server has joined them.
         if self._adopt(msg.cluster_id) and self._core.state.is_fresh:
             voters = tuple(Server(*voter, voter=True) for voter in msg.voters)
-            # Earlier releases would pass over `restoring`, and serve an empty store: the level keeps them out.
-            first = Configuration(voters, LEVEL if self._has_target else msg.level, restoring=self._has_target)
+            # Releases before 0.4.0 would pass over `restoring`, and serve an empty store: the level keeps them out.
+            level = max(msg.level, RESTORING_FROM_LEVEL) if self._has_target else msg.level
+            first = Configuration(voters, level, restoring=self._has_target)
             self._core.found(self.context.now(), first)
         return Json({"ok": self._identity.cluster_id == msg.cluster_id})
 

@@ -42,10 +42,10 @@ def start(*servers: Server) -> None:
 
 
 def form(cluster: Cluster, count: int, *options: str) -> list[Server]:
-    """A ready cluster at level 4, whose schedule makes no backup after the first."""
+    """A ready cluster of level 4 or more, whose schedule makes no backup after the first."""
     servers = [cluster.add("--backup-to", str(target_of(cluster)), *PATIENT, *options) for _ in range(count)]
     start(*servers)
-    servers[0].wait_status("level 4", lambda status: status["level"] == 4)
+    servers[0].wait_status("level 4", lambda status: status["level"] >= 4)
     return servers
 
 

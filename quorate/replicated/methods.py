@@ -53,8 +53,10 @@ class Method(Generic[P, R]):
         """Serves `Base.method(self, ...)`."""
         return BoundMethod(self, state)(*args, **kwargs)
 
-    def run(self, handle: Any, args: tuple[Any, ...], kwargs: dict[str, Any], transaction: Transaction) -> R:
-        """Run the method once, on a `self` of its own."""
+    def run(
+        self, handle: Any, args: tuple[Any, ...], kwargs: dict[str, Any], transaction: Transaction, stored: bytes = b""
+    ) -> R:
+        """Run the method once, on a `self` of its own.  stored: the JSON that the last of `args` was decoded from."""
         scope = handle._quorate_backend.prefix
         arguments = (*args, *kwargs.values()) if kwargs else args
         rows = Rows(transaction, scope, self.label if self.is_query else None, self.habits, arguments)
@@ -65,6 +67,8 @@ class Method(Generic[P, R]):
         own_args, own_kwargs = args, kwargs
         if not SCALARS.issuperset(map(type, arguments)):
             own_args, own_kwargs = self._copied(args, kwargs)
+            if stored:
+                rows.note_decoded(own_args[-1], stored)
         token = _running.set(state)
         try:
             result = self.function(state, *own_args, **own_kwargs)
@@ -80,7 +84,7 @@ class Method(Generic[P, R]):
             transaction.pages = None  # A watch keeps its last run.
             _running.reset(token)
         transaction.discard_writes()
-        return self.run(handle, args, kwargs, transaction)
+        return self.run(handle, args, kwargs, transaction, stored)
 
     def run_nested(self, state: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         """Run the method as a part of the one that calls it."""
@@ -213,7 +217,7 @@ class BoundMethod(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<{self._method.label} of {self._object!r}>"
 
-    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], stored: bytes = b"") -> Callable[[Transaction], R]:
         if (running := _running.get()) is not None and self._is_inside(running):
             raise TypeError(
                 f"{self._method.label} would start a transaction inside another; "
@@ -221,6 +225,8 @@ class BoundMethod(Generic[P, R]):
             )
         method = self._method
         run, arguments = partial(method.run, self._object, args, kwargs), (*args, *kwargs.values()) if kwargs else args
+        if stored:
+            run = partial(run, stored=stored)
         return Invocation(run, method.label, method.is_query, method.habits, self._backend.prefix, arguments)
 
     def _is_inside(self, running: Any) -> bool:
@@ -259,9 +265,11 @@ def parts_of(method: BoundMethod[..., Any]) -> tuple[Backend, Callable[..., Any]
     return method._backend, method._method.function
 
 
-def call_of(method: BoundMethod[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
-    """A call of a method, for its backend to run."""
-    return method._call(args, kwargs)
+def call_of(
+    method: BoundMethod[..., R], args: tuple[Any, ...], kwargs: dict[str, Any], stored: bytes = b""
+) -> Callable[[Transaction], R]:
+    """A call of a method, for its backend to run.  stored: as for `Method.run`."""
+    return method._call(args, kwargs, stored)
 
 
 class Command(Method[P, R]):

@@ -95,6 +95,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             item = None
             with suppress(TypeError):
                 item = self._codec.decode(raw, key)
+            rows.note_decoded(item, raw)
             yield FailedItem(item_id, item, failure.error, failure.attempts)
             rows.reader()
 

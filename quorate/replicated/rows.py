@@ -172,6 +172,11 @@ class Rows:
             self.on_read(value)
         return value
 
+    def note_decoded(self, value: Any, raw: bytes) -> None:
+        """Note a stored value that is no row, such as a claimed item, so that its unknown fields go where it goes."""
+        if self.is_command and type(value) not in SCALARS:
+            self._unknown.read(value, raw, to_json(value))
+
     def holds(self, key: str) -> bool:
         """Whether the run has this row as an object, or has deleted it."""
         return key in self._rows

@@ -31,9 +31,9 @@ _URL_OF_A_SERVICE: Final = re.compile(r"(tcp|udp|sctp)://")
 others, and `quorate-monitor` becomes QUORATE_MONITOR_PORT=tcp://…"""
 
 _FOR_COMMANDS: Final = re.compile(
-    r"EVENT|RUN|GRACE|CLIENT_ONLY|(LOCK|SELF|USER|QUERY|TAG)_\w+|(SOURCE|TARGET)_PASSWORD"
+    r"EVENT|RUN|GRACE|CLIENT_ONLY|LOG_ERROR_TEXT|(LOCK|SELF|USER|QUERY|TAG)_\w+|(SOURCE|TARGET)_PASSWORD"
 )
-"""What Quorate tells the commands that `lock`, `run` and event handlers run, and settings of `move` and `run`."""
+"""What Quorate tells the commands that `lock`, `run` and event handlers run, and settings that no server has."""
 
 
 def environment(option: str) -> str:

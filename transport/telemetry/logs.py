@@ -1,7 +1,8 @@
 """Rules for every line of Quorate's logs: no stored or sent data in it, and no flood of one kind.
 
 1. An exception is logged by its type and its place. Its text may hold a key, a value or a token, as that of
-   `int("secret")` does. The text is logged only if Quorate or the system wrote it.
+   `int("secret")` does. The text is logged only if Quorate or the system wrote it, or if the program's own work
+   has raised it and the log is the program's (`with_error_texts`).
 2. Lines with one format are one kind, unless they name a `kind`. Each kind may have some at once, and then one in
    PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
 
@@ -15,12 +16,13 @@ import os
 import time
 from collections.abc import Callable, Hashable
 from pathlib import Path
-from traceback import extract_tb, format_tb, walk_tb
+from traceback import extract_tb, format_exception_only, format_tb, walk_tb
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from transport import spelling
 from transport.errors import QuorateError
 from transport.frozen_texts import ASYNCIO_CALLBACK
-from transport.util.text import escaped
+from transport.util.text import escaped, escaped_lines
 
 if TYPE_CHECKING:
     from asyncio import TimerHandle
@@ -31,9 +33,12 @@ BURST: Final = 64
 PERIOD_S: Final = 30.0
 KINDS_MAX: Final = 1_000
 """The limit on tracked kinds of lines, beyond which all counts reset.  Only other libraries reach it."""
+ERROR_TEXT: Final = "QUORATE_LOG_ERROR_TEXT"
+_TEXT_CHARS_MAX: Final = 4_000
 
 _OWN: Final = frozenset({"actors", "commands", "quorate", "storage", "transport"})
 _LOG_TEXT: Final = "_quorate_log_text"
+_HAS_TEXTS: Final = "_quorate_has_texts"
 _ASYNCIO: Final = "asyncio"
 
 
@@ -53,6 +58,12 @@ def with_log_text(error: E, text: str) -> E:
     return error
 
 
+def with_error_texts(record: logging.LogRecord) -> bool:
+    """A filter for `logger`, where the exceptions are those of the program's own work: they keep their texts."""
+    setattr(record, _HAS_TEXTS, True)
+    return True
+
+
 def describe_error(error: BaseException) -> str:
     """An exception in one line that is fit for a log."""
     kind = type(error).__name__
@@ -68,14 +79,14 @@ def describe_error(error: BaseException) -> str:
     return f"{kind}: {text}" if text else f"{kind}{_place(error)}"
 
 
-def trace_of(error: BaseException) -> str:
-    """The traceback, with those of its causes, and each exception as `describe_error` writes it."""
+def trace_of(error: BaseException, describe: Callable[[BaseException], str] = describe_error) -> str:
+    """The traceback, with those of its causes, and each exception as `describe` writes it."""
     chain = [error]
     while (earlier := _earlier(chain[-1])) is not None and earlier not in chain:
         chain.append(earlier)
-    parts = [f"Traceback (most recent call last):\n{_frames(one)}{describe_error(one)}" for one in chain]
+    parts = [f"Traceback (most recent call last):\n{_frames(one)}{describe(one)}" for one in chain]
     within = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    parts = [*map(trace_of, within), *reversed(parts)]
+    parts = [*(trace_of(one, describe) for one in within), *reversed(parts)]
     return "\n\nwhich led to:\n\n".join(parts)
 
 
@@ -146,7 +157,7 @@ class Rules(logging.Filter):
         error = record.exc_info[1] if record.exc_info else None
         if error is not None:
             # Formatters print this text instead of their own. A program's own handler still gets the error.
-            record.exc_text = trace_of(error)
+            record.exc_text = trace_of(error, _with_text if hasattr(record, _HAS_TEXTS) else describe_error)
         return True
 
     def _tell_later(self, kind: tuple[str, str], record: logging.LogRecord) -> None:
@@ -185,6 +196,16 @@ class ForeignRules(Rules):
             # It quotes the header, which usually has a secret.
             record.msg, record.args = "a malformed part of OTEL_EXPORTER_OTLP_HEADERS is ignored: write NAME=VALUE", ()
         return super().filter(record)
+
+
+def _with_text(error: BaseException) -> str:
+    """An exception with its text and notes, unless the environment turns that off."""
+    try:
+        if spelling.variable(ERROR_TEXT, spelling.truth) is False or hasattr(error, _LOG_TEXT):
+            return describe_error(error)
+    except spelling.SpellingError as doubt:
+        return f"{describe_error(error)}; its text is left out ({doubt})"
+    return escaped_lines("".join(format_exception_only(error)).strip()[:_TEXT_CHARS_MAX])
 
 
 def _frames(error: BaseException) -> str:

@@ -44,7 +44,8 @@ def entry_of(record: logging.LogRecord) -> dict[str, Any]:
     if hasattr(record, "audit"):
         entry["audit"] = record.audit
     if record.exc_info and record.exc_info[1]:
-        entry["traceback"] = record.exc_text or trace_of(record.exc_info[1])
+        # Not `exc_text`: that of a consumer in this process has the program's own texts.
+        entry["traceback"] = trace_of(record.exc_info[1])
     return entry
 
 

@@ -41,7 +41,7 @@ from storage.kv.messages.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Clai
 from storage.kv.messages.protocol import encode
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
-from transport.telemetry.logs import logger
+from transport.telemetry.logs import logger, with_error_texts
 
 V = TypeVar("V")
 
@@ -60,7 +60,7 @@ _RESEND_MAX_S: Final = 1.0
 _REFUSED_MAX_S: Final = 3.0
 _LOST: Final = "its claim ran out: the consumer died, stood still or was cut off"
 
-_log = logger("quorate.consume")
+_log = logger("quorate.consume", with_error_texts)
 
 
 @dataclass(frozen=True)
@@ -351,7 +351,6 @@ class _Consumer:
     def _failure(self, job: Job, why: BaseException | str) -> Ending:
         settings, failures = self._settings, job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, _text_of(why))
-        # An exception's text may be private, so only the store gets it.
         what = f"an item of {self._queue} has failed attempt {failures} of {settings.attempts}"
         cause = "" if error else f": {text}"
         if failures >= settings.attempts:

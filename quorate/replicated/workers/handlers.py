@@ -24,6 +24,7 @@ from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
 from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_of
 from quorate.replicated.transactions.transaction import Pending, Transaction
+from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Ending
@@ -93,10 +94,10 @@ class Handler:
         """Call the function or the coroutine; returns what it has raised."""
         call = partial(self._function, job.item)
         if self._is_async:
-            return (await workers.on_loop(job, call))[1]
-        value, error = await workers.on_thread(job, call)
+            return (await workers.on_loop(job, partial(await_as_request, call)))[1]
+        value, error = await workers.on_thread(job, partial(call_as_request, call))
         if inspect.isawaitable(value):
-            _, error = await workers.on_loop(job, lambda: value)
+            _, error = await workers.on_loop(job, partial(await_as_request, lambda: value))
         return error
 
     async def commit(self, workers: Workers, jobs: list[Job], take_next: Claim | None) -> Pending | BaseException:
@@ -123,7 +124,7 @@ class Handler:
             transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
         def call_for(job: Job) -> Invocation[Any]:
-            invocation = call_of(command, (*self._args, job.item), self._kwargs)
+            invocation = call_of(command, (*self._args, job.item), self._kwargs, job.value)
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
 

@@ -23,10 +23,11 @@ from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.workers.background import Background
+from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError, Unreachable
 from transport.system.greenlets import hub_of_caller, thread_starter
-from transport.telemetry.logs import logger
+from transport.telemetry.logs import logger, with_error_texts
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -36,7 +37,7 @@ RESTART_S: Final = 1.0
 _ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledError)
 """How work usually ends when this process loses or gives up the lock."""
 
-_log = logger("quorate.singleton")
+_log = logger("quorate.singleton", with_error_texts)
 
 
 class singleton(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
@@ -166,11 +167,10 @@ class _Run:
         """Call the work.  If it gives an awaitable, that runs on `home`, or without one on a new loop."""
         FENCE.set(self._fence)
         try:
-            result = work()
-            if inspect.isawaitable(result) and home is None:
-                asyncio.run(self._await(result))
-            elif inspect.isawaitable(result) and home is not None:
-                wait_for(asyncio.run_coroutine_threadsafe(self._await(result), home))
+            result = call_as_request(work)
+            if inspect.isawaitable(result):
+                rest = await_as_request(partial(self._await, result))
+                asyncio.run(rest) if home is None else wait_for(asyncio.run_coroutine_threadsafe(rest, home))
         except BaseException as error:
             if not (self._fence.is_over and isinstance(error, _ENDINGS)):
                 _log.exception("singleton %r failed, and starts again", self._fence.name)

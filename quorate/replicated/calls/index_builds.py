@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from time import monotonic
 from typing import Final
 
@@ -16,8 +17,6 @@ from storage.kv.messages.protocol import Changed, encode
 from transport.client.errors import Refused
 from transport.protocol import ForStore
 
-_SCAN_S: Final = 2.0
-"""For so long runs do without an index, before one asks for it again."""
 _POLL_MIN_S: Final = 0.01
 _POLL_MAX_S: Final = 0.25
 
@@ -36,7 +35,7 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
             if call.runs and index.key in call.transaction.indexes:
                 call.end(error=Leave.ALONE)
     elif answer.state == "unavailable" or await _is_needless(link, calls, index) or not await _define(link, index):
-        snapshot.unready[index.key] = monotonic() + _SCAN_S
+        snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
 
 
 async def _is_needless(link: Link, calls: list[Call], index: StoredIndex) -> bool:

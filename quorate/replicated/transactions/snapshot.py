@@ -33,6 +33,8 @@ Question: TypeAlias = str | PageRequest | Range
 CACHED_ROWS_MAX: Final = 1_024
 CACHED_BYTES_MAX: Final = 256 << 10
 """What is kept of one instance between calls."""
+_SCAN_S: Final = 2.0
+"""For so long after a batch has done without an index, later ones do not ask for it."""
 
 
 class Snapshot:
@@ -173,7 +175,7 @@ class Snapshot:
                 self._known[key] = write, 0 if write is None else revision
 
     def trim(self) -> None:
-        """Keep only the latest single rows, within the limits."""
+        """Keep only the latest single rows, within the limits, and let later batches ask for lacking indexes again."""
         kept: dict[Question, Any] = {}
         room = CACHED_BYTES_MAX
         for key in islice(reversed(self._known), CACHED_ROWS_MAX):
@@ -184,6 +186,8 @@ class Snapshot:
                     break
                 kept[key] = row
         self._known = kept
+        if self.unready:
+            self.unready = {key: min(until, monotonic() + _SCAN_S) for key, until in self.unready.items()}
         self.forget_runs()
 
     def forget_runs(self) -> None:

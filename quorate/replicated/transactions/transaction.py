@@ -227,10 +227,11 @@ class Transaction:
 
     def lookup_few(self, index: StoredIndex, span: Range) -> list[tuple[str, bytes]] | None:
         """The short way to the keys and values of a range that fits into one page. None if it does not apply."""
+        reads = self.reads_of(index)  # before a miss ends the run: its batch must know which calls need a build
         page = None if self.pending.writes else self._source.lookup(index, (*span, False, FIRST_PAGE_ROWS))
         if page is None or page[1]:
             return None
-        return self.reads_of(index).few(self, span, page)
+        return reads.few(self, span, page)
 
     def note_found(self, rows: list[tuple[str, bytes]]) -> None:
         """Keep the rows that a lookup has brought, so that reading one by its key needs no fetch."""

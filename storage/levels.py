@@ -55,6 +55,7 @@ NEW_AT: Final = {
     5: (
         "deadlines by the majority's clocks",
         "claims that last by elapsed time",
+        "reservations that follow indexes and hold back consumers",
     ),
 }
 """What users gain with each level, as `status` says it."""

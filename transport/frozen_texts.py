@@ -128,6 +128,11 @@ BAD_CLAIM: Final = (
 QUEUE_BEING_DELETED: Final = "the instance of queue {} is being deleted"
 NO_KEY_FITS: Final = "cannot append after key {}: no key fits there; delete it"
 
+# --- since 0.5.0: results of commands ---------------------------------------------------------------------------------
+
+QUEUE_RESERVED: Final = "a command has reserved the queue for a moment"
+"""Consumers know by it that they only have to pause."""
+
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------
 
 OWN_PREFIX: Final = "quorate: "

@@ -15,13 +15,14 @@ from quorate.replicated.backends import Backend, backend_for
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated
-from quorate.replicated.encoding.layout import RESERVATIONS_KEY, instance_of, path_segment
+from quorate.replicated.encoding.layout import instance_of, path_segment
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import AnyClient
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import key_bytes, prefix_span
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
+from storage.kv.tables.reservations import RESERVATIONS_KEY
 from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder

@@ -84,6 +84,7 @@ from storage.kv.state.read_views import LIST_VIEWS_MAX
 from storage.kv.state.records import found, revision_of, value_of
 from storage.kv.tables.catalog import browse
 from storage.kv.tables.commits import apply_commit, fetch
+from storage.kv.tables.reservations import may_take_at
 from storage.state_machine import StateMachine, frozen_view
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE, tag_of
@@ -346,7 +347,7 @@ class KeyValueStore(StateMachine):
         return apply_commit(self._keys, command, level=self._level)
 
     def _claim(self, command: Claim) -> KvResult:
-        return apply_claim(self._keys, command)
+        return apply_claim(self._keys, command, may_take_at(self._level))
 
     def _holds(self, compare: Compare) -> bool:
         record = self._record(compare.key)

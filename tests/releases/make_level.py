@@ -289,6 +289,22 @@ def with_indexes(run: Callable[[int, Plain], Plain]) -> None:
     define(b'[["a","uuid",null]]')
 
 
+def with_turns(run: Callable[[int, Plain], Plain]) -> None:
+    """Consumers that take turns with two calls, and reservations that move on at both ends of an index."""
+    scope, definition = "replicated/e/i/", b'[["a","plain",null]]'
+    queue, index = scope + "q/", f"{scope}~index/t/{sha256(definition).hexdigest()[:16]}"
+    rows = {f"{scope}t/{row}": b'{"a":%d}' % row for row in range(3, 6)}
+    revision = run(0, ["commit_txn", 0, [], [], [], [], {**rows, index: definition}, [[queue, b"1"]] * 20])[1]
+    for step in range(24):
+        counts = [[queue, scope + "q0", 0]] if step % 11 else []
+        run(40, ["commit_txn", revision, [], [], [], counts, {}, [], [scope + "~turns", step % 2, 500]])
+        run(1, ["claim", queue, 60_000, [f"t{step}"], [], ["t0"] if step % 3 else []])
+    for lookup in ([index + "/", index + "/i011#1\0", 1], [index + "/i019#9", index + "0", 1]):
+        run(1_000, ["commit_timed", revision, [], [], [], [], {}, [], [scope + "~turns", 1, 100], {}, [], [lookup]])
+        for key, value in rows.items():
+            run(0, ["commit_txn", revision, [], [], [], [], {key: value}, [], [scope + "~turns", 2, 0]])
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -338,6 +354,8 @@ def main(level: int, folder: Path) -> None:
         with_deadlines(run)
         with_claims(run)
         with_instances(run)
+        if level > 4:
+            with_turns(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

@@ -19,7 +19,6 @@ from typing import Final
 from quorate.errors import Conflict
 from quorate.replicated.calls.call import Call
 from quorate.replicated.calls.links import Link, decoded
-from quorate.replicated.encoding.layout import RESERVATIONS_KEY
 from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.commit_protocol import (
@@ -33,7 +32,7 @@ from storage.kv.messages.commit_protocol import (
     WideTicket,
 )
 from storage.kv.messages.protocol import encode
-from storage.kv.tables.reservations import Reservations, joined, overlaps
+from storage.kv.tables.reservations import RESERVATIONS_KEY, Reservations, joined, overlaps
 from transport.client.errors import ClientError
 from transport.protocol import ForStore
 

@@ -21,9 +21,6 @@ from msgspec import convert
 
 from quorate.replicated.encoding.values import real_class
 
-RESERVATIONS_KEY = "~turns"
-"""The key of an instance's reservations, after its prefix."""
-
 _DIGITS = 20
 _INT_END: int = 10**_DIGITS
 _SEPARATOR = "#"

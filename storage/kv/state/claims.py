@@ -18,7 +18,7 @@ its key exists. How often to retry, and when, is for consumers to decide.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from storage.kv.state.keyspace import Keyspace
 
 State: TypeAlias = Literal["delayed", "claimed", "failed", "errors"]
+MayTake: TypeAlias = Callable[["Keyspace", Claim], bool]
+"""Decides whether a claim may take ready items now (storage/kv/tables/reservations.py)."""
 
 _MARKS: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
 _QUEUE: Final = re.compile("replicated/([^/\ufffd]+/){3}")
@@ -99,22 +101,27 @@ def state_prefix(queue: str, state: State) -> str:
     return f"{side_prefix(queue)}{state}/"
 
 
-def apply_claim(keys: Keyspace, claim: Claim) -> Claimed | Failed:
+def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Failed:
     """Carry out a claim that comes alone."""
     if error := claims_error([claim]):
         return error
     if keys.sweeps and any(_is_being_deleted(keys, prefix.encode()) for prefix in claim.named_keys):
         return Failed("conflict", frozen_texts.QUEUE_BEING_DELETED.format(shown(claim.queue)))
-    return apply_claims(keys, [claim])
+    if claim.endings or claim.renewals:
+        return apply_claims(keys, [claim], may_take)
+    is_free = may_take(keys, claim)
+    claimed = apply_claims(keys, [claim], lambda *_: is_free)
+    # Consumers of every release pause after a refusal. Without items they would ask again at once.
+    return claimed if is_free or claimed.items or claimed.drained else Failed("conflict", frozen_texts.QUEUE_RESERVED)
 
 
-def apply_claims(keys: Keyspace, claims: Sequence[Claim], revision: int | None = None) -> Claimed:
+def apply_claims(keys: Keyspace, claims: Sequence[Claim], may_take: MayTake, revision: int | None = None) -> Claimed:
     """Carry out claims that have no error. revision: the one to answer with, if not the last."""
     items: dict[str, tuple[str, bytes]] = {}
     lost, room = list[str](), LIST_BYTES_MAX
     for claim in claims:
         lost += _end_and_renew(keys, claim)
-        room = _take(keys, claim, items, room)
+        room = _take(keys, claim, items, room, is_free=may_take(keys, claim))
     drained = [queue for queue in dict.fromkeys(one.queue for one in claims) if not _first(keys, queue)]
     return Claimed(keys.revision if revision is None else revision, items, lost, drained)
 
@@ -199,7 +206,7 @@ def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple
         _put_ready(keys, revision, queue, name, value)
 
 
-def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], room: int) -> int:
+def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], room: int, *, is_free: bool) -> int:
     """Add the item of each token, while the answer has room; returns the room that is left."""
     prefix, revision = state_prefix(claim.queue, "claimed").encode(), keys.revision + 1
     for token in dict.fromkeys(claim.tokens):
@@ -210,7 +217,7 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
             key, record = held
             if keys.record(key) is None:
                 continue  # its claim has run out, and the item is about to return
-        elif ready := _first(keys, claim.queue):
+        elif is_free and (ready := _first(keys, claim.queue)):
             key, record = start + str(_name_in(ready[0][len(claim.queue.encode()) :])).encode(), ready[1]
             keys.remove(revision, ready[0])
         else:

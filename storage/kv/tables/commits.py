@@ -40,7 +40,7 @@ from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import EXPIRY_MAX_MS, View
 from storage.kv.tables.lookups import Lookups, holds, touched
-from storage.kv.tables.reservations import reservations_of
+from storage.kv.tables.reservations import may_take_at, reservations_of
 from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
@@ -150,7 +150,7 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
         reservations.leave(revision)
     if isinstance(commit, TimedCommit) and commit.claims:
         # The client knows its rows as of the commit's revision, which the claims come after.
-        return apply_claims(keys, commit.claims, keys.revision)
+        return apply_claims(keys, commit.claims, may_take_at(level), keys.revision)
     return Changed(keys.revision)
 
 

@@ -113,6 +113,15 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
     return found
 
 
+def first_place(keys: Keyspace, start: str, end: str, *, reverse: bool) -> str | None:
+    """The first virtual key of a range, if its index is ready and has one there."""
+    index = _ready(keys, index_of(start))
+    if isinstance(index, Unindexed):
+        return None
+    pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end), reverse=reverse)
+    return next((key_text(index.key + b"/" + place) for place, _ in pairs), None)
+
+
 def _ready(keys: Keyspace, name: str) -> Index | Unindexed:
     index = keys.indexes.get(key_bytes(name))
     if index is None:

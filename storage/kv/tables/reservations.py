@@ -13,20 +13,26 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from operator import itemgetter
 from os.path import commonprefix
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, json
 
+from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import Range, Ticket, WideTicket
+from storage.kv.messages.index_entries import index_of, is_lookup
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
+from storage.kv.state.claims import MayTake
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import value_of
+from storage.kv.tables.lookups import first_place
 from transport.util.decoding import UNDECODABLE
 
+RESERVATIONS_KEY: Final = "~turns"
+"""Follows the prefix of an instance."""
 RESERVATIONS_MAX: Final = 128
 RESERVED_RANGES_MAX: Final = 100
 HOLD_MAX_MS: Final = 10_000
@@ -39,6 +45,8 @@ _CYCLE_MS: Final = 250
 _POLL_MS: Final = 5
 _FULL_MS: Final = 500
 """How long a client waits that finds the queue full, and at most one that is blocked."""
+_CONSUMERS: Final = -1
+"""The owner that stands for all consumers of a queue."""
 
 
 class SpanReservation(Struct, forbid_unknown_fields=True):
@@ -241,6 +249,84 @@ class Reservations(SpanReservations):
         return min(max(rivals) + apart_ms, self._keys.time_ms + len(rivals) * apart_ms)
 
 
+class FairReservations(Reservations):
+    """The same queue by the rules of level 5: a reservation moves on with any scan, and consumers take turns with it.
+
+    Consumers take no item while a call has reserved some of their items. Many calls could so shut them out for ever.
+    So they keep a place. After the calls ahead they get a *turn* as long as their wait, in which none holds them up.
+    A place has the items' prefix as its start. A turn also has their end, so waiting clients see it as a rival.
+    """
+
+    def admit(self, claim: Claim) -> bool:
+        """Whether a consumer may take items now. If not, it gets a place."""
+        now, span = self._keys.time_ms, _all_of(claim.queue)
+        place = next((one for one in self._consumers() if one.start == claim.queue), None)
+        ahead = takewhile(lambda one: one is not place, self._queue)
+        is_free = not any(one.from_ms <= now and overlaps(one.ranges, *span) for one in ahead)
+        ready = self._keys.visible.count(*map(key_bytes, span))
+        if not is_free:
+            if ready and not place:
+                self._queue.insert(RESERVATIONS_MAX - 1, Reservation(_CONSUMERS, span[0], "", now, now + HOLD_MAX_MS))
+                del self._queue[RESERVATIONS_MAX:]  # in a full queue, the last call has to book again
+        elif place and ready <= len(claim.tokens):
+            self._queue.remove(place)  # no item is left for a turn
+        elif place and not place.end:
+            self._begin_turn(place)
+        self._save(self._keys.revision + 1)
+        return is_free
+
+    def book(self, lost: list[Range], reads: list[Range], blocker: SpanReservation | None) -> int:
+        """As at level 4. A call that has lost on items also waits for the end of their consumers' turn."""
+        now, wait_ms = self._keys.time_ms, super().book(lost, reads, blocker)
+        own = self.own()
+        for place in self._consumers():
+            if own and self._ticket.hold_ms > 0 and overlaps(own.ranges, *_all_of(place.start)):
+                if not (place.end or blocker) and now >= max(place.from_ms, own.from_ms) + _CYCLE_MS:
+                    self._begin_turn(place)  # the call loses although they wait
+                if place.end:
+                    wait_ms = max(wait_ms, min(place.until_ms - now, _CYCLE_MS))
+                    self.hold(wait_ms, goes_last=False)
+        return wait_ms
+
+    def _consumers(self) -> list[SpanReservation]:
+        return [one for one in self._queue if one.owner == _CONSUMERS]
+
+    def _begin_turn(self, place: SpanReservation) -> None:
+        now = self._keys.time_ms
+        place.end, place.until_ms = _all_of(place.start)[1], now + min(now - place.from_ms, _CYCLE_MS)
+        self._queue.sort(key=lambda one: one is not place)
+
+    def _save(self, revision: int) -> None:
+        if all(one.owner == _CONSUMERS for one in self._queue):
+            self._queue = []
+        super()._save(revision)
+
+    def _claimed(self, reservation: SpanReservation) -> list[Range]:
+        return [] if reservation.owner == _CONSUMERS else super()._claimed(reservation)
+
+    def _next_row(self, start: str, end: str) -> Range | None:
+        """The row of a table or an index at which a scan would stop now, if the one at which it has stopped is gone."""
+        parts = start.split("/", 4)
+        if len(parts) < 5:
+            return super()._next_row(start, end)
+        first, last = _all_of((index_of(start) if is_lookup(start) else "/".join(parts[:4])) + "/")
+        if end == start + "\0" or end > last or key_bytes(end) == prefix_span(key_bytes(start))[1]:
+            return None  # a key, several tables, or a whole prefix
+        if end.endswith("\0"):
+            row = self._first_row(max(start, end[:-1]), last, reverse=False)
+        else:
+            # Between two bounds, a falling scan looks like one that has read all. It moves on only if no row is left.
+            is_tail = prefix_span(key_bytes(start[: len(end)]))[1] == key_bytes(end) and len(start) > len(end)
+            row = self._first_row(first, start + "\0" if is_tail else end, reverse=True)
+        return (row, row + "\0") if row else None
+
+    def _first_row(self, start: str, end: str, *, reverse: bool) -> str | None:
+        if is_lookup(start):
+            return first_place(self._keys, start, end, reverse=reverse)
+        pairs = self._keys.visible.pairs(key_bytes(start), key_bytes(end), reverse=reverse)
+        return next((key_text(key) for key, _ in pairs), None)
+
+
 class WideReservations:
     """The queues of several instances, as the holder of one ticket sees them. Each has its own instance's rows.
 
@@ -248,10 +334,10 @@ class WideReservations:
     goes to the end of all.
     """
 
-    def __init__(self, keys: Keyspace, ticket: WideTicket) -> None:
+    def __init__(self, keys: Keyspace, ticket: WideTicket, kind: type[Reservations]) -> None:
         self._keys, self._ticket = keys, ticket
         self._queues = {
-            key[: key.rfind("/") + 1]: Reservations(keys, Ticket(key, ticket.owner, ticket.hold_ms, ticket.commit_ms))
+            key[: key.rfind("/") + 1]: kind(keys, Ticket(key, ticket.owner, ticket.hold_ms, ticket.commit_ms))
             for key in ticket.keys
         }
         self._blockers: dict[str, SpanReservation | None] = {}
@@ -295,9 +381,27 @@ class WideReservations:
 
 def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservations | WideReservations:
     """What a ticket's holder sees, by the rules of the cluster's level."""
+    kind = FairReservations if level >= 5 else Reservations
     if type(ticket) is WideTicket and ticket.other_keys:
-        return WideReservations(keys, ticket)
-    return (Reservations if level >= 4 else SpanReservations)(keys, ticket)
+        return WideReservations(keys, ticket, kind)
+    return (kind if level >= 4 else SpanReservations)(keys, ticket)
+
+
+def may_take_at(level: int) -> MayTake:
+    """The rule for consumers. Below level 5 they pass over reservations."""
+    return _may_take if level >= 5 else lambda *_: True
+
+
+def _may_take(keys: Keyspace, claim: Claim) -> bool:
+    key = f"{claim.queue.rsplit('/', 2)[0]}/{RESERVATIONS_KEY}"
+    if not claim.tokens or not keys.record(key_bytes(key)):
+        return True
+    return FairReservations(keys, Ticket(key, _CONSUMERS, 0, 0)).admit(claim)
+
+
+def _all_of(prefix: str) -> Range:
+    """The keys of a prefix that ends in a slash."""
+    return prefix, prefix[:-1] + "0"
 
 
 def _fewer(ranges: list[Range]) -> list[Range]:

@@ -1,4 +1,4 @@
-"""The two small processes of `run`.  They run this file alone, and import only transport/system/processes.py.
+"""The two small processes of `run`.  They run this file alone, and import only from transport/system/.
 
     front ── supervisor ─┬─ application
                          └─ server
@@ -31,6 +31,7 @@ if __name__ == "__main__":
     _top = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
     sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
 
+from transport.system import grace
 from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal
 
 PLAN: Final = "_QUORATE_PLAN"
@@ -121,17 +122,18 @@ def main(command: list[str]) -> int:
         os.set_inheritable(plan.lock, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     below = Descendants()
-    parent = os.getppid()
+    parent, notice = os.getppid(), grace.Notice()
     ours, theirs = socket.socketpair()
     supervisor = os.fork()
     if supervisor == 0:
         ours.close()
-        return Supervisor(plan, command, Channel(theirs), parent).run()
+        return Supervisor(plan, command, Channel(theirs), parent, notice).run()
     theirs.close()
     code = _relay(supervisor, Channel(ours), below)
     if code < 0:
         _log(plan, "error", f"the supervising process {_ending(code)}: killing the application and the server")
         _kill(below)
+    notice.remove()
     return _exit_code(code)
 
 
@@ -184,11 +186,12 @@ class Supervisor:
     parent: the process that has started `run`.
     """
 
-    def __init__(self, plan: Plan, command: list[str], front: Channel, parent: int) -> None:
+    def __init__(self, plan: Plan, command: list[str], front: Channel, parent: int, notice: grace.Notice) -> None:
         self._plan = plan
         self._command = command
         self._front = front
         self._parent = parent
+        self._notice = notice
         # nohup, and shells for background jobs, have signals ignored, and the application inherits that.
         self._ignored = {number for number in HEARD if signal.getsignal(number) is signal.SIG_IGN}
         self._wakeup, self._waker = socket.socketpair()
@@ -300,6 +303,8 @@ class Supervisor:
     def _hear_front(self, now: float) -> None:
         for number, sender, is_from_terminal in self._front.receive():
             self._held.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
+            if number in STOPS - self._ignored and not is_from_terminal:
+                self._give_notice(now)  # The application may have got this signal already.
         if not self._front.is_open:
             self._log("error", "`run` was killed: killing the application, and stopping the server")
             self._begin_stop()
@@ -329,11 +334,18 @@ class Supervisor:
         if self._stop_at == inf:
             self._stop_at = min(at, time.monotonic())
             self._front.send("STOPPING=1\nSTATUS=")
+            self._give_notice(self._stop_at)
+
+    def _give_notice(self, stop_at: float) -> None:
+        try:
+            self._notice.give(stop_at + self._plan.application_s)
+        except OSError as error:
+            self._log("warning", f"cannot tell consumers their grace by {self._notice.path}: {error.strerror}")
 
     # --- the application ---
 
     def _prepare_application(self) -> None:
-        os.environ.update(self._plan.variables)
+        os.environ.update(self._plan.variables | {grace.VARIABLE: self._notice.path})
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
         if "LISTEN_PID" in os.environ:  # The sockets that systemd has opened are the application's.
@@ -354,6 +366,7 @@ class Supervisor:
             self._log("warning", f"the application has not ended in {seconds:g} s, its share of --grace: killing it")
             self._signal_application(signal.SIGKILL)
             self._wait(self._is_application_gone, time.monotonic() + _KILL_S, _POLL_S)
+        self._notice.remove()
 
     def _is_application_gone(self) -> bool:
         return not self._application and not self._below.find(but=self._server)
@@ -398,6 +411,7 @@ class Supervisor:
             self._log("error", f"the server {_ending(code)}: restarting it" + (f" in {pause_s} s" if pause_s else ""))
         elif self._stop_at == inf:
             self._log("info", "the server has left the cluster: stopping the application")
+            self._give_notice(now)
             self._pass_on(_Signal(signal.SIGTERM, os.getpid(), False, now + _ECHO_S))
 
     def _end_server(self) -> None:

@@ -9,6 +9,7 @@ for a system's name where they can, and fall back on what the standard library h
 - threads.py: waiting for locks and for the end of a thread
 - clock.py: a clock that runs on while the machine sleeps
 - forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
+- grace.py: how long a stopping `run` lets this process live
 - interfaces.py: the addresses of this host
 - memory.py: how much memory this process takes, and may take
 - open_files.py: the limit of open files

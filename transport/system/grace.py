@@ -1,0 +1,45 @@
+"""How `quorate run` tells every process of its application when it will be killed.
+
+A variable names a path. When the stop begins, `run` makes a symbolic link there, whose target is the deadline on the
+monotonic clock. A link appears whole, and is readable for a worker of another user. A descriptor would not reach
+processes that are spawned, and a signal would end those without a handler.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from typing import Final
+
+VARIABLE: Final = "_QUORATE_DEADLINE"
+
+
+def grace_left_s() -> float | None:
+    """The seconds until `run` kills this process; None unless it is under a `run` that is stopping."""
+    try:
+        return max(0.0, float(os.readlink(os.environ[VARIABLE])) - time.monotonic())
+    except (KeyError, OSError, ValueError):
+        return None
+
+
+class Notice:
+    """The side of `run`. Nothing exists before the stop, so a kill or a cleaner of old files does no harm."""
+
+    def __init__(self) -> None:
+        # A container with a read-only root still has /dev/shm.
+        folders = ("/dev/shm", os.environ.get("TMPDIR", ""), "/tmp")
+        folder = next((one for one in folders if os.access(one, os.W_OK | os.X_OK)), ".")
+        self.path = os.path.abspath(os.path.join(folder, f"quorate-stop-{os.urandom(12).hex()}"))
+        self._is_given = False
+
+    def give(self, deadline: float) -> None:
+        """Publish the deadline. Only the first call counts. Raises OSError."""
+        if not self._is_given:
+            self._is_given = True
+            os.symlink(repr(deadline), self.path)
+
+    def remove(self) -> None:
+        """Remove the link, once the application has ended."""
+        with suppress(OSError):
+            os.unlink(self.path)

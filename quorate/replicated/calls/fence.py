@@ -16,6 +16,7 @@ from quorate.errors import LeaseLost
 from quorate.lock import Lock
 from quorate.replicated.calls.call import CLAIM_LOST, Guard
 from quorate.replicated.calls.client_loop import make_future, wait_for
+from transport.system import IS_WINDOWS
 from transport.util.text import shortened
 
 _RENEWAL_WAIT_S: Final = 0.05
@@ -29,7 +30,7 @@ class Fence:
         self.lock = lock
         self.guard = Guard(lock.key, lock.token)
         self.pid = os.getpid()
-        """A forked child inherits the context, and under gevent the running work too."""
+        """A forked child inherits fenced functions, and under gevent the running work too."""
         self.is_over = False
         self.waits: set[Future[None]] = set()
 
@@ -41,7 +42,9 @@ class Fence:
 
     def check(self) -> None:
         """Raise LeaseLost unless this process holds the lock, by its own clock."""
-        if self.is_over or self.pid != os.getpid() or not self.lock.is_held:
+        if self.pid != os.getpid():
+            raise LeaseLost(f"the singleton {shortened(self.name)} does not run in a forked child")
+        if self.is_over or not self.lock.is_held:
             raise LeaseLost(f"the singleton {shortened(self.name)} no longer runs in this process")
 
     def wait(self, future: Future[None]) -> None:
@@ -121,6 +124,11 @@ class ClaimFence(Fence):
 
 
 FENCE: Final[ContextVar[Fence | None]] = ContextVar("quorate fence", default=None)
+
+if not IS_WINDOWS:
+    # A pool forks at its first use, and its children then serve other jobs. So a child begins without a fence, as a
+    # thread or a spawned process does. Only the context that has forked is changed: copies of other work stay refused.
+    os.register_at_fork(after_in_child=lambda: FENCE.set(None))
 
 
 def current_guard() -> Guard | None:

@@ -6,7 +6,7 @@ Connections, sessions and retries are in transport/client/client.py, for which c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
 from functools import cached_property
 from pathlib import Path
@@ -43,6 +43,8 @@ class Client(TransportClient):
 
     Every call raises a ClientError when it fails.
     """
+
+    _stop_consumers: Callable[[Client], Awaitable[None]] | None = None
 
     def __init__(
         self,
@@ -96,7 +98,14 @@ class Client(TransportClient):
         return await holder_of(self.kv, name)
 
     async def close(self) -> None:
-        """Close all connections; `async with` does it.  Calls that still wait raise Unreachable."""
+        """Stop its consumers, and close all connections; `async with` does it.  Waiting calls raise Unreachable."""
+        try:
+            if self._stop_consumers:
+                await self._stop_consumers(self)
+        finally:
+            await self._close()
+
+    async def _close(self) -> None:
         self._cancel_tasks()
         await super().close()
         while self._tasks:

@@ -7,7 +7,7 @@ private names only through this module, which is not for programs.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextvars import Context
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar
@@ -111,6 +111,11 @@ def loop_of(client: Client) -> asyncio.AbstractEventLoop:
 def spawn(client: Client, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
     """Start a task that closing the client cancels.  Call it on the client's loop."""
     return client._spawn(work, context)
+
+
+def before_close(client: AnyClient, stop_consumers: Callable[[AnyClient], Any]) -> None:
+    """Have `close` call this while the client still works.  A Client awaits the result."""
+    client._stop_consumers = stop_consumers
 
 
 def copies_of(client: Client) -> dict[str, Any]:

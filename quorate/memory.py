@@ -137,7 +137,7 @@ class AsyncMemoryClient(Client):
         lock._lease = self.lease(ttl_s)
         return lock
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         """End its locks and leases.  Watches that still wait raise Unreachable."""
         self._forget_closed_loop()
         self.is_open = False
@@ -150,7 +150,7 @@ class AsyncMemoryClient(Client):
             while self._leases:
                 self._memory.held_leases.discard(lease := self._leases.pop())
                 store.apply(revoke(lease))
-        await super().close()
+        await super()._close()
 
     def forked(self) -> None:
         """In a child: this client may be connected anew."""

@@ -58,6 +58,8 @@ class SyncClient(BlockingClient[Client]):
     Every call raises a ClientError when it fails.
     """
 
+    _stop_consumers: Callable[[SyncClient], None] | None = None
+
     def __init__(
         self,
         address: str | None = None,
@@ -85,6 +87,14 @@ class SyncClient(BlockingClient[Client]):
     def __reduce__(self) -> tuple[Callable[[], SyncClient], tuple[()], dict[str, Any]]:
         """Pickle the arguments and which cluster is meant, so that another process gets a client of its own."""
         return self._again, (), {"_meant": self._meant}
+
+    def close(self) -> None:
+        """Stop its consumers, and close all connections; `with` does it.  Waiting calls raise Unreachable."""
+        try:
+            if self._stop_consumers:
+                self._stop_consumers(self)
+        finally:
+            super().close()
 
     def _new_client(self) -> Client:
         client = self._make()

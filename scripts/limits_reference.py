@@ -284,7 +284,7 @@ SECTIONS: Final = {
         Limit(
             "pause before an item's retry",
             _time,
-            "quorate.replicated.workers.consumers PAUSE_MAX_S",
+            "quorate.replicated.workers.failures PAUSE_MAX_S",
             "it grows no more",
         ),
         Limit(

@@ -18,7 +18,7 @@ from unittest.mock import patch
 import msgspec
 
 from quorate import Client, SyncClient, consume
-from quorate.replicated.workers import consumers
+from quorate.replicated.workers import failures
 from tests.serializability.checker import DECLINED, Call
 from tests.serializability.venue import (
     CHOICES,
@@ -108,7 +108,7 @@ async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
                 raise DeclinedError
 
     options: dict[str, Any] = {"concurrency": 2, "attempts": 1_000, "retry_s": 0.01, "ttl_s": CLAIM_TTL_S}
-    with patch.object(consumers, "PAUSE_MAX_S", 1.0):  # An item that has met many faults must not wait for minutes.
+    with patch.object(failures, "PAUSE_MAX_S", 1.0):  # An item that has met many faults must not wait for minutes.
         async with consume(venue.tasks, venue.handle, **options), consume(venue.mails, send, **options):
             yield
 

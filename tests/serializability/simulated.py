@@ -21,7 +21,7 @@ from quorate.replicated.calls import runner
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
 from quorate.replicated.calls.links import LoopLink
-from quorate.replicated.workers import consumers
+from quorate.replicated.workers import claims, failures
 from storage.kv.messages.protocol import Changes, decode_result
 from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore
@@ -214,8 +214,8 @@ def play(operations: Sequence[Operation], seeds: range) -> None:
                 if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
                     patch.setattr(module, "monotonic", loop.get_loop().time)
             patch.setattr(runner.Runner, "_settle_long", _settle_long)
-            patch.setattr(consumers._Consumer, "_renew_while_blocked", lambda *_: None)
-            patch.setattr(consumers, "random", Random(seed))
+            patch.setattr(claims.Keeper, "add", lambda *_: None)
+            patch.setattr(failures, "random", Random(seed))
             patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.
             if seed % 2:  # Commands keep reading at their own servers, although they lose by it.
                 patch.setattr(OwnServerNotes, "is_worth_trying", lambda _: True)

@@ -1,6 +1,9 @@
 """Work in the background: the jobs of a queue, and work for one replica.
 
-- consumers.py: `consume`, which claims jobs, and retries them or sets them aside
+- consumers.py: `consume`, which takes jobs and works them off
+- claims.py: a consumer's requests, and the renewals of its claims
+- failures.py: whose fault a failure is; retries, and the items that run alone
+- stops.py: when consumers stop, and how long their jobs may go on
 - handlers.py: runs a consumer's handler on a thread or a loop
 - django_connections.py: drops Django's dead and old connections around a job
 - singletons.py: `singleton`

@@ -54,8 +54,8 @@ class Background(ABC):
         """Take part until `stop` or the end of this process.  A forked child does not take part."""
         if not isinstance(self._client, SyncClient):
             raise TypeError(f"with a Client, write `async with {self._NAME}(...)`")
+        atexit.register(self.stop)  # Before `_submit`, whose own hook then runs first.
         self._begin(None)
-        atexit.register(self.stop)
         return self
 
     def stop(self) -> None:

@@ -2,65 +2,55 @@
 
 All requests are made on the client's loop. A *slot* there handles one item after another, and ends its claims in the
 request that takes the next items. For a command, that request is the commit. When the queue is empty its slots end, and
-one watch waits for an item. What the store does: storage/kv/state/claims.py. Where handlers run: handlers.py.
+one watch waits for an item. A *parked* item keeps its claim without a slot, which is a pause that costs no attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
-import secrets
-import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from math import ceil
+from math import inf
 from time import monotonic
-from traceback import format_exception_only
-from typing import Final, TypeVar
-
-from msgspec.structs import replace
+from typing import Any, Final, TypeVar
 
 from quorate.client import Client
-from quorate.errors import Compacted, LeaseLost
-from quorate.internals import loop_of, next_changes, second_client, spawn
+from quorate.errors import Compacted
+from quorate.internals import HostedClient, loop_of, next_changes, second_client, spawn, timeout_of
 from quorate.key_value import check_ttl, result_of
 from quorate.memory import AsyncMemoryClient, note_consumer
-from quorate.replicated.calls.client_loop import submit
-from quorate.replicated.calls.links import is_unknown_command
+from quorate.replicated.calls.client_loop import make_future, submit
+from quorate.replicated.calls.fence import FENCE
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
 from quorate.replicated.transactions.transaction import Pending
 from quorate.replicated.workers.background import Background
-from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Workers
-from quorate.watch import Watch, is_transient
-from storage.kv.messages.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Claim, Claimed, Ending
-from storage.kv.messages.protocol import encode
-from transport.client.errors import ClientError, Refused, Unreachable
-from transport.protocol import ForStore
-from transport.telemetry.logs import logger, with_error_texts
+from quorate.replicated.workers.claims import LOOK_S, RESEND_MAX_S, Claims, Keeper, log
+from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of
+from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
+from quorate.replicated.workers.stops import Stop, hold_exit
+from quorate.watch import Watch
+from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
+from transport.client.errors import ClientError
 
+T = TypeVar("T")
 V = TypeVar("V")
 
 CONCURRENCY_MAX: Final = CLAIMS_MAX // 2
 TAKEN_MAX: Final = 16
 """A slot takes up to so many items in one request, as long as its handler gets through them in `_AHEAD_S`."""
 _AHEAD_S: Final = 0.01
-PAUSE_MAX_S: Final = 3_600.0
-"""Pauses between retries grow up to this, or `retry_s` if that is more."""
-STOP_S: Final = 1.0
-"""How long a stop lets running handlers go on. Each that ends in time saves its item a second run."""
-_RENEWALS: Final = 6
-"""How often in `ttl_s` claims are looked at. Those of short jobs never need a renewal."""
-_RESEND_FIRST_S: Final = 0.02
-_RESEND_MAX_S: Final = 1.0
-_REFUSED_MAX_S: Final = 3.0
-_LOST: Final = "its claim ran out: the consumer died, stood still or was cut off"
-
-_log = logger("quorate.consume", with_error_texts)
+HUNG_MAX: Final = 100
+"""A consumer takes no items while so many of its functions run on beyond their time limit."""
+_PARKED_MAX: Final = 2_000
+_FULL_FIRST_S: Final = 1.0
+_FULL_MAX_S: Final = 30.0
+"""The pause of items that have met a full store doubles up to this."""
+_CANCEL_S: Final = 0.25
+"""The item of a cancelled coroutine goes back when that has ended, or after so long."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +61,8 @@ class _Settings:
     attempts: int
     retry_s: float
     ttl_s: float
+    stop_s: float | None
+    time_limit_s: float | None
 
 
 class consume(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
@@ -87,6 +79,9 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
     attempts: an item that has failed so often is set aside, where the queue's `failed` shows it.
     retry_s: the pause after an item's first failure.  Each further one is twice as long, up to an hour.
     ttl_s: if this process dies or stands still, its items count as failed after this time.
+    stop_s: how long a stop waits for running jobs.  By default that is the rest of the grace under a `quorate run` that
+    is stopping, and else 8 seconds.
+    time_limit_s: a job that runs for longer has failed its attempt, and loses its item.
 
     Commands of replicated objects that the handler calls take effect only while it has its item.  When it loses the
     item, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
@@ -103,6 +98,8 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
         attempts: int = 10,
         retry_s: float = 1.0,
         ttl_s: float = 10.0,
+        stop_s: float | None = None,
+        time_limit_s: float | None = None,
     ) -> None:
         if not isinstance(queue, QueueReference):
             raise TypeError(
@@ -115,99 +112,200 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
             raise ValueError(f"attempts is a number, 1 or more, not {attempts!r:.80}")
         delay_ms_of(retry_s, "retry_s")
         check_ttl(ttl_s)
+        if stop_s is not None and not (_is_number(stop_s) and stop_s >= 0):
+            raise ValueError(f"stop_s is a number of seconds, 0 or more, or None, not {stop_s!r:.80}")
+        if time_limit_s is not None and not (_is_number(time_limit_s) and 0 < time_limit_s < inf):
+            raise ValueError(f"time_limit_s is a number of seconds above 0, or None, not {time_limit_s!r:.80}")
         super().__init__(queue.backend.client)
-        self._settings = _Settings(queue, Handler(handler, self._client), concurrency, attempts, retry_s, ttl_s)
+        checked = Handler(handler, self._client)
+        self._settings = _Settings(queue, checked, concurrency, attempts, retry_s, ttl_s, stop_s, time_limit_s)
 
     def stop(self) -> None:
-        """Take no more items, let running handlers go on for up to a second, and give their items back."""
+        """Take no more items, and wait up to `stop_s` for running jobs.
+
+        Then coroutines are cancelled, and their items go back.  A function keeps its item while the process lives.
+        """
         super().stop()
 
     def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
-        consumer = _Consumer(self._settings, client, Workers(loop_of(client), home))
-        ended = submit(client, partial(consumer.serve, stopping))
+        self._consumer = consumer = _Consumer(self._settings, client, Workers(loop_of(client), home), stopping)
+        ended = submit(client, consumer.serve)
         note_consumer(client, self._settings.queue.prefix, consumer.has_token, ended)
-        return ended
+        consumer.stop.register(ended)
+        return consumer.stop.released
+
+    def _end(self) -> Future[None] | None:
+        released = super()._end()
+        return None if released and self._consumer.is_called_by_job() else released
+
+
+@dataclass
+class _Shared:
+    """What the consumers of one client have in common, as long as one of them runs."""
+
+    threads: Threads
+    keeper: Keeper
+    consumers: int = 0
+
+
+_shared: dict[tuple[Client, asyncio.AbstractEventLoop], _Shared] = {}
 
 
 class _Consumer:
     """One consumer from its start to its stop."""
 
-    def __init__(self, settings: _Settings, client: Client, workers: Workers) -> None:
-        self._settings, self._client, self._workers = settings, client, workers
-        self._queue, self._ttl_s = settings.queue.prefix, settings.ttl_s
-        self._tokens: dict[str, Job | None] = {}
-        """The tokens that have an item, or may have one because a request with them is under way."""
-        self._slots: set[asyncio.Task[None]] = set()
-        self._letting_go: set[asyncio.Task[list[Job]]] = set()
+    def __init__(self, settings: _Settings, client: Client, workers: Workers, stopping: asyncio.Event) -> None:
+        self.stop = Stop(settings.queue.backend.client, loop_of(client), stopping, settings.stop_s, self._needs_caller)
+        self._settings, self._client, self._workers, self._queue = settings, client, workers, settings.queue.prefix
+        self._claims = Claims(client, self._queue, settings.ttl_s)
+        self._retries = Retries(self._claims, settings.attempts, settings.retry_s)
+        self._slots: set[asyncio.Task[Any]] = set()
+        self._chores: set[asyncio.Task[Any]] = set()
+        """The tasks that have items, and run no handler."""
+        self._is_in_memory = isinstance(client, AsyncMemoryClient)
         # A test must not depend on time, and a crash costs an attempt.
-        takes_one = isinstance(client, AsyncMemoryClient) or settings.attempts < 3
+        takes_one = self._is_in_memory or settings.attempts < 3
         self._taken_max = 1 if takes_one else min(TAKEN_MAX, CONCURRENCY_MAX // settings.concurrency)
         self._has_room = asyncio.Event()
-        self._empty_at: int | None = None
-        """A revision at which the queue was empty; None if it had items at the last look."""
-        self._trouble: type[ClientError] | None = None
-        self._is_stopping = False
-        self._looked_at = monotonic()
-        """When the loop last looked for claims to renew."""
-
-    async def serve(self, stopping: asyncio.Event) -> None:
-        """Work until told to stop, or until the client is closed."""
-        taking, renewing = spawn(self._client, self._take()), spawn(self._client, self._renew())
-        has_ended = threading.Event()
-        # A SyncClient's loop runs no code of the program, and in memory no time passes.
-        if self._settings.queue.backend.client is self._client and not isinstance(self._client, AsyncMemoryClient):
-            threading.Thread(target=self._renew_while_blocked, args=(has_ended,), daemon=True).start()
-        try:
-            await stopping.wait()
-            self._is_stopping = True
-            taking.cancel()
-            if self._slots:
-                await asyncio.wait(self._slots, timeout=STOP_S)
-            self._cancel(renewing)
-            await self._give_back()
-            await self._workers.wait_for_tasks(self._ttl_s)
-        finally:
-            has_ended.set()
-            self._cancel(taking, renewing)
-            self._workers.close()
-
-    def _cancel(self, *tasks: asyncio.Task[None]) -> None:
-        for job in self._jobs():
-            job.cancel()
-        for task in (*tasks, *self._slots, *self._letting_go):
-            task.cancel()
-
-    async def _give_back(self) -> None:
-        endings = [(job and job.ending) or Ending(token, "give_back") for token, job in self._tokens.items()]
-        try:
-            if endings:
-                await self._send(self._claim(endings=endings))
-        except ClientError as error:
-            _log.warning("a consumer of %s has stopped, and its claims have to run out: %s", self._queue, error)
+        self._taking: list[str] = []
+        """The tokens of the request that is to start new slots."""
+        self._is_stopping = self._owes_slot = False
+        self._refused: list[Job] = []
+        """The parked items that have met a full store."""
+        self._refused_at, self._full_s = -inf, _FULL_FIRST_S
 
     def has_token(self, token: str) -> bool:
         """Whether the claim with this token is its own."""
-        return token in self._tokens
+        return token in self._claims.tokens
 
-    def _jobs(self) -> list[Job]:
-        return [job for job in self._tokens.copy().values() if job]
+    def is_called_by_job(self) -> bool:
+        """Whether the caller is one of its handlers, which must not wait for itself."""
+        return isinstance(job := FENCE.get(), Job) and self.has_token(job.token)
+
+    def _needs_caller(self) -> bool:
+        return self.is_called_by_job() or (self.stop.client is not self._client and self._workers.needs_caller())
+
+    # --- starting and stopping ----------------------------------------------------------------------------------------
+
+    async def serve(self) -> None:
+        """Work until the stop, and until the last claim has ended."""
+        key = self._client, loop_of(self._client)
+        shared = _shared[key] = _shared.get(key) or _Shared(Threads(key[1]), Keeper(self._client))
+        shared.consumers += 1
+        self._workers.threads = shared.threads
+        quarantine.consumers.add(self._claims)
+        renewing = spawn(self._client, self._claims.renew())
+        try:
+            # A SyncClient's loop runs no code of the program, and in memory no time passes.
+            if self.stop.client is self._client and not self._is_in_memory:
+                shared.keeper.add(self._claims)
+            self._start_chore(self._take())
+            await self.stop.until_asked()
+            await self._wind_down()
+        except asyncio.CancelledError:  # as at the end of `asyncio.run`
+            self._cut(self._claims.jobs())
+            await self._give_back_all_but([])
+            raise
+        finally:
+            for task in (renewing, *self._slots, *self._chores):
+                task.cancel()
+            quarantine.consumers.discard(self._claims)
+            shared.keeper.discard(self._claims)
+            shared.consumers -= 1
+            if not shared.consumers:
+                _shared.pop(key).threads.close()
+
+    async def _wind_down(self) -> None:
+        stop, claims = self.stop, self._claims
+        self._is_stopping = stop.is_waiting = True
+        for task in self._chores:
+            task.cancel()
+        # What no slot has must not wait for the running jobs.
+        idle = [*self._taking, *(job.token for job in claims.jobs() if job.is_parked)]
+        await claims.give_back(idle, self._request_s())
+        while self._slots and (left_s := stop.left_s()) > 0:
+            await asyncio.wait(self._slots, timeout=min(left_s, LOOK_S))
+        stop.is_waiting = False
+
+        # A function cannot be interrupted, so its item would run twice at once. A command's commit is fenced.
+        kept = [] if self._settings.handler.is_command else self._functions()
+        self._cut([job for job in claims.jobs() if job not in kept])
+        if kept and not stop.ends_process():
+            log.warning(
+                "a consumer of %s has stopped; functions that go on with their items: %d", self._queue, len(kept)
+            )
+            if not stop.is_closing:
+                stop.release()
+        while kept and self._slots and not stop.is_last_call():
+            await asyncio.wait(self._slots, timeout=LOOK_S)
+
+        # The server of `hosted` may end with its client.
+        may_outlive = not (stop.ends_process() or isinstance(self._client, HostedClient | AsyncMemoryClient))
+        kept = self._functions() if kept and may_outlive else []
+        self._cut([job for job in claims.jobs() if job not in kept])
+        await self._give_back_all_but(kept)
+        if kept:
+            hold_exit(ended := make_future())
+            self._workers.start_thread(partial(claims.outlive, second_client(self._client), ended))
+        elif not stop.is_hurried:
+            await self._workers.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
+
+    def _functions(self) -> list[Job]:
+        """The jobs whose functions run, or have just returned, and that still have their items."""
+        return [job for job in self._claims.jobs() if (job.is_on_thread or job.has_returned) and not job.is_over]
+
+    def _cut(self, jobs: list[Job]) -> None:
+        if count := sum(job.began_at < inf and not (job.is_over or job.ending) for job in jobs):
+            text = "a consumer of %s gives back the jobs that did not finish within stop_s or the grace: %d"
+            log.warning(text, self._queue, count)
+        for job in jobs:
+            job.cancel()
+
+    async def _give_back_all_but(self, kept: list[Job]) -> None:
+        for task in (*self._slots, *self._chores):
+            task.cancel()
+        if self._client.is_open:
+            await self._workers.wait_for_tasks(min(_CANCEL_S, self.stop.cleanup_s() / 2))
+            tokens = [token for token, job in self._claims.tokens.items() if job not in kept]
+            await self._claims.give_back(tokens, self._request_s())
+
+    def _request_s(self) -> float:
+        return min(timeout_of(self._client), max(_CANCEL_S, self.stop.cleanup_s()))
+
+    def _start_chore(self, work: Coroutine[Any, Any, object]) -> None:
+        self._chores.add(task := spawn(self._client, work))
+        task.add_done_callback(self._chores.discard)
 
     # --- taking and handling ------------------------------------------------------------------------------------------
 
     async def _take(self) -> None:
         """Start a slot for each item that there is room for."""
+        claims = self._claims
         while True:
-            while len(self._slots) >= self._settings.concurrency:
-                self._has_room.clear()
-                await self._has_room.wait()
-            if self._empty_at is not None:
-                await self._until_item(self._empty_at)
-            tokens = [self._new_token() for _ in range(self._settings.concurrency - len(self._slots))]
-            sent = monotonic()
-            for job in self._accept(await self._insist(self._claim(tokens)), tokens, sent):
-                slot = spawn(self._client, self._work(job))
-                self._slots.add(slot)
-                slot.add_done_callback(self._end_slot)
+            await self._until_room()
+            if claims.empty_at is not None:
+                await self._until_item(claims.empty_at)
+                claims.empty_at = None
+            if not self._may_take():
+                await asyncio.sleep(LOOK_S)
+            elif tokens := [claims.new_token() for _ in range(self._settings.concurrency - len(self._slots))]:
+                self._taking = tokens
+                for job in await claims.exchange([], tokens):
+                    self._start_slot(self._work(job))
+                self._taking = []
+
+    def _may_take(self) -> bool:
+        is_crowded = len(self._refused) >= _PARKED_MAX or self._workers.running - len(self._slots) >= HUNG_MAX
+        return not (self._is_stopping or self._owes_slot or is_crowded or quarantine.is_closed())
+
+    async def _until_room(self) -> None:
+        while len(self._slots) >= self._settings.concurrency:
+            self._has_room.clear()
+            await self._has_room.wait()
+
+    def _start_slot(self, work: Coroutine[Any, Any, None]) -> None:
+        self._slots.add(slot := spawn(self._client, work))
+        slot.add_done_callback(self._end_slot)
 
     def _end_slot(self, slot: asyncio.Task[None]) -> None:
         self._slots.discard(slot)
@@ -222,17 +320,20 @@ class _Consumer:
                 if any({change.key: change.value is not None for change in answer.changes}.values()):
                     return
                 revision = max(revision, answer.revision)
+                del answer  # It has items, and the next one may take long.
         except Compacted:
             pass
         except ClientError as error:
-            self._report(error)
-            await asyncio.sleep(_RESEND_MAX_S)
+            self._claims.report(error)
+            await asyncio.sleep(RESEND_MAX_S)
 
-    async def _work(self, first: Job) -> None:
-        """Handle one item after another, until none is ready."""
+    async def _work(self, first: Job, has_ended: asyncio.Event | None = None) -> None:
+        """Handle one item after another, until none is ready. has_ended: set after the first."""
         jobs, handle = [first], self._commit if self._settings.handler.is_command else self._call
         while jobs:
             jobs = await handle(jobs)
+            if has_ended:
+                has_ended.set()
 
     async def _call(self, jobs: list[Job]) -> list[Job]:
         """Call a function or a coroutine for these items in order; returns the next ones."""
@@ -245,8 +346,9 @@ class _Consumer:
             return jobs
 
         def let_go() -> None:
-            self._letting_go.add(task := spawn(self._client, self._finish(others())))
-            task.add_done_callback(self._letting_go.discard)
+            for job in (passed_on := others()):
+                job.is_parked = True
+            self._start_chore(self._claims.exchange(passed_on))
 
         # A slow item must not hold up those that were taken with it.
         timer = loop_of(self._client).call_later(HELD_S, let_go) if len(waiting) > 1 else None
@@ -256,15 +358,19 @@ class _Consumer:
                 if job.item_name.failures and (done or waiting):
                     await self._finish(others())  # it may be the one that kills its process
                 if await self._open(job):
-                    error = await self._settings.handler.call(self._workers, job)
+                    error = await self._timed(job, self._settings.handler.call(self._workers, job))
                     job.ending = Ending(job.claim, "done") if error is None else self._after_error(job, error)
-                job.end()
-                done.append(job)
+                    del error
+                if not job.is_parked:
+                    job.end()
+                    done.append(job)
         finally:
             if timer:
                 timer.cancel()
         # Retries come in crowds, and each would give back what was taken with it.
-        went_well = all(job.ending and job.ending.how == "done" and not job.item_name.failures for job in done)
+        went_well = bool(done) and all(
+            job.ending and job.ending.how == "done" and not job.item_name.failures for job in done
+        )
         return await self._finish(others(), self._new_tokens(len(jobs) * went_well, (monotonic() - began) / len(jobs)))
 
     async def _commit(self, jobs: list[Job]) -> list[Job]:
@@ -274,56 +380,70 @@ class _Consumer:
             await self._finish(jobs[1:])  # it may be the one that kills its process
             jobs = [first]
         if self._is_stopping or not await self._open(first):
-            return await self._finish(jobs, self._new_tokens())
+            return await self._finish(jobs[first.is_parked :], self._new_tokens())
         group = [first, *takewhile(self._may_follow, jobs[1:])]
         tokens, sent = self._new_tokens(0 if first.item_name.failures else len(group), handler.command_s), monotonic()
-        result = await handler.commit(self._workers, group, self._claim(tokens) if group == jobs else None)
+        take_next = self._claims.request(tokens) if group == jobs else None
+        result = await self._timed(first, handler.commit(self._workers, group, take_next))
         if isinstance(result, Pending):
             for job in group:
                 if job.guard.key in result.writes:
                     jobs.remove(job)
-                    del self._tokens[job.token]
+                    self._claims.forget(job.token)
             if not jobs:
                 assert result.claimed
-                return self._accept(result.claimed, tokens, sent)
+                return self._claims.accept(result.claimed, tokens, sent)
             if handler.command_s * len(group) <= HELD_S:
                 for token in tokens:
-                    del self._tokens[token]
+                    self._claims.forget(token)
                 return jobs
         elif len(group) == 1:  # Only an item that was alone can be blamed.
             first.ending = self._after_error(first, result)
+        else:
+            drop_frames(result)
         # It goes on with one item. A commit without an answer may have taken items with all of these tokens.
-        return await self._finish(jobs, tokens[:1], unused=tokens[1:])
+        return await self._finish(jobs[first.is_parked :], tokens[:1], unused=tokens[1:])
 
     def _new_tokens(self, handled: int = 0, each_s: float = 0) -> list[str]:
         """Tokens for a slot's next items, after it has handled so many in so long a time each."""
         count = min(2 * handled, self._taken_max, int(_AHEAD_S / max(each_s, 1e-6)))
-        return [self._new_token() for _ in range(max(1, count))]
+        return [self._claims.new_token() for _ in range(max(1, count))] if self._may_take() else []
 
     async def _finish(self, jobs: list[Job], tokens: Sequence[str] = (), unused: Sequence[str] = ()) -> list[Job]:
-        """End these claims, and take an item for each token. An item that was not handled is given back."""
+        """End these claims, and take an item for each token unless the consumer stops."""
         if self._is_stopping:
-            tokens = ()  # They are left for `_give_back`.
-        endings = [Ending(token, "give_back") for token in unused]
-        for job in jobs:
-            job.ending = job.ending or Ending(job.claim, "give_back")
-            endings.append(job.ending)
-        sent = monotonic()
-        claimed = await self._insist(self._claim(tokens, endings))
-        if any(job.claim in claimed.lost and not job.may_have_committed for job in jobs):
-            _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
-        for token in (*unused, *(job.token for job in jobs)):
-            del self._tokens[token]
-        return self._accept(claimed, tokens, sent) if tokens else []
+            tokens, unused = (), [*tokens, *unused]
+        return await self._claims.exchange(jobs, tokens, unused) if jobs or tokens or unused else []
+
+    async def _timed(self, job: Job, run: Awaitable[T]) -> T | BaseException:
+        """Await a handler. At its time limit it is fenced, and the slot goes on without it."""
+        job.began_at = monotonic()
+        if (limit_s := self._settings.time_limit_s) is None:
+            return await run
+        job.deadline = job.began_at + limit_s
+        try:
+            async with asyncio.timeout(limit_s):
+                return await run
+        except TimeoutError as error:
+            job.is_late = True
+            job.cancel()
+            if self._workers.running - len(self._slots) >= HUNG_MAX - 1:
+                log.error("a consumer of %s takes no items while %d functions hang: restart it", self._queue, HUNG_MAX)
+            return error
 
     async def _open(self, job: Job) -> bool:
-        """Decode an item for the handler. If it cannot be handled, give it its ending instead."""
-        if not await self._still_has(job):
+        """Decode an item for the handler. If it cannot be handled now, give it its ending or park it instead."""
+        if job.item_name.is_lost and not self._claims.has_seen_outage():
+            if not self._retries.is_suspect(job):
+                job.ending = self._retries.failure(job, LOST)
+            elif not self._is_stopping:
+                job.is_parked = True
+                self._start_chore(self._run_alone(job))
+            return False
+        if not await self._claims.still_has(job):
             job.ending = Ending(job.claim, "give_back")
-        elif job.item_name.is_lost:
-            job.ending = self._failure(job, _LOST)
         elif error := self._decode(job):
-            _log.error("an item of %s does not fit its type, and is set aside", self._queue)
+            log.error("an item of %s does not fit its type, and is set aside", self._queue)
             job.ending = Ending(job.claim, "set_aside", error=error)
         return job.ending is None
 
@@ -335,132 +455,59 @@ class _Consumer:
         try:
             job.item = self._settings.queue.codec.decode(job.value, self._queue + job.item_name.place)
         except Exception as error:
-            return _text_of(error)
+            return text_of(error)
         return ""
 
+    # --- items that are not to blame, or may not be -------------------------------------------------------------------
+
     def _after_error(self, job: Job, error: BaseException) -> Ending:
-        if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
-            return Ending(job.claim, "give_back")
-        return self._failure(job, error)
+        if ending := self._retries.after_error(job, error, is_stopping=self._is_stopping):
+            return ending
+        # Given back at once, it would come again at once, ahead of the items that could free room.
+        if not self._is_stopping:
+            if monotonic() > self._refused_at + 2 * _FULL_MAX_S:
+                self._full_s = _FULL_FIRST_S
+            if not self._refused:
+                log.warning("items of %s wait without a failure, since the store is full", self._queue)
+                self._start_chore(self._wait_for_room_in_store())
+            job.end()
+            job.unload()
+            job.is_parked, self._refused_at = True, monotonic()
+            self._refused.append(job)
+        return Ending(job.claim, "give_back")
 
-    async def _still_has(self, job: Job) -> bool:
-        if (now := monotonic()) > job.renewed_at + self._ttl_s / 2:  # the answer with the item was held up
-            _note_renewal([job], now, await self._insist(self._claim(renewed=[job.claim])))
-        return not job.is_over
+    async def _wait_for_room_in_store(self) -> None:
+        """Give the refused items back after a pause in which no more were refused, so that all others had a turn."""
+        latest = monotonic() + 10 * _FULL_MAX_S
+        while (left_s := min(self._refused_at + self._full_s, latest) - monotonic()) > 0:  # noqa: ASYNC110 - it moves
+            await asyncio.sleep(left_s)
+        jobs, self._refused, self._full_s = self._refused, [], min(2 * self._full_s, _FULL_MAX_S)
+        for at in range(0, len(jobs), CLAIMS_MAX):
+            await self._claims.exchange(jobs[at : at + CLAIMS_MAX])
 
-    def _failure(self, job: Job, why: BaseException | str) -> Ending:
-        settings, failures = self._settings, job.item_name.failures + 1
-        error, text = (None, why) if isinstance(why, str) else (why, _text_of(why))
-        what = f"an item of {self._queue} has failed attempt {failures} of {settings.attempts}"
-        cause = "" if error else f": {text}"
-        if failures >= settings.attempts:
-            _log.error("%s, and is set aside%s", what, cause, exc_info=error)
-            return Ending(job.claim, "set_aside", error=text)
-        # Chance parts the items that were lost together, of which one may kill its process.
-        pause_s = min(settings.retry_s * 2 ** min(failures - 1, 32), max(PAUSE_MAX_S, settings.retry_s))
-        pause_s *= 1 + random.random() / 2
-        _log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
-        return Ending(job.claim, "retry", ceil(pause_s * 1_000))
+    async def _run_alone(self, suspect: Job) -> None:
+        """Count a suspect's loss only when its turn has come: a death while it waits must cost it nothing."""
+        pause_s = 0 if self._is_in_memory else self._retries.pause_s(suspect)
+        log.warning("an item of %s runs alone in its process after %.3g s, since %s", self._queue, pause_s, LOST)
+        suspect.unload()
+        await asyncio.sleep(pause_s)
+        async with quarantine.turn(suspect):
+            self._owes_slot = True
+            await self._until_room()
+            self._owes_slot = suspect.is_parked = False
+            self._start_slot(self._retake(suspect, has_ended := asyncio.Event()))
+            await has_ended.wait()
 
-    def _new_token(self) -> str:
-        token = secrets.token_hex(10)
-        self._tokens[token] = None
-        return token
-
-    def _accept(self, claimed: Claimed, tokens: Sequence[str], sent: float) -> list[Job]:
-        """The items that these tokens have got, from a request that was not sent before this time."""
-        self._empty_at = claimed.revision if self._queue in claimed.drained else None
-        jobs = []
-        for token in tokens:
-            if token in claimed.items:
-                job = self._tokens[token] = Job(self._client, self._queue, *claimed.items[token])
-                job.renewed_at = sent
-                jobs.append(job)
-            else:
-                del self._tokens[token]
-        return jobs
-
-    # --- renewals -----------------------------------------------------------------------------------------------------
-
-    async def _renew(self) -> None:
-        while True:
-            await asyncio.sleep(self._ttl_s / _RENEWALS)
-            self._looked_at = monotonic()
-            if not (jobs := self._unrenewed(self._ttl_s / _RENEWALS)):
-                continue
-            sent = monotonic()
-            timeout_s = max(_RESEND_MAX_S, min(job.renewed_at for job in jobs) + self._ttl_s - sent)
-            try:
-                _note_renewal(jobs, sent, await self._send(self._claim(renewed=[job.claim for job in jobs]), timeout_s))
-            except ClientError as error:
-                self._report(error)
-                for job in self._unrenewed(self._ttl_s):
-                    job.cancel()
-
-    def _renew_while_blocked(self, has_ended: threading.Event) -> None:
-        """Renew claims from a thread, over a connection of its own, while the program blocks the client's loop."""
-        spare, loop = None, loop_of(self._client)
-        try:
-            while not has_ended.wait(self._ttl_s / _RENEWALS) and not loop.is_closed():
-                if loop.is_running() and self._tokens and monotonic() > self._looked_at + 2 * self._ttl_s / _RENEWALS:
-                    spare, jobs, sent = spare or second_client(self._client), self._unrenewed(0), monotonic()
-                    # The loop may have yet to read the answer that brings a token's item.
-                    unread = [token for token, job in self._tokens.copy().items() if job is None]
-                    claim = self._claim(renewed=[*(job.claim for job in jobs), *unread])
-                    with suppress(ClientError):
-                        result = spare.propose(ForStore(encode(claim)))
-                        _note_renewal(jobs, sent, result_of(result, Claimed))
-        finally:
-            if spare:
-                spare.close()
-
-    def _unrenewed(self, age_s: float) -> list[Job]:
-        since = monotonic() - age_s
-        return [job for job in self._jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
-
-    # --- requests -----------------------------------------------------------------------------------------------------
-
-    def _claim(self, tokens: Sequence[str] = (), endings: Sequence[Ending] = (), renewed: Sequence[str] = ()) -> Claim:
-        return Claim(self._queue, round(self._ttl_s * 1_000), [*tokens], [*endings], [*renewed])
-
-    async def _send(self, claim: Claim, timeout_s: float | None = None) -> Claimed:
-        answer = await self._client.propose(ForStore(encode(claim)), timeout_s=timeout_s)
-        if is_unknown_command(answer):
-            raise Refused("consume needs a cluster of level 4: upgrade every server, then see `quorate status`")
-        claimed = result_of(answer, Claimed)
-        self._trouble = None
-        return claimed
-
-    async def _insist(self, claim: Claim) -> Claimed:
-        """Send a claim until it has an answer."""
-        pause_s, may_be_applied = _RESEND_FIRST_S, False
-        while True:
-            try:
-                claimed = await self._send(claim)
-            except ClientError as error:
-                self._report(error)
-                may_be_applied |= not error.certainly_not_applied
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _RESEND_MAX_S if is_transient(error) else _REFUSED_MAX_S)
-            else:
-                return replace(claimed, lost=[]) if may_be_applied and claim.endings else claimed
-
-    def _report(self, error: ClientError) -> None:
-        """Log an outage once, and a refusal once."""
-        kind = Unreachable if is_transient(error) else type(error)
-        if kind is not self._trouble and self._client.is_open:
-            _log.warning("a consumer of %s waits, and keeps trying: %s", self._queue, error)
-        self._trouble = kind
+    async def _retake(self, suspect: Job, has_ended: asyncio.Event) -> None:
+        """Count the loss and take the item again, in one request. It keeps its place, so few can be ahead of it."""
+        suspect.ending = Ending(suspect.claim, "retry")
+        jobs = await self._claims.exchange([suspect], [self._claims.new_token() for _ in range(TAKEN_MAX)])
+        same = next((job for job in jobs if job.item_name.place == suspect.item_name.place), None)
+        await self._finish([job for job in jobs if job is not same])
+        if same:
+            await self._work(same, has_ended)
+        has_ended.set()
 
 
-def _note_renewal(jobs: list[Job], sent: float, claimed: Claimed) -> None:
-    for job in jobs:
-        if job.claim in claimed.lost:
-            job.cancel()
-        else:
-            job.renewed_at = max(job.renewed_at, sent)
-
-
-def _text_of(error: BaseException) -> str:
-    text = "".join(format_exception_only(error)).strip()
-    return text.encode(errors="backslashreplace").decode()[:ERROR_CHARS_MAX]
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)

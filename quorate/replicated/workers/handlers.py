@@ -1,7 +1,7 @@
 """Runs a consumer's handler (consumers.py) with the item's claim as the fence of its commands.
 
 A function runs on a thread or a greenlet, and a coroutine on the program's loop. A command runs where a call of it
-would: on the loop of a Client, or on a thread with a SyncClient.
+would: on the loop of a Client, or on a thread with a SyncClient. The consumers of one client share the threads.
 """
 
 from __future__ import annotations
@@ -34,14 +34,32 @@ from transport.system.greenlets import hub_of_caller, thread_starter
 
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
+Inbox: TypeAlias = SimpleQueue[Callable[[], None] | None]
+"""The calls for one thread. None ends it."""
+Starter: TypeAlias = Callable[[Callable[[], object]], object]
 
 HELD_S: Final = 0.05
 """A slow item holds up those that were taken with it for so long."""
 _REPEAT_S: Final = 0.1
+_IDLE_THREADS: Final = 16
+_IDLE_S: Final = 5.0
+"""A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
 
 
 class Job(ClaimFence):
     """A claimed item in this process."""
+
+    ttl_s: float
+    began_at = deadline = lost_at = inf
+    """When its handler was called, when its time limit passes, and when its claim was found to be lost."""
+    logged_s = 0.0
+    """How long it had run when the log last said so."""
+    is_on_thread = has_returned = False
+    """Whether its function runs, and whether that has done the whole job."""
+    is_late = False
+    """Whether it was ended at its time limit."""
+    is_parked = False
+    """Whether it waits without a slot: for room in the store, to run alone, or for its ending to be sent."""
 
     def __init__(self, client: Client, queue: str, claim: str, value: bytes) -> None:
         super().__init__(client, state_prefix(queue, "claimed") + claim)
@@ -55,8 +73,16 @@ class Job(ClaimFence):
         self.may_have_committed = False
         """Whether a commit of its command had an unknown outcome."""
         self.task: asyncio.Task[Result] | None = None
-        self.context = Context()
-        self.context.run(FENCE.set, self)
+
+    def new_context(self) -> Context:
+        """An empty context with this fence. The job does not keep it, since that would be a cycle."""
+        context = Context()
+        context.run(FENCE.set, self)
+        return context
+
+    def unload(self) -> None:
+        """Free the item, which may be large."""
+        self.item, self.value, self.task = None, b"", None
 
     def cancel(self) -> None:
         """Refuse the handler's further calls, and cancel it if it is a coroutine. Any thread may call this."""
@@ -92,12 +118,12 @@ class Handler:
 
     async def call(self, workers: Workers, job: Job) -> BaseException | None:
         """Call the function or the coroutine; returns what it has raised."""
-        call = partial(self._function, job.item)
+        call, context = partial(self._function, job.item), job.new_context()
         if self._is_async:
-            return (await workers.on_loop(job, partial(await_as_request, call)))[1]
-        value, error = await workers.on_thread(job, partial(call_as_request, call))
+            return (await workers.on_loop(job, context, partial(await_as_request, call)))[1]
+        value, error = await workers.on_thread(job, context, partial(call_as_request, call))
         if inspect.isawaitable(value):
-            _, error = await workers.on_loop(job, partial(await_as_request, lambda: value))
+            _, error = await workers.on_loop(job, context, partial(await_as_request, lambda: value))
         return error
 
     async def commit(self, workers: Workers, jobs: list[Job], take_next: Claim | None) -> Pending | BaseException:
@@ -128,13 +154,15 @@ class Handler:
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
 
-        call, backend = call_for(jobs[0]), parts_of(command)[0]
+        call, backend, context = call_for(jobs[0]), parts_of(command)[0], jobs[0].new_context()
         call.followers = [(call_for(job), job.guard) for job in jobs[1:]]
         while True:
             if isinstance(self._client, SyncClient):
-                outcome, error = await workers.on_thread(jobs[0], partial(backend.run, call))
+                outcome, error = await workers.on_thread(jobs[0], context, partial(backend.run, call))
             else:
-                outcome, error = await workers.on_loop(jobs[0], partial(backend.run_async, call), is_cancellable=False)
+                outcome, error = await workers.on_loop(
+                    jobs[0], context, partial(backend.run_async, call), is_cancellable=False
+                )
             if error is None:
                 pending: Pending = outcome.transaction.pending
                 return pending
@@ -147,59 +175,126 @@ class Handler:
             await asyncio.sleep(_REPEAT_S)
 
 
-class Workers:
-    """The threads and the loop on which handlers run. Make it in the program's thread, and use it on `loop`.
+class Threads:
+    """The threads of a client's consumers, and their loop if the program has none. Use it on the client's loop."""
 
-    home: the program's loop. Without one, the first coroutine starts a loop on a thread of its own.
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._idle: dict[Inbox, float] = {}
+        """Since when each has had no work, oldest first."""
+        self._trimming: asyncio.TimerHandle | None = None
+        self._all: set[Inbox] = set()
+        self._own_loop: asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] | None = None
+
+    def take(self, preferred: Inbox | None, start_thread: Starter) -> Inbox:
+        """A thread for one call. Raises RuntimeError if none is to be had."""
+        if preferred is not None and self._idle.pop(preferred, None) is not None:
+            return preferred
+        if self._idle:
+            return self._idle.popitem()[0]
+        inbox: Inbox = SimpleQueue()
+        start_thread(partial(_serve_calls, inbox))
+        self._all.add(inbox)
+        return inbox
+
+    def put_back(self, inbox: Inbox) -> None:
+        """Keep a thread, and with it what a handler keeps there, such as a connection."""
+        self._idle[inbox] = monotonic()
+        if len(self._idle) > _IDLE_THREADS and not self._trimming:
+            self._trim()
+
+    def _trim(self) -> None:
+        for inbox, since in [*self._idle.items()][:-_IDLE_THREADS]:
+            if monotonic() >= since + _IDLE_S:
+                del self._idle[inbox]
+                self._all.remove(inbox)
+                inbox.put(None)
+        self._trimming = self._loop.call_later(_IDLE_S / 4, self._trim) if len(self._idle) > _IDLE_THREADS else None
+
+    async def own_loop(self, start_thread: Starter) -> asyncio.AbstractEventLoop:
+        """The loop for coroutines, which the first one starts."""
+
+        async def serve(started: asyncio.Future[Any]) -> None:
+            closing = asyncio.Event()
+            call_soon(self._loop, partial(started.set_result, (asyncio.get_running_loop(), closing)))
+            await closing.wait()
+
+        if self._own_loop is None:
+            started = self._loop.create_future()
+            start_thread(lambda: asyncio.run(serve(started)))
+            self._own_loop = started
+        return (await asyncio.shield(self._own_loop))[0]
+
+    def close(self) -> None:
+        """Let the threads end, once their handlers have."""
+        for inbox in self._all:
+            inbox.put(None)
+        if (own := self._own_loop) and own.done():
+            loop, closing = own.result()
+            call_soon(loop, closing.set)
+        elif own:
+            own.add_done_callback(lambda _: self.close())
+
+
+class Workers:
+    """Runs the handlers of one consumer. Make it in the program's thread, and use it on `loop`.
+
+    home: the program's loop, if it has one.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
+        self.threads: Threads
+        self.start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
+        self.running = 0
+        """The functions that have not ended, also those that no slot waits for any more."""
         self._loop, self._home = loop, home
-        self._start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._threads = self._busy = 0
-        self._own_loop: asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] | None = None
+        self._last: Inbox | None = None
         self._tasks: set[asyncio.Future[Result]] = set()
 
-    async def on_thread(self, job: Job, function: Callable[[], object]) -> Result:
-        """Call a function. Threads are kept, and with them what a handler keeps in each, such as a connection."""
+    async def on_thread(self, job: Job, context: Context, function: Callable[[], object]) -> Result:
+        """Call a function, on the thread of the last one if that is free."""
         done: asyncio.Future[Result] = self._loop.create_future()
 
         def call() -> None:
             result: Result
             try:
-                result = job.context.run(function), None
+                result = context.run(function), None
+                job.has_returned = result[0] is None or not inspect.isawaitable(result[0])
             except BaseException as error:
                 result = None, error
-            call_soon(self._loop, partial(_resolve, done, result))
+            job.is_on_thread = False
+            call_soon(self._loop, partial(end, result))
 
-        if self._is_green:
-            self._start_thread(call)
-            return await done
-        if self._busy == self._threads:
-            try:
-                self._start_thread(self._serve_calls)
-            except RuntimeError as error:  # no thread is to be had
-                return None, error
-            self._threads += 1
-        self._busy += 1
-        self._calls.put(call)
+        def end(result: Result) -> None:
+            self.running -= 1
+            if inbox:
+                self.threads.put_back(inbox)
+            if not done.done():
+                done.set_result(result)
+            elif result[1] is not None:
+                drop_frames(result[1])
+
         try:
-            return await done
-        finally:
-            self._busy -= 1
+            inbox = self._last = None if self._is_green else self.threads.take(self._last, self.start_thread)
+        except RuntimeError as error:
+            return None, error
+        self.running += 1
+        job.is_on_thread = True
+        inbox.put(call) if inbox else self.start_thread(call)
+        return await done
 
-    def _serve_calls(self) -> None:
-        for call in iter(self._calls.get, None):
-            call()
-
-    async def on_loop(self, job: Job, function: Callable[[], Any], *, is_cancellable: bool = True) -> Result:
+    async def on_loop(
+        self, job: Job, context: Context, function: Callable[[], Any], *, is_cancellable: bool = True
+    ) -> Result:
         """Await what a function returns."""
-        home = self._home or await self._start_own_loop()
+        try:
+            home = self._home = self._home or await self.threads.own_loop(self.start_thread)
+        except RuntimeError as error:  # no thread is to be had
+            return None, error
         done: asyncio.Future[Result] = self._loop.create_future()
 
         def begin() -> None:
-            task = home.create_task(_result_of(function), context=job.context)
+            task = home.create_task(_result_of(function), context=context)
             task.add_done_callback(end)
             if is_cancellable:
                 job.task = task
@@ -216,32 +311,38 @@ class Workers:
         begin() if home is self._loop else call_soon(home, begin)
         return await asyncio.shield(done)
 
-    async def _start_own_loop(self) -> asyncio.AbstractEventLoop:
-        async def serve(started: asyncio.Future[Any]) -> None:
-            closing = asyncio.Event()
-            call_soon(self._loop, partial(started.set_result, (asyncio.get_running_loop(), closing)))
-            await closing.wait()
-
-        if self._own_loop is None:
-            started = self._own_loop = self._loop.create_future()
-            self._start_thread(lambda: asyncio.run(serve(started)))
-        self._home, _ = await asyncio.shield(self._own_loop)
-        return self._home
+    def needs_caller(self) -> bool:
+        """Whether coroutines run on the loop that the caller is about to block."""
+        with suppress(RuntimeError):  # it has none
+            return bool(self._tasks) and not self._is_green and asyncio.get_running_loop() is self._home
+        return False
 
     async def wait_for_tasks(self, timeout_s: float) -> None:
         """Let cancelled coroutines clean up."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
 
-    def close(self) -> None:
-        """Let the threads end, once their handlers have."""
-        for _ in range(self._threads):
-            self._calls.put(None)
-        if (own := self._own_loop) and own.done():
-            loop, closing = own.result()
-            call_soon(loop, closing.set)
-        elif own:
-            own.add_done_callback(lambda _: self.close())
+
+def drop_frames(error: BaseException) -> None:
+    """Free a handler's variables now. They are in cycles with its error, and a full collection may be hours away."""
+    for cause in causes_of(error):
+        cause.__traceback__ = None
+
+
+def causes_of(error: BaseException) -> list[BaseException]:
+    """An error with all that it wraps or has followed."""
+    found, unseen = dict[int, BaseException](), list[BaseException | None]([error])
+    while unseen:
+        if (one := unseen.pop()) is not None and id(one) not in found:
+            found[id(one)] = one
+            unseen += one.__cause__, one.__context__, *(one.exceptions if isinstance(one, BaseExceptionGroup) else ())
+    return [*found.values()]
+
+
+def _serve_calls(inbox: Inbox) -> None:
+    while call := inbox.get():
+        call()
+        del call  # An idle thread must not keep its last item.
 
 
 async def _result_of(function: Callable[[], Awaitable[object]]) -> Result:

@@ -27,7 +27,7 @@ from quorate import (
     consume,
     query,
 )
-from quorate.replicated.workers import consumers, handlers
+from quorate.replicated.workers import claims, consumers, handlers, stops
 from quorate.replicated.workers.handlers import Job
 from quorate.testing import MemoryClient, Servers
 from storage.kv.messages.claim_protocol import Claim
@@ -149,7 +149,7 @@ def test_a_quick_handler_takes_items_ahead_and_lets_them_go_when_one_is_slow(
     monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
     work, seen, held, release = Work.on(client, "ahead"), list[int](), list[int](), threading.Event()
     taken: list[int] = []
-    accept = consumers._Consumer._accept
+    accept = claims.Claims.accept
 
     def count(*arguments: Any) -> Any:
         taken.append(len(jobs := accept(*arguments)))
@@ -161,7 +161,7 @@ def test_a_quick_handler_takes_items_ahead_and_lets_them_go_when_one_is_slow(
             held.append(job)
             release.wait(30)
 
-    monkeypatch.setattr(consumers._Consumer, "_accept", count)
+    monkeypatch.setattr(claims.Claims, "accept", count)
     work.add(*range(60))
     with consume(work.jobs, handle):
         wait_until("it holds only the slow item", lambda: held and len(keys(client, "ahead", "claimed")) == 1)
@@ -248,7 +248,6 @@ def test_commands_that_turn_slow_pass_on_the_items_that_were_taken_ahead(
 async def test_a_shared_commit_without_an_answer_takes_effect_once_and_leaves_no_claim(
     quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, is_applied: bool, stops: bool
 ) -> None:
-    monkeypatch.setattr(consumers, "STOP_S", 30)
     name, is_lost = f"shared-{is_applied}-{stops}", asyncio.Event()
     seen = Ledger.on(client, name)
     seen.add(*range(40))
@@ -265,7 +264,7 @@ async def test_a_shared_commit_without_an_answer_takes_effect_once_and_leaves_no
 
         monkeypatch.setattr(own, "propose", lose_one)
         ledger = Ledger.on(own, name)
-        async with consume(ledger.jobs, ledger.note, ttl_s=600, retry_s=600), asyncio.timeout(30):
+        async with consume(ledger.jobs, ledger.note, ttl_s=600, retry_s=600, stop_s=30), asyncio.timeout(30):
             await is_lost.wait()
             await until(lambda: stops or len(seen.noted()) >= 40)
     assert seen.noted() + seen.state()[0] == [*range(40)]
@@ -313,41 +312,32 @@ def test_a_backlog_of_retries_is_not_taken_ahead_only_to_be_given_back(
     work, seen = Work.on(client, "retries"), list[int]()
     for job in range(20):
         client.kv.put(f"replicated/work/retries/jobs/{job:024}~failures=1", str(job))
-    with patch.object(consumers, "Job", wraps=Job) as taken, consume(work.jobs, seen.append):
+    with patch.object(claims, "Job", wraps=Job) as taken, consume(work.jobs, seen.append):
         wait_until("all are done", lambda: len(seen) == 20)
     assert taken.call_count == 20
 
 
-def test_a_consumer_holds_no_more_than_its_concurrency_and_a_stop_gives_items_back(
-    client: SyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(consumers, "STOP_S", 0)
-    work, begun, ended, release = Work.on(client, "stop"), list[int](), list[type](), threading.Event()
+def test_a_consumer_holds_no_more_than_its_concurrency_and_its_functions_outlast_a_stop(client: SyncClient) -> None:
+    work, begun, release = Work.on(client, "stop"), list[int](), threading.Event()
 
     def handle(job: int) -> None:
         begun.append(job)
         release.wait(30)
-        try:
-            work.count(job)
-        except LeaseLost as error:
-            ended.append(type(error))
+        work.count(job)
 
-    with consume(work.jobs, handle, concurrency=3, attempts=1):
+    with consume(work.jobs, handle, concurrency=3, attempts=1, stop_s=0):
         work.add(1, 2, 3, 4, 5)
         wait_until("three have begun", lambda: len(begun) == 3)
-        assert work.state() == ([4, 5], 0)
-    assert work.state() == ([1, 2, 3, 4, 5], 0)
+    assert work.state() == ([4, 5], 0)
     release.set()
-    wait_until("their commands are refused", lambda: ended == [LeaseLost] * 3)
-
-    with consume(work.jobs, work.count, attempts=1):
-        wait_until("the stop has cost no attempt", lambda: work.state() == ([], 15))
+    wait_until("their claims have ended", lambda: not keys(client, "stop", "claimed"))
+    assert work.state() == ([4, 5], 6)
 
 
 def test_a_coroutine_runs_on_a_loop_of_its_own_and_cleans_up_at_the_stop(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consumers, "STOP_S", 0)
+    monkeypatch.setattr(stops, "STOP_S", 0)
     work, events = Work.on(client, "own loop"), list[str]()
 
     async def handle(job: int) -> None:
@@ -410,7 +400,7 @@ async def test_a_command_takes_effect_once_when_answers_are_lost(
 async def test_a_stop_gives_back_the_item_that_a_commit_without_an_answer_has_taken(
     quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consumers, "STOP_S", 30)
+    monkeypatch.setattr(stops, "STOP_S", 30)
     Work.on(client, "unanswered").add(1, 10)
     async with Client(*quorate_servers.addresses, timeout_s=30) as own:
         propose, is_lost = own.propose, asyncio.Event()
@@ -523,7 +513,7 @@ async def test_an_item_whose_claim_ran_out_on_its_way_is_not_handled(
     quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen, skipped_s = list[int](), 0.0
-    monkeypatch.setattr(consumers, "monotonic", lambda: time.monotonic() + skipped_s)
+    monkeypatch.setattr(claims, "monotonic", lambda: time.monotonic() + skipped_s)
     Work.on(client, "late").add(1)
     async with Client(*quorate_servers.addresses, timeout_s=30) as own:
         propose = own.propose
@@ -574,7 +564,7 @@ def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
     ]:
         with pytest.raises(TypeError, match=why):
             untyped(queue, handler)
-    for name in ("concurrency", "attempts", "retry_s", "ttl_s"):
+    for name in ("concurrency", "attempts", "retry_s", "ttl_s", "stop_s", "time_limit_s"):
         with pytest.raises(ValueError, match=name):
             untyped(work.jobs, print, **{name: -1})
     with pytest.raises(ValueError, match="delay_s"):

@@ -1,0 +1,137 @@
+"""Whose fault a job's failure is, and what it costs the item.
+
+A full store, an outage and a stop cost nothing. A claim that ran out does not say which job has killed the process. So
+the first such loss is a plain failure, and an item that is lost again is a *suspect*: it runs alone in its process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from math import ceil, inf
+from time import monotonic
+from traceback import format_exception_only
+from typing import Final
+
+from quorate.errors import LeaseLost, StoreFull
+from quorate.replicated.workers.claims import LOOK_S, Claims, log
+from quorate.replicated.workers.handlers import Job, causes_of, drop_frames
+from quorate.watch import is_transient
+from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending
+
+PAUSE_MAX_S: Final = 3_600.0
+"""Pauses between retries grow up to this, or `retry_s` if that is more."""
+ALONE_S: Final = 30.0
+"""A suspect waits so long for the other jobs to end, and then keeps new ones from beginning for so long."""
+_TURN_MAX_S: Final = 600.0
+"""A suspect that hangs holds up the next one for so long."""
+LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still or held the GIL for longer than ttl_s"
+
+
+class Retries:
+    """Gives the failed jobs of one consumer their endings."""
+
+    def __init__(self, claims: Claims, attempts: int, retry_s: float) -> None:
+        self._claims, self._attempts, self._retry_s = claims, attempts, retry_s
+
+    def after_error(self, job: Job, error: BaseException, *, is_stopping: bool) -> Ending | None:
+        """The ending of a job whose handler has raised; None if it has to wait for room in the store."""
+        causes = causes_of(error)
+        try:
+            if job.is_late and not (job.may_have_committed or self._claims.has_seen_outage()):
+                limit_s = job.deadline - job.began_at
+                return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
+            if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
+                return Ending(job.claim, "give_back")
+            if any(isinstance(cause, StoreFull) for cause in causes):
+                return None
+            is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
+            if is_outage or (is_stopping and any(map(_is_from_exit, causes))):
+                log.warning("an item of %s goes back without a failure", self._claims.queue, exc_info=error)
+                return Ending(job.claim, "give_back")
+            return self.failure(job, error)
+        finally:
+            drop_frames(error)
+
+    def failure(self, job: Job, why: BaseException | str) -> Ending:
+        """Count an attempt."""
+        failures = job.item_name.failures + 1
+        error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
+        what = f"an item of {self._claims.queue} has failed attempt {failures} of {max(failures, self._attempts)}"
+        cause = "" if error else f": {text}"
+        if failures >= self._attempts:
+            log.error("%s, and is set aside%s", what, cause, exc_info=error)
+            return Ending(job.claim, "set_aside", error=text)
+        pause_s = self.pause_s(job)
+        log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
+        return Ending(job.claim, "retry", ceil(pause_s * 1_000))
+
+    def pause_s(self, job: Job) -> float:
+        """The pause before its next attempt. Chance parts the items that have failed together."""
+        pause_s = min(self._retry_s * 2.0 ** min(job.item_name.failures, 32), max(PAUSE_MAX_S, self._retry_s))
+        return pause_s * (1 + random.random() / 2)
+
+    def is_suspect(self, job: Job) -> bool:
+        """Whether a lost item runs alone next. It gets one such run however few its attempts are."""
+        failures = job.item_name.failures
+        return failures + 1 < self._attempts if failures else self._attempts <= 2
+
+
+class Quarantine:
+    """Lets suspects run alone, one after another. It serves all consumers of the process, whatever their threads."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Begin without consumers, as a forked child does."""
+        self.consumers: set[Claims] = set()
+        self._line: list[Job] = []
+        self._closed_until = -inf
+
+    def is_closed(self) -> bool:
+        """Whether consumers must take no items."""
+        return bool(self._line) and monotonic() < self._closed_until
+
+    @asynccontextmanager
+    async def turn(self, job: Job) -> AsyncIterator[None]:
+        """Wait until no other job runs. Every wait has a bound, since jobs may hang or wait for each other."""
+        self._line.append(job)
+        try:
+            while not self._is_first(job):  # noqa: ASYNC110 - the others may be on other loops
+                await asyncio.sleep(LOOK_S)
+            end = monotonic() + ALONE_S
+            self._closed_until = end + ALONE_S
+            while self._has_company() and monotonic() < end:  # noqa: ASYNC110 - as above
+                await asyncio.sleep(LOOK_S)
+            job.began_at, self._closed_until = monotonic(), monotonic() + ALONE_S
+            yield
+        finally:
+            self._line.remove(job)
+
+    def _is_first(self, job: Job) -> bool:
+        return next(one for one in self._line.copy() if monotonic() < one.began_at + _TURN_MAX_S) is job
+
+    def _has_company(self) -> bool:
+        since = monotonic() - ALONE_S
+        jobs = (job for claims in self.consumers.copy() for job in claims.tokens.copy().values())
+        return any(job is None or (not job.is_parked and job.began_at > since) for job in jobs)
+
+
+quarantine: Final = Quarantine()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=quarantine.clear)
+
+
+def text_of(error: BaseException) -> str:
+    """An error as the store keeps it."""
+    text = "".join(format_exception_only(error)).strip()
+    return text.encode(errors="backslashreplace").decode()[:ERROR_CHARS_MAX]
+
+
+def _is_from_exit(error: BaseException) -> bool:
+    """An ending program cancels its tasks, and Python then refuses new threads and work for pools."""
+    return isinstance(error, asyncio.CancelledError) or (type(error) is RuntimeError and "shutdown" in str(error))

@@ -1,0 +1,204 @@
+"""When a consumer stops, and how long its jobs may then go on.
+
+A consumer stops when the program says so, when its client is closed, and when the interpreter exits. This module knows
+all consumers of the process, since they share the time that the process has left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from math import inf
+from time import monotonic
+from typing import Final
+
+from quorate.internals import before_close
+from quorate.replicated.calls.client_loop import call_soon, make_future, wait_for
+from quorate.sync_client import AnyClient, SyncClient
+from transport.client.entered_loop import EnteredLoop
+from transport.client.errors import Unreachable
+from transport.system.grace import grace_left_s
+
+STOP_S: Final = 8.0
+"""How long jobs go on where no grace is known. `docker stop` kills after 10 s."""
+_RESERVE_S: Final = 2.0
+"""The end of the grace, up to a third of it, is kept to give items back and to let the program end."""
+_IN_A_ROW_S: Final = 0.25
+"""A stop that follows another so soon, as in nested blocks, has only the rest of that one's time."""
+
+_stops: dict[Stop, None] = {}
+_holding: dict[Future[None], int] = {}
+"""What the exit of each process waits for."""
+_exiting_pid = 0
+
+
+class Stop:
+    """The stop of one consumer.
+
+    blocks_jobs: whether the caller is one that the consumer's jobs cannot end without.
+    """
+
+    def __init__(
+        self,
+        client: AnyClient,
+        loop: asyncio.AbstractEventLoop,
+        asked: asyncio.Event,
+        stop_s: float | None,
+        blocks_jobs: Callable[[], bool],
+    ) -> None:
+        self.client, self.loop, self.blocks_jobs = client, loop, blocks_jobs
+        self.pid = os.getpid()
+        self.released: Future[None] = make_future()
+        """What `consume.stop` waits for. An interrupt cancels it, which ends the jobs' time."""
+        self.ended: Future[None]
+        """Done once the consumer has no claim left."""
+        self.is_closing = self.is_hurried = self.is_waiting = False
+        self._asked, self._stop_s = asked, stop_s
+        self._made_at, self._began_at = monotonic(), inf
+        self._previous = -inf, -inf
+        """When the stop of another consumer began and ended."""
+        self._killed_at, self._reserve_s = inf, 0.0
+
+    def register(self, ended: Future[None]) -> None:
+        """Stop with the client and with the process. Call it in the program's thread."""
+        self.ended = ended
+        _stops[self] = None
+        ended.add_done_callback(self._forget)
+        before_close(self.client, _close_blocking if isinstance(self.client, SyncClient) else _close)
+        _precede_pools()
+        # The last to register runs first, and jobs need all that was set up before their consumer.
+        atexit.unregister(_exit)
+        atexit.register(_exit)
+
+    def _forget(self, ended: Future[None]) -> None:
+        _stops.pop(self, None)
+        self.release(None if ended.cancelled() else ended.exception())
+
+    def ask(self) -> None:
+        """Begin the stop, from any thread."""
+        if not self._asked.is_set():
+            call_soon(self.loop, self._asked.set)
+
+    async def until_asked(self) -> None:
+        """Wait for the stop, and start its clock."""
+        await self._asked.wait()
+        (began_at, ended_at), now = self._previous, monotonic()
+        self._began_at = began_at if now < ended_at + _IN_A_ROW_S else now
+        self._look_at_grace()
+
+    def release(self, error: BaseException | None = None) -> None:
+        """Let the program go on."""
+        if self.released.done():
+            return
+        times = self._began_at, monotonic()
+        for other in _running():
+            if other._made_at <= self._began_at < inf:
+                other._previous = times
+        with suppress(InvalidStateError):  # it has just been cancelled
+            self.released.set_exception(error) if error else self.released.set_result(None)
+
+    def left_s(self) -> float:
+        """How much longer jobs may go on. Ask again soon: `run` may begin to stop after the consumer."""
+        self._look_at_grace()
+        if self.is_hurried or self.released.cancelled():
+            return 0
+        stop_s = self._stop_s if self._stop_s is not None else STOP_S if self._killed_at == inf else inf
+        return min(self._began_at + stop_s, self._killed_at - self._reserve_s) - monotonic()
+
+    def cleanup_s(self) -> float:
+        """How much longer a request or a cancelled coroutine may hold up the program."""
+        return max(0, self._killed_at - self._reserve_s / 2 - monotonic())
+
+    def ends_process(self) -> bool:
+        """Whether the process is known to be ending."""
+        self._look_at_grace()
+        return is_exiting() or self._killed_at < inf
+
+    def is_last_call(self) -> bool:
+        """Whether the client or the process ends next, with no other consumer to wait for."""
+        if self.ends_process():
+            return not any(other.is_waiting for other in _running())
+        return self.is_closing
+
+    def _look_at_grace(self) -> None:
+        if self._killed_at == inf and (left_s := grace_left_s()) is not None:
+            # The others would go on taking jobs until their turn came, and have no time left for them.
+            for stop in (self, *_running()):
+                stop._reserve_s, stop._killed_at = min(_RESERVE_S, left_s / 3), monotonic() + left_s
+                stop.ask()
+
+
+def is_exiting() -> bool:
+    """Whether the interpreter exits."""
+    return _exiting_pid == os.getpid()
+
+
+def hold_exit(future: Future[None]) -> None:
+    """Let the interpreter's exit wait for work that ends soon after `is_exiting`."""
+    _holding[future] = os.getpid()
+    future.add_done_callback(_holding.pop)
+
+
+def _running() -> list[Stop]:
+    pid = os.getpid()
+    return [stop for stop in _stops.copy() if stop.pid == pid and not stop.loop.is_closed()]
+
+
+def _ask_to_close(client: AnyClient) -> list[Future[None]]:
+    stops = [stop for stop in _running() if stop.client is client]
+    for stop in stops:
+        stop.is_closing, stop.is_hurried = True, stop.blocks_jobs()
+        stop.ask()
+    return [stop.ended for stop in stops]
+
+
+async def _close(client: AnyClient) -> None:
+    await asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True)
+
+
+def _close_blocking(client: AnyClient) -> None:
+    # A signal's handler may have interrupted a call, and the loop then stands still until it returns.
+    if not any(isinstance(stop.loop, EnteredLoop) and stop.loop.is_held() for stop in _running()):
+        _wait_for_all(_ask_to_close(client))
+
+
+def _wait_for_all(futures: list[Future[None]]) -> None:
+    for future in futures:
+        with suppress(Unreachable):  # closing the client has ended it
+            if not future.done():
+                wait_for(future)
+
+
+def _exit() -> None:
+    global _exiting_pid  # noqa: PLW0603 - a fact of the process
+    _exiting_pid = os.getpid()
+    stops = [stop for stop in _running() if stop.loop.is_running()]
+    for stop in stops:
+        stop.ask()
+    _wait_for_all([stop.ended for stop in stops])
+    _wait_for_all([future for future, pid in _holding.copy().items() if pid == _exiting_pid])
+
+
+@cache
+def _precede_pools() -> None:
+    """Stop before concurrent.futures does, which is before `atexit`. Jobs need its pools, if only to resolve a name."""
+
+    def is_of_program(thread: threading.Thread) -> bool:
+        module = getattr(getattr(thread, "_target", None) or thread, "__module__", None) or ""
+        return not (thread.daemon or thread is threading.main_thread() or module.startswith("concurrent.futures"))
+
+    def exit_unless_threads_go_on() -> None:
+        if not any(map(is_of_program, threading.enumerate())):
+            _exit()
+
+    with suppress(RuntimeError, AttributeError):  # The main thread has ended, or Python has dropped the hook.
+        import_module("concurrent.futures.thread")
+        import_module("concurrent.futures.process")
+        threading._register_atexit(exit_unless_threads_go_on)  # type: ignore[attr-defined]

@@ -1,0 +1,182 @@
+"""`make jobs`: a job service goes through rolling deploys, through faults, and through a soak.
+
+This file has the stages. fleet.py runs their replicas, and service.py is the application.
+"""
+
+import random
+import shutil
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from itertools import cycle
+from multiprocessing import get_context
+from pathlib import Path
+from signal import SIGTERM, signal
+
+import click
+import psutil
+
+from quorate import StoreFull
+from tests.jobs.fleet import Fleet
+from tests.jobs.service import ATTEMPTS, QUEUES
+
+STYLES = "in_blocks", "until_exit", "on_a_loop"
+SHORTEST_S = 0.001
+FULL_S = 15
+"""The store stays full for longer than all attempts of a quick job take."""
+LARGE = "x" * 200_000
+WAIT_MAX_S = 2
+"""Less than a job of the soak blocks or hangs."""
+USE_MAX = {"MiB": (200, 10), "threads": (60, 8), "files": (80, 8)}
+"""What the soaked worker may use at most, and by how much that may grow."""
+
+
+def sound_jobs(longest_s):
+    """Lengths are spread evenly over the orders of magnitude, and a few are at each end."""
+    chance = random.Random(0)
+    while True:
+        share = min(1, max(0, chance.uniform(-0.05, 1.05)))
+        yield chance.choice(QUEUES), "sound", round(SHORTEST_S * (longest_s / SHORTEST_S) ** share, 3)
+
+
+def deploys(fleet, *, rounds, longest, **_):
+    """Each deploy restarts the three replicas in turn, while they have jobs. Every job runs once, to its end."""
+    fleet.start(STYLES)
+    fleet.supply = sound_jobs(longest)
+    met, stops_s = 0, []
+    for replica in fleet.replicas * rounds:
+        fleet.go_on(2)
+        met += len(fleet.until(f"{replica.name} has a job", lambda one=replica: fleet.running_at(one)))
+        began = time.monotonic()
+        replica.process.terminate()
+        fleet.until(f"{replica.name} ends", replica.has_ended)
+        stops_s.append(time.monotonic() - began)
+        fleet.expect(replica.process.returncode == 0, f"{replica.name} has ended with {replica.process.returncode}")
+        replica.start()
+        fleet.wait_ready(replica)
+    fleet.settle()
+    fleet.expect_none("were cut or doubled", [job for job in fleet.jobs if fleet.story(job) != ["began", "done"]])
+    fleet.expect_none("took effect twice", [job for job, count in fleet.effects.items() if count > 1])
+    return f"{len(stops_s)} stops met {met} running jobs, and the longest took {max(stops_s):.1f} s"
+
+
+def faults(fleet, *, longest, **_):
+    """Killers, hung jobs and a full store come among sound jobs. A hung job that wakes up too late is fenced."""
+    limit_s = longest + 10
+    fleet.start(STYLES, "--quota", "1MiB", time_limit_s=limit_s)
+    fleet.supply, fleet.restarts_the_dead = sound_jobs(longest), True
+    for queue, hung_s in zip(QUEUES, (86_400, limit_s + 3), strict=True):
+        fleet.go_on(5)
+        fleet.submit(queue, "hung", hung_s)
+        fleet.submit(queue, "killer", 1)
+        fleet.go_on(longest)
+        fill_store(fleet)
+    fleet.go_on(longest)
+    fleet.settle()
+    refused = sum("StoreFull" in fleet.story(job) for job in fleet.jobs)
+    fleet.expect(refused, "no job has met the full store")
+    deaths = len(fleet.notes[None]) - len(STYLES)
+    return f"{deaths} workers were killed, and {refused} jobs met a full store"
+
+
+def fill_store(fleet):
+    def is_full():
+        try:
+            fleet.client.kv.put("ballast", bytes(1_200_000))
+        except StoreFull:
+            return True
+        return False
+
+    supply, fleet.supply = fleet.supply, iter(())
+    for queue in QUEUES * 4:
+        fleet.submit(queue, "sound", 1)
+    fleet.until("the store is full", is_full)
+    fleet.go_on(FULL_S)
+    fleet.insist("the store has room", lambda: fleet.client.kv.delete("ballast"))
+    fleet.supply = supply
+
+
+def soak(fleet, *, minutes, **_):
+    """One worker has 500 idle consumers, and large jobs that succeed, fail, hang, block their loop and are cut."""
+    fleet.start(["soaking"], "--history-size", "16MiB", time_limit_s=2)
+    large = [(queue, *job) for job in (("sound", 0.1), ("failing", 0.1), ("hung", 3)) for queue in QUEUES]
+    large += [("blocking", "blocking", 3), ("cut", "cut", 3)]
+    small = [(queue, "sound", SHORTEST_S) for queue in QUEUES]
+    fleet.supply = cycle(one for job in large for one in ((*job, LARGE), *small))
+    worker, samples = psutil.Process(fleet.worker_pid(fleet.replicas[0])), []
+    end = time.monotonic() + 60 * minutes
+    while time.monotonic() < end:
+        fleet.go_on(1)
+        fleet.drop_failed()
+        samples.append((worker.memory_info().rss >> 20, worker.num_threads(), worker.num_fds()))
+    fleet.settle()
+    seen = [judge_use(fleet, *use) for use in zip(USE_MAX, zip(*samples, strict=True), strict=True)]
+    runs = Counter(one.job for notes in fleet.notes.values() for one in notes if one.what == "began")
+    right = {"sound": {1}, "blocking": {1}, "cut": {1, 2, 3}, "failing": {ATTEMPTS}, "hung": {ATTEMPTS}}
+    jobs = fleet.jobs.values()
+    fleet.expect_none("ran too often or too seldom", [job.id for job in jobs if runs[job.id] not in right[job.kind]])
+    fleet.expect(any(runs[job.id] > 1 for job in jobs if job.kind == "cut"), "no job was cut")
+    sound = [job.id for job in jobs if job.kind == "sound" and runs[job.id]]
+    waits_s = {job: fleet.notes[job][0].at - fleet.submitted_at[job] for job in sound}
+    fleet.expect_none(f"waited over {WAIT_MAX_S} s", [job for job in sound if waits_s[job] > WAIT_MAX_S])
+    return f"{', '.join(seen)}; sound jobs waited up to {max(waits_s.values()):.2f} s"
+
+
+def judge_use(fleet, unit, samples):
+    """The first third warms up. A leak raises the lowest use, whereas running jobs raise only the peaks."""
+    (most, growth), sixth = USE_MAX[unit], len(samples) // 6
+    early, late = min(samples[2 * sixth : 3 * sixth]), min(samples[-sixth:])
+    fleet.expect(max(samples) <= most, f"the worker took {max(samples)} {unit}, and {most} are allowed")
+    fleet.expect(late <= early + growth, f"the worker grew from {early} to {late} {unit}")
+    return f"{early} then {late} {unit} (at most {max(samples)})"
+
+
+STAGES = {stage.__name__: stage for stage in (deploys, faults, soak)}
+
+
+def leave(*_):
+    raise SystemExit(128 + SIGTERM)
+
+
+def play(stage, folder, sizes):
+    signal(SIGTERM, leave)
+    began = time.monotonic()
+    folder.mkdir()
+    with ExitStack() as stack:
+        fleet = Fleet(folder, stack)
+        seen = STAGES[stage](fleet, **sizes)
+    took_s = time.monotonic() - began
+    click.echo(f"{stage}: {len(fleet.jobs)} jobs in {took_s:.0f} s, {len(fleet.aside)} set aside; {seen}")
+    if fleet.problems:
+        raise SystemExit("\n".join(f"{stage} FAILED: {problem}" for problem in fleet.problems))
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--rounds", type=click.IntRange(1), default=10, help="How many rolling deploys.")
+@click.option("--longest", type=click.FloatRange(1), default=15, help="The seconds of the longest sound job.")
+@click.option("--minutes", type=click.FloatRange(0.5), default=8, help="The length of the soak.")
+@click.option("--keep", is_flag=True, help="Keep the logs after a success too.")
+@click.argument("stages", nargs=-1, type=click.Choice([*STAGES]))
+def main(keep, stages, **sizes):
+    """Run these STAGES, or all, side by side."""
+    signal(SIGTERM, leave)
+    folder = Path(tempfile.mkdtemp(prefix="quorate-jobs-"))
+    click.echo(f"The logs and records are in {folder}, and stay there after a failure.")
+    plays = [
+        get_context("fork").Process(target=play, name=stage, args=(stage, folder / stage, sizes), daemon=True)
+        for stage in set(stages or STAGES)
+    ]
+    for process in plays:
+        process.start()
+    for process in plays:
+        process.join()
+    if any(process.exitcode for process in plays):
+        raise SystemExit(1)
+    click.echo("Every stage has passed.")
+    if not keep:
+        shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,168 @@
+"""The application of `make jobs`: python -m tests.jobs.service STYLE [TIME_LIMIT_S].
+
+Handlers note what they do in a file, so the verdict does not rest on the store alone.
+"""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from quorate import Queue, Replicated, Table, command, consume, hosted, query
+
+QUEUES = "first", "second"
+ATTEMPTS = 3
+IDLE_CONSUMERS = 500
+
+_has_begun = set()
+
+
+@dataclass
+class Job:
+    """kind: sound, killer, hung, failing, blocking (its loop), or cut (slow only in its first run)."""
+
+    id: int
+    kind: str
+    seconds: float
+    payload: str = ""
+
+
+class Jobs(Replicated, name="jobs"):
+    waiting: Queue[Job]
+    effects: Table[int, int]
+    aside: Table[int, str]
+
+    @command
+    def submit(self, job: Job) -> None:
+        if job.id not in self.effects:
+            self.effects[job.id] = 0
+            self.waiting.append(job)
+
+    @command
+    def finish(self, job_id: int) -> None:
+        self.effects[job_id] += 1
+
+    @command
+    def drop_failed(self) -> None:
+        """Keep only their errors, since the items may be large."""
+        for failed in list(self.waiting.failed()):
+            self.aside[failed.item.id] = failed.error
+            self.waiting.drop(failed.id)
+
+    @query
+    def outcome(self) -> tuple[dict[int, int], dict[int, str]]:
+        return dict(self.effects.items()), dict(self.aside.items())
+
+
+def note(what, job_id=None):
+    with open(os.environ["JOBS_RECORD"], "a") as record:
+        record.write(json.dumps([what, job_id, os.environ["QUORATE_NAME"], os.getpid(), time.monotonic()]) + "\n")
+
+
+@contextmanager
+def noted(job):
+    note("began", job.id)
+    try:
+        yield
+    except BaseException as error:
+        note(type(error).__name__, job.id)
+        raise
+    note("done", job.id)
+
+
+def seconds_of(job):
+    if job.id in _has_begun:
+        return 0
+    if job.kind == "cut":
+        _has_begun.add(job.id)
+    return job.seconds
+
+
+def misbehave(job):
+    if job.kind == "killer":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if job.kind == "failing":
+        raise ValueError("this job always fails")
+
+
+def function(jobs, job):
+    with noted(job):
+        _buffer = job.payload * 10  # It lives as long as a traceback keeps this frame.
+        time.sleep(seconds_of(job))
+        misbehave(job)
+        jobs.finish(job.id)
+
+
+async def coroutine(jobs, job):
+    with noted(job):
+        _buffer = job.payload * 10
+        if job.kind == "blocking":
+            time.sleep(job.seconds)  # noqa: ASYNC251
+        else:
+            await asyncio.sleep(seconds_of(job))
+        misbehave(job)
+        await jobs.finish.aio(job.id)
+
+
+def consumer(client, queue, handler, **options):
+    jobs = Jobs.on(client, queue)
+    return consume(jobs.waiting, partial(handler, jobs), **{"concurrency": 8, "attempts": ATTEMPTS, **options})
+
+
+def serve():
+    note("up")
+    while True:
+        time.sleep(0.2)
+
+
+def in_blocks(**options):
+    with hosted() as client, ExitStack() as stack:
+        for queue in QUEUES:
+            stack.enter_context(consumer(client, queue, function, **options))
+        serve()
+
+
+def until_exit(**options):
+    client = hosted().start()
+    for queue, handler in zip(QUEUES, (function, coroutine), strict=True):
+        consumer(client, queue, handler, **options).start()
+    serve()
+
+
+def on_a_loop(**options):
+    async def main():
+        stopping = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+        async with hosted() as client, AsyncExitStack() as stack:
+            for queue in QUEUES:
+                await stack.enter_async_context(consumer(client, queue, coroutine, **options))
+            note("up")
+            await stopping.wait()
+
+    asyncio.run(main())
+
+
+def soaking(**options):
+    """Beside the consumers that stay, one is stopped and started all the time. A cut must cost no attempt."""
+    client, handlers = hosted().start(), (function, coroutine)
+    for number in range(IDLE_CONSUMERS):
+        consumer(client, f"idle-{number}", handlers[number % 2]).start()
+    for queue, handler in zip(QUEUES, handlers, strict=True):
+        consumer(client, queue, handler, concurrency=16, retry_s=0.1, **options).start()
+    consumer(client, "blocking", coroutine, concurrency=1).start()
+    note("up")
+    while True:
+        for handler in handlers:
+            with consumer(client, "cut", handler, attempts=1, stop_s=0.1):
+                time.sleep(2)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    style, *limit = sys.argv[1:]
+    globals()[style](**({"time_limit_s": float(limit[0])} if limit else {}))

@@ -129,7 +129,7 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 	@$(ACTIONLINT) .github/workflows/*.yml
 
 ##@ Longer suites
-.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings neighbours soak fuzz page beat patroni deployments
+.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs neighbours soak fuzz page beat patroni deployments
 
 long: $(READY) ## The stories that take too long for CI (15 minutes)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
@@ -166,6 +166,11 @@ bookings: $(READY) ## The example on three hosts takes 10,000 bookings through k
 	@$(INSTALL) --editable '.[bookings-tests]'
 	@$(RUN) -m tests.bookings
 
+jobs: ROUNDS = 10
+jobs: MINUTES = 8
+jobs: $(READY)  ## A job service through ROUNDS=10 rolling deploys, faults and a soak of MINUTES=8, side by side; STAGES="deploys faults soak"
+	@$(RUN) -m tests.jobs --rounds $(ROUNDS) --minutes $(MINUTES) $(STAGES)
+
 neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (5 minutes); ROWS="grpc json/ranges" runs some
 	@$(RUN) -m bench.neighbours $(ROWS)
 
@@ -192,7 +197,7 @@ deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose a
 	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
 
 ##@ Benchmarks
-.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-million bench-serf failover distance growth scale snapshots gossip-scale
+.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-work-before bench-million bench-serf failover distance growth scale snapshots gossip-scale
 
 bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/performance.md
 	@$(RUN) -m bench.needs
@@ -218,6 +223,9 @@ bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's 
 
 bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/performance.md; ROWS="jobs idle" only prints some
 	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
+
+bench-work-before: $(READY) ## Jobs and lookups a second beside 0.4.0's; it fails below 0.95 of those (2 minutes)
+	@$(RUN) -m bench.work_before
 
 bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes)
 	@$(RUN) -m bench.million

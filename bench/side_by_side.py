@@ -84,10 +84,14 @@ class CheckoutSide:
 
     def run_round(self, load: Load, seconds: float) -> SideRound:
         """Carry out a load."""
+        return self.run_line(f"{load.kind} {load.callers} {load.batch} {seconds}")
+
+    def run_line(self, line: str) -> SideRound:
+        """Carry out a load, given in the words of the client's program."""
         assert self._client is not None
         assert self._client.stdin is not None
         before = sum(cpu_s(pid) for pid in self._pids)
-        self._client.stdin.write(f"{load.kind} {load.callers} {load.batch} {seconds}\n")
+        self._client.stdin.write(f"{line}\n")
         self._client.stdin.flush()
         answer = json.loads(self._read())
         used_s = sum(cpu_s(pid) for pid in self._pids) - before

@@ -13,6 +13,7 @@ import pytest
 
 from quorate import Client, Counter, Queue, Replicated, Table, command
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 
 HOP_S = 0.0012
 """One way between two hosts, with the work on a message. A commit takes four hops, and a read two."""
@@ -80,6 +81,10 @@ class Process(Client):
         self.is_paused = False
         self.took_s: list[float] = []
 
+    def open_for_consumers(self) -> None:
+        """Have it run background tasks, although it has no connection."""
+        self._loop, self.is_open = asyncio.get_running_loop(), True
+
     async def call(self, method: Callable[[Bank], Awaitable[object]]) -> None:
         """Make one call, and note how long it takes."""
         _process.set(self)
@@ -127,7 +132,7 @@ class Process(Client):
 class World:
     """A store, and the count of its requests."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, seed: int, level: int = 4) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, seed: int, level: int = LEVEL) -> None:
         self.rng, self.store = Random(seed), KeyValueStore()
         self.store.at_cluster_level(level)
         self.reads = self.commits = 0
@@ -147,7 +152,14 @@ class World:
         return sum(self.hop_s * (0.85 + self.rng.expovariate(1 / 0.15)) for _ in range(hops))
 
 
+def work(seconds: float) -> None:
+    """Have the running method take so long."""
+    _process.get().busy_s += seconds
+
+
 def now() -> float:
-    """The time as the running process sees it."""
+    """The time as the running process sees it. None passes for a consumer's thread, which has no loop."""
+    if asyncio._get_running_loop() is None:
+        return 0
     process = _process.get(None)
     return asyncio.get_running_loop().time() + (process.busy_s if process else 0)

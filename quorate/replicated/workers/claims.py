@@ -10,9 +10,10 @@ import asyncio
 import secrets
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
@@ -20,6 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from quorate.client import Client
+from quorate.errors import StoreFull
 from quorate.internals import loop_of, second_client, timeout_of
 from quorate.key_value import result_of
 from quorate.replicated.calls.links import is_unknown_command
@@ -28,7 +30,8 @@ from quorate.replicated.workers.stops import is_exiting
 from quorate.sync_client import SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, Ending
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import Compare, Delete, Put, encode
+from storage.kv.state.claims import state_prefix
 from transport import frozen_texts
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
@@ -100,6 +103,8 @@ class Claims:
         for job in jobs:
             job.ending = job.ending or Ending(job.claim, "give_back")
             endings.append(job.ending)
+            if job.mark:
+                await self.unmark(job)
         sent = monotonic()
         claimed = await self._insist(self.request(tokens, endings))
         for job in jobs:
@@ -115,6 +120,9 @@ class Claims:
         held = {token: self.tokens.pop(token) for token in tokens}
         endings = [(job and job.ending) or Ending(token, "give_back") for token, job in held.items()]
         try:
+            for job in held.values():
+                if job and job.mark:
+                    await self.client.kv.txn([_holds(job)], [Delete(job.mark)], timeout_s=timeout_s)
             for at in range(0, len(endings), CLAIMS_MAX):
                 await self._send(self.request(endings=endings[at : at + CLAIMS_MAX]), timeout_s)
         except ClientError as error:
@@ -128,6 +136,36 @@ class Claims:
             self._longer_s[job.item_name.place] = max(self.ttl_s, min(2 * still_s, _LONGER_MAX_S))
             why = f": no renewal came through for {still_s:.1f} s. If a job holds the GIL so long, raise ttl_s"
         log.warning("a consumer of %s has lost an item that it was handling%s", self.queue, why)
+
+    # --- marks: a mark that outlasts its claim proves that the item was alone when it was lost ------------------------
+
+    async def is_marked(self, job: Job) -> bool:
+        """Whether the item has a mark. It is removed before this claim ends."""
+        job.mark = self._mark_of(job)
+        return await self._persist(partial(self.client.kv.get, job.mark)) is not None
+
+    async def mark(self, job: Job) -> None:
+        """Say that the item runs alone from now on. Raises StoreFull."""
+        job.mark = self._mark_of(job)
+        await self._persist(partial(self.client.kv.txn, [_holds(job)], [Put(job.mark, b"{}")]))
+
+    async def unmark(self, job: Job, *, is_done: bool = False) -> None:
+        """Remove the mark, unless the claim was lost."""
+        await self._persist(partial(self.client.kv.txn, [] if is_done else [_holds(job)], [Delete(job.mark)]))
+        job.mark = ""
+
+    def _mark_of(self, job: Job) -> str:
+        return f"{state_prefix(self.queue, 'errors')}alone-{job.item_name.place}"
+
+    async def _persist(self, call: Callable[[], Awaitable[object]]) -> object:
+        while True:
+            try:
+                return await call()
+            except StoreFull:
+                raise
+            except ClientError as error:
+                self.report(error)
+            await asyncio.sleep(RESEND_MAX_S)
 
     # --- renewals -----------------------------------------------------------------------------------------------------
 
@@ -191,6 +229,8 @@ class Claims:
                         job.end()
                         ending = Ending(job.claim, "done" if job.has_returned else "give_back")
                         with suppress(ClientError):
+                            if job.mark:
+                                spare.kv.txn([_holds(job)], [Delete(job.mark)])
                             _send_over(spare, self.request(endings=[ending]))
                 if self._unrenewed(self.ttl_s / _RENEWALS):
                     self.renew_over(spare)
@@ -304,6 +344,10 @@ class Keeper:
         finally:
             if spare:
                 spare.close()
+
+
+def _holds(job: Job) -> Compare:
+    return Compare(job.guard.key, "revision", ">", 0)
 
 
 def _send_over(spare: SyncClient, claim: Claim) -> Claimed:

@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from quorate.client import Client
-from quorate.errors import Compacted
+from quorate.errors import Compacted, StoreFull
 from quorate.internals import HostedClient, loop_of, next_changes, second_client, spawn, timeout_of
 from quorate.key_value import check_ttl, result_of
 from quorate.memory import AsyncMemoryClient, note_consumer
@@ -211,6 +211,7 @@ class _Consumer:
                 task.cancel()
             quarantine.consumers.discard(self._claims)
             shared.keeper.discard(self._claims)
+            self._workers.close()
             shared.consumers -= 1
             if not shared.consumers:
                 _shared.pop(key).threads.close()
@@ -291,7 +292,7 @@ class _Consumer:
             elif tokens := [claims.new_token() for _ in range(self._settings.concurrency - len(self._slots))]:
                 self._taking = tokens
                 for job in await claims.exchange([], tokens):
-                    self._start_slot(self._work(job))
+                    self._start_slot(self._work([job]))
                 self._taking = []
 
     def _may_take(self) -> bool:
@@ -327,13 +328,13 @@ class _Consumer:
             self._claims.report(error)
             await asyncio.sleep(RESEND_MAX_S)
 
-    async def _work(self, first: Job, has_ended: asyncio.Event | None = None) -> None:
-        """Handle one item after another, until none is ready. has_ended: set after the first."""
-        jobs, handle = [first], self._commit if self._settings.handler.is_command else self._call
+    async def _work(self, jobs: list[Job]) -> None:
+        """Handle one item after another, until none is ready."""
         while jobs:
-            jobs = await handle(jobs)
-            if has_ended:
-                has_ended.set()
+            jobs = await self._handle(jobs)
+
+    def _handle(self, jobs: list[Job]) -> Awaitable[list[Job]]:
+        return self._commit(jobs) if self._settings.handler.is_command else self._call(jobs)
 
     async def _call(self, jobs: list[Job]) -> list[Job]:
         """Call a function or a coroutine for these items in order; returns the next ones."""
@@ -390,6 +391,8 @@ class _Consumer:
                 if job.guard.key in result.writes:
                     jobs.remove(job)
                     self._claims.forget(job.token)
+                    if job.mark:
+                        await self._claims.unmark(job, is_done=True)
             if not jobs:
                 assert result.claimed
                 return self._claims.accept(result.claimed, tokens, sent)
@@ -433,12 +436,7 @@ class _Consumer:
 
     async def _open(self, job: Job) -> bool:
         """Decode an item for the handler. If it cannot be handled now, give it its ending or park it instead."""
-        if job.item_name.is_lost and not self._claims.has_seen_outage():
-            if not self._retries.is_suspect(job):
-                job.ending = self._retries.failure(job, LOST)
-            elif not self._is_stopping:
-                job.is_parked = True
-                self._start_chore(self._run_alone(job))
+        if job.item_name.is_lost and not job.is_alone and not await self._excuse_loss(job):
             return False
         if not await self._claims.still_has(job):
             job.ending = Ending(job.claim, "give_back")
@@ -485,7 +483,21 @@ class _Consumer:
         for at in range(0, len(jobs), CLAIMS_MAX):
             await self._claims.exchange(jobs[at : at + CLAIMS_MAX])
 
-    async def _run_alone(self, suspect: Job) -> None:
+    async def _excuse_loss(self, job: Job) -> bool:
+        """Whether an item whose last claim ran out may simply run. If not, it gets its ending or is parked."""
+        was_alone = self._retries.is_last(job) and await self._claims.is_marked(job)
+        if self._claims.has_seen_outage():
+            if was_alone:
+                await self._claims.unmark(job)
+            return True
+        if was_alone or not self._retries.is_suspect(job):
+            job.ending = self._retries.failure(job, LOST)
+        elif not self._is_stopping:
+            job.is_parked, job.mark = True, ""
+            self._start_chore(self._wait_for_turn(job))
+        return False
+
+    async def _wait_for_turn(self, suspect: Job) -> None:
         """Count a suspect's loss only when its turn has come: a death while it waits must cost it nothing."""
         pause_s = 0 if self._is_in_memory else self._retries.pause_s(suspect)
         log.warning("an item of %s runs alone in its process after %.3g s, since %s", self._queue, pause_s, LOST)
@@ -495,18 +507,32 @@ class _Consumer:
             self._owes_slot = True
             await self._until_room()
             self._owes_slot = suspect.is_parked = False
-            self._start_slot(self._retake(suspect, has_ended := asyncio.Event()))
+            self._start_slot(self._run_alone(suspect, has_ended := asyncio.Event()))
             await has_ended.wait()
 
-    async def _retake(self, suspect: Job, has_ended: asyncio.Event) -> None:
+    async def _run_alone(self, suspect: Job, has_ended: asyncio.Event) -> None:
+        following = []
+        if job := await self._retake(suspect):
+            job.is_alone = True
+            try:
+                if self._retries.is_last(job):
+                    await self._claims.mark(job)
+            except StoreFull as error:
+                job.ending = self._after_error(job, error)
+            else:
+                following = await self._handle([job])
+            if job.is_parked and job.mark:
+                await self._claims.unmark(job)
+        has_ended.set()
+        await self._work(following)
+
+    async def _retake(self, suspect: Job) -> Job | None:
         """Count the loss and take the item again, in one request. It keeps its place, so few can be ahead of it."""
-        suspect.ending = Ending(suspect.claim, "retry")
+        suspect.ending = Ending(suspect.claim, "give_back" if self._retries.is_last(suspect) else "retry")
         jobs = await self._claims.exchange([suspect], [self._claims.new_token() for _ in range(TAKEN_MAX)])
         same = next((job for job in jobs if job.item_name.place == suspect.item_name.place), None)
         await self._finish([job for job in jobs if job is not same])
-        if same:
-            await self._work(same, has_ended)
-        has_ended.set()
+        return same
 
 
 def _is_number(value: object) -> bool:

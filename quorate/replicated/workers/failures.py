@@ -2,6 +2,7 @@
 
 A full store, an outage and a stop cost nothing. A claim that ran out does not say which job has killed the process. So
 the first such loss is a plain failure, and an item that is lost again is a *suspect*: it runs alone in its process.
+A loss sets an item aside only if a mark in the store (claims.py) proves that it was alone.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Retries:
         """Count an attempt."""
         failures = job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
-        what = f"an item of {self._claims.queue} has failed attempt {failures} of {max(failures, self._attempts)}"
+        what = f"an item of {self._claims.queue} has failed attempt {failures} of {self._attempts}"
         cause = "" if error else f": {text}"
         if failures >= self._attempts:
             log.error("%s, and is set aside%s", what, cause, exc_info=error)
@@ -75,9 +76,12 @@ class Retries:
         return pause_s * (1 + random.random() / 2)
 
     def is_suspect(self, job: Job) -> bool:
-        """Whether a lost item runs alone next. It gets one such run however few its attempts are."""
-        failures = job.item_name.failures
-        return failures + 1 < self._attempts if failures else self._attempts <= 2
+        """Whether a lost item runs alone next."""
+        return job.item_name.failures > 0 or self._attempts <= 2
+
+    def is_last(self, job: Job) -> bool:
+        """Whether one more failure sets the item aside."""
+        return job.item_name.failures + 1 >= self._attempts
 
 
 class Quarantine:

@@ -36,11 +36,15 @@ Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
 Inbox: TypeAlias = SimpleQueue[Callable[[], None] | None]
 """The calls for one thread. None ends it."""
+OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
+"""A loop on a thread, once it runs, and the event that ends it."""
 Starter: TypeAlias = Callable[[Callable[[], object]], object]
 
 HELD_S: Final = 0.05
 """A slow item holds up those that were taken with it for so long."""
 _REPEAT_S: Final = 0.1
+_LOOPS_MAX: Final = 8
+"""A coroutine that blocks its loop holds up other consumers only if the client has more of them than this."""
 _IDLE_THREADS: Final = 16
 _IDLE_S: Final = 5.0
 """A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
@@ -56,6 +60,10 @@ class Job(ClaimFence):
     """How long it had run when the log last said so."""
     is_on_thread = has_returned = False
     """Whether its function runs, and whether that has done the whole job."""
+    is_alone = False
+    """Whether it runs as a suspect (failures.py)."""
+    mark = ""
+    """The key that says so in the store, if there may be one."""
     is_late = False
     """Whether it was ended at its time limit."""
     is_parked = False
@@ -176,7 +184,7 @@ class Handler:
 
 
 class Threads:
-    """The threads of a client's consumers, and their loop if the program has none. Use it on the client's loop."""
+    """The threads of a client's consumers, and their loops if the program has none. Use it on the client's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -184,7 +192,7 @@ class Threads:
         """Since when each has had no work, oldest first."""
         self._trimming: asyncio.TimerHandle | None = None
         self._all: set[Inbox] = set()
-        self._own_loop: asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] | None = None
+        self._users: dict[OwnLoop, int] = {}
 
     def take(self, preferred: Inbox | None, start_thread: Starter) -> Inbox:
         """A thread for one call. Raises RuntimeError if none is to be had."""
@@ -211,29 +219,38 @@ class Threads:
                 inbox.put(None)
         self._trimming = self._loop.call_later(_IDLE_S / 4, self._trim) if len(self._idle) > _IDLE_THREADS else None
 
-    async def own_loop(self, start_thread: Starter) -> asyncio.AbstractEventLoop:
-        """The loop for coroutines, which the first one starts."""
+    def join_loop(self, start_thread: Starter) -> OwnLoop:
+        """A loop for a consumer's coroutines. It keeps that one, since what they open is bound to it."""
 
         async def serve(started: asyncio.Future[Any]) -> None:
             closing = asyncio.Event()
             call_soon(self._loop, partial(started.set_result, (asyncio.get_running_loop(), closing)))
             await closing.wait()
 
-        if self._own_loop is None:
+        if len(self._users) < _LOOPS_MAX:
             started = self._loop.create_future()
             start_thread(lambda: asyncio.run(serve(started)))
-            self._own_loop = started
-        return (await asyncio.shield(self._own_loop))[0]
+            self._users[started] = 0
+        own = min(self._users, key=self._users.__getitem__)
+        self._users[own] += 1
+        return own
+
+    def leave_loop(self, own: OwnLoop) -> None:
+        """A loop ends with its last consumer."""
+
+        def end(_: object) -> None:
+            loop, closing = own.result()
+            call_soon(loop, closing.set)
+
+        self._users[own] -= 1
+        if not self._users[own]:
+            del self._users[own]
+            end(own) if own.done() else own.add_done_callback(end)
 
     def close(self) -> None:
         """Let the threads end, once their handlers have."""
         for inbox in self._all:
             inbox.put(None)
-        if (own := self._own_loop) and own.done():
-            loop, closing = own.result()
-            call_soon(loop, closing.set)
-        elif own:
-            own.add_done_callback(lambda _: self.close())
 
 
 class Workers:
@@ -248,6 +265,7 @@ class Workers:
         self.running = 0
         """The functions that have not ended, also those that no slot waits for any more."""
         self._loop, self._home = loop, home
+        self._own_loop: OwnLoop | None = None
         self._last: Inbox | None = None
         self._tasks: set[asyncio.Future[Result]] = set()
 
@@ -288,7 +306,7 @@ class Workers:
     ) -> Result:
         """Await what a function returns."""
         try:
-            home = self._home = self._home or await self.threads.own_loop(self.start_thread)
+            home = self._home or await self._join_loop()
         except RuntimeError as error:  # no thread is to be had
             return None, error
         done: asyncio.Future[Result] = self._loop.create_future()
@@ -310,6 +328,16 @@ class Workers:
         done.add_done_callback(self._tasks.discard)
         begin() if home is self._loop else call_soon(home, begin)
         return await asyncio.shield(done)
+
+    async def _join_loop(self) -> asyncio.AbstractEventLoop:
+        self._own_loop = self._own_loop or self.threads.join_loop(self.start_thread)
+        self._home, _ = await asyncio.shield(self._own_loop)
+        return self._home
+
+    def close(self) -> None:
+        """Give up the loop that it has joined."""
+        if self._own_loop:
+            self.threads.leave_loop(self._own_loop)
 
     def needs_caller(self) -> bool:
         """Whether coroutines run on the loop that the caller is about to block."""

@@ -18,6 +18,8 @@ from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
 from tests.support.waiting import DEADLINE_S, wait_until
 
+ERRORS = "replicated/tally/default/~queue/jobs/errors/"
+
 
 @pytest.fixture
 def memory():
@@ -170,8 +172,9 @@ def test_a_handler_can_stop_its_own_consumer(memory):
 # --- blame ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("attempts", "marks"), [(3, "~failures=1~lost"), (1, "~lost")])
+@pytest.mark.parametrize(("attempts", "marks"), [(4, "~failures=1~lost"), (1, "~lost"), (3, "~failures=2~lost")])
 def test_suspects_run_alone_in_their_process_and_pay_only_at_their_turn(memory, attempts, marks):
+    """The one key that differs is the claim with its further failure, or the mark of a last attempt."""
     running, seen, other = set(), [], Tally.on(memory, "other")
 
     def handle(job):
@@ -190,6 +193,7 @@ def test_suspects_run_alone_in_their_process_and_pay_only_at_their_turn(memory, 
     with consume(other.jobs, handle), consume(Tally.on(memory).jobs, handle, concurrency=8, attempts=attempts):
         memory.drain()
     assert seen == [(True, 0, 1)] * 3
+    assert not memory.kv.list("replicated/tally/default/").items
 
 
 def test_items_that_were_lost_once_run_together_and_a_killer_is_set_aside(memory):
@@ -197,9 +201,30 @@ def test_items_that_were_lost_once_run_together_and_a_killer_is_set_aside(memory
     for job in range(3):
         put(memory, job, "~lost")
     put(memory, 13, "~failures=2~lost")
+    memory.kv.put(f"{ERRORS}alone-{13:024}", "{}")
     with consume(tally.jobs, lambda _: together.wait(), concurrency=3, attempts=3, retry_s=0):
         memory.drain()
     assert [(one.item, "ttl_s" in one.error) for one in tally.failed()] == [(13, True)]
+    assert len(memory.kv.list(ERRORS).items) == 1
+
+
+@pytest.mark.parametrize("trouble", ["stop", "full store"])
+def test_a_suspect_whose_last_run_is_cut_short_is_not_taken_for_a_killer(memory, trouble):
+    tally, began = Tally.on(memory), threading.Event()
+
+    async def handle(job):
+        began.set()
+        if trouble == "full store":
+            raise StoreFull("full")
+        await hang(job)
+
+    put(memory, 5, "~lost")
+    with consume(tally.jobs, handle, attempts=1, stop_s=0):
+        assert began.wait(DEADLINE_S)
+        wait_until("it waits without a mark", lambda: trouble == "stop" or not memory.kv.list(ERRORS).items)
+    with consume(tally.jobs, tally.count, attempts=1):
+        memory.drain()
+    assert (tally.counted(), len(memory.kv.list(ERRORS).items)) == (5, 0)
 
 
 def test_a_hung_job_does_not_hold_up_a_suspect_for_ever(memory, monkeypatch):
@@ -214,6 +239,7 @@ def test_a_hung_job_does_not_hold_up_a_suspect_for_ever(memory, monkeypatch):
 
 async def test_an_outage_that_the_consumer_has_seen_costs_no_attempt(memory, monkeypatch):
     put(memory, 5, "~failures=2~lost")
+    memory.kv.put(f"{ERRORS}alone-{5:024}", "{}")
     async with memory.async_client() as own:
         tally, propose, errors = Tally.on(own), own.propose, [NoLeader("away"), NoLeader("away")]
 
@@ -313,13 +339,13 @@ def test_consumers_share_the_threads_of_their_client(memory, is_coroutine):
         note(job)
 
     with ExitStack() as stack:
-        for name in "abcde":
+        for name in "abcdefghijkl":
             tally = Tally.on(memory, name)
             stack.enter_context(consume(tally.jobs, note_async if is_coroutine else note))
             tally.add(1)
             memory.drain()
-    (thread,) = threads
-    wait_until("it ends with the last consumer", lambda: not thread.is_alive())
+    assert len(threads) == (8 if is_coroutine else 1)
+    wait_until("they end with the last consumer", lambda: not any(thread.is_alive() for thread in threads))
 
 
 async def test_idle_consumers_of_an_async_client_need_one_thread(quorate_servers):

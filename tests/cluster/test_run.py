@@ -49,6 +49,17 @@ sys.exit(int(sys.argv[1]))
 
 READ = "import quorate; print(quorate.hosted(timeout_s=60).start().kv.get('last').value)"
 
+ASKS_FOR_GRACE = """
+import os, signal, subprocess, sys
+
+ASK = "from transport.system.grace import grace_left_s; print('left', grace_left_s())"
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+print("notice", os.environ["_QUORATE_DEADLINE"], flush=True)
+subprocess.run([sys.executable, "-c", ASK])
+signal.sigwait({signal.SIGTERM})
+subprocess.run([sys.executable, "-c", ASK])
+"""
+
 FAMILY = "setsid sleep 600 & echo child $!; trap '' TERM; echo parent $$; exec sleep 600"
 """Ignores SIGTERM, and has a child in another session."""
 
@@ -127,6 +138,20 @@ def test_a_wrong_command_line_starts_no_server(host: Host, arguments: list[str],
     assert (done.returncode, done.stderr.count("\n")) == (code, 1)
     assert words in done.stderr
     assert not host.data_dir.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_client_only", "share_s"), [(False, 999), (True, 2_000)])
+def test_a_grandchild_learns_what_is_left_of_the_applications_grace(host, is_client_only, share_s):
+    host.variables.update(QUORATE_CLIENT_ONLY=str(is_client_only), QUORATE_ADDRESS=host.address)
+    options = "--grace", "2000", "--stop-timeout", "1000"
+    with host.running(*RUN, *options, "--", sys.executable, "-c", ASKS_FOR_GRACE) as run:
+        _logged(host, "left None")
+        run.terminate()
+        assert run.wait(DEADLINE_S) == 0
+    said = dict(line.split() for line in host.log.splitlines() if line.startswith(("left ", "notice ")))
+    assert share_s - DEADLINE_S < float(said["left"]) < share_s
+    assert not os.path.lexists(said["notice"])
 
 
 def test_a_server_that_cannot_start_means_no_application(host: Host) -> None:

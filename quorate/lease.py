@@ -152,6 +152,8 @@ class Lease:
                 renewal.exception()
 
     def _lose(self, why: str) -> None:
+        if self._lost:
+            return  # A lock's watch and a renewal can both find it, and the body may be cleaning up.
         self._lost = why
         if self._body is not None:
             self._body.cancel()

@@ -1,7 +1,8 @@
 """`Lock`, a lock with one holder at a time and a queue.
 
 Each client that wants the lock puts a key of its own under lock/NAME/, with its lease.  The oldest key holds the lock.
-Each other client watches the key right before its own, so a release wakes one client (lock_queue.py).
+Each other client watches the key right before its own, so a release wakes one client (lock_queue.py).  The holder
+watches its own key, and so learns of a revoked lease when its successor does.
 
 The revision that created the holder's key is its *fencing token*: it rises from holder to holder, and what the lock
 protects can refuse a lower one than it has seen.
@@ -16,11 +17,12 @@ from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote
 
 from quorate.errors import Compacted, LeaseLost, LockBusy
-from quorate.lease import ENTERED_TWICE, RETRY_S, Lease
+from quorate.lease import ENTERED_TWICE, LOOK_S, RETRY_S, Lease
 from quorate.lock_queue import LockQueue
 from quorate.watch import Caller
 from storage.kv.messages.protocol import KEY_BYTES_MAX, Compare, Found, Put
 from transport.client.errors import (
+    ClientError,
     ClusterReplaced,
     NoLeader,
     NotFound,
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
     from quorate.key_value import KeyValue
 
 PREFIX: Final = "lock/"
+_UNWATCHED_S: Final = 0.05
+"""A holder begins to watch its key after this time, so a brief hold costs no further request."""
 
 _TRANSIENT: Final = (LeaseLost, NotFound, NoLeader, OutcomeUnknown, Overloaded, Unreachable)
 """Transient errors, after which a waiter queues again.  NotFound: its lease ended before its key was put."""
@@ -106,6 +110,7 @@ class Lock:
             self._is_entered = False
             raise
         self._is_ours = True
+        self._stack.callback(asyncio.create_task(self._watch_own_key(), name=f"lock {self.key}").cancel)
         return self
 
     async def __aexit__(
@@ -183,6 +188,19 @@ class Lock:
         # After an outage a renewal may be overdue.  If it fails, the lease cancels this task.
         while not self._lease.is_held:  # noqa: ASYNC110 - rare, and over with one renewal
             await asyncio.sleep(RETRY_S)
+
+    async def _watch_own_key(self) -> None:
+        """End the hold as soon as the key is gone.  Outages and refusals are left to the lease's renewals."""
+        await asyncio.sleep(_UNWATCHED_S)
+        while not self._lease._lost:
+            try:
+                page = await self._kv.list(self.key, limit=1)
+                if page.items:
+                    await self._until_deleted(self.key, page.revision)
+            except ClientError:
+                await asyncio.sleep(LOOK_S)
+            else:
+                self._lease._lose(f"has ended, or its key {self.key} was deleted")
 
     def _busy(self) -> LockBusy:
         within = f" within {self._timeout_s:g} s" if self._timeout_s else ""

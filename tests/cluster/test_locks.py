@@ -160,17 +160,16 @@ async def test_a_lock_outlives_the_leader(cluster: Cluster) -> None:
 async def test_a_lock_that_is_taken_away_ends_the_work_under_it(shared: Cluster) -> None:
     """The body is cancelled, and what it was guarding is safe from it: the token does not fit any more."""
     async with Client(*addresses(shared)) as client:
+        lock = client.lock("taken", ttl_s=5 * TTL_S)
 
         async def work() -> None:
-            async with client.lock("taken", ttl_s=5 * TTL_S) as lock:
+            async with lock:
                 await client.kv.delete(lock.key)
-                answer = await client.kv.txn([lock.guard()], [Put("guarded/taken", b"late")])
-                assert not answer.succeeded
-                await client.kv.revoke(lease_of(lock))
                 await asyncio.Event().wait()
 
         with pytest.raises(LeaseLost):
             await work()
+        assert not (await client.kv.txn([lock.guard()], [Put("guarded/taken", b"late")])).succeeded
         assert await client.kv.get("guarded/taken") is None
 
 
@@ -277,6 +276,7 @@ def test_a_command_ends_when_its_machine_has_slept_the_lock_away(shared: Cluster
             assert holder.stdout is not None
             assert holder.stdout.readline() == b"at work\n"
             (held,) = one.cli("kv", "list", "lock/slept/", "--format", "json").json["items"]
+            one.cli("kv", "put", held["key"], "off its lease, so that only a renewal can tell")
             one.cli("lease", "revoke", str(int(held["key"].rpartition("/")[2], 16)))
             machine.sleep(80_000)
             _, err = holder.communicate(timeout=DEADLINE_S)
@@ -284,6 +284,24 @@ def test_a_command_ends_when_its_machine_has_slept_the_lock_away(shared: Cluster
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(holder.pid, signal.SIGKILL)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("verb", ["lock", "elect"])
+def test_a_revoked_lease_ends_the_command_hours_before_its_renewal(shared, verb):
+    address = shared.servers[0].address
+    line = [*PROGRAM, verb, "revoked", "--address", address, "--ttl", "80000", "--", "sh", "-c", WORKING]
+    with (
+        SyncClient(address, timeout_s=30) as client,
+        subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment()) as holder,
+    ):
+        try:
+            assert holder.stdout.readline() == b"at work\n"
+            client.kv.revoke(lease_of(client.holder("revoked")))
+            _, err = holder.communicate(timeout=DEADLINE_S)
+        finally:
+            holder.kill()
+    assert (holder.returncode, err.count(b"lock revoked was lost, and sh was ended")) == (1, 1)
 
 
 def test_what_a_command_leaves_running_goes_on(shared: Cluster) -> None:

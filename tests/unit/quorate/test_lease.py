@@ -96,6 +96,12 @@ class Leases:
         return updates()
 
 
+@pytest.fixture(autouse=True)
+def unwatched(monkeypatch):
+    """Only renewals find a loss here.  test_lock_queue.py has the holder's watch."""
+    monkeypatch.setattr("quorate.lock._UNWATCHED_S", 80_000)
+
+
 def lock_of(store: Leases, timeout_s: float | None = None) -> Lock:
     """A lock over the store."""
     return Lock(cast(KeyValue, store), "shared", ttl_s=TTL_S, value=b"", timeout_s=timeout_s)

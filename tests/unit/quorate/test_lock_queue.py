@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from actors.gateway.admission.permissions import keys_in
-from quorate import KeyValue, Lock, LockBusy, NoLeader, Unreachable
+from quorate import KeyValue, LeaseLost, Lock, LockBusy, NoLeader, Unreachable
 from quorate.lock import holder_of, prefix_of
 from quorate.lock_queue import LockQueue
 from storage.kv import store as kv
@@ -125,7 +125,7 @@ async def test_all_get_the_lock_in_the_order_of_their_tokens(*, is_old: bool) ->
 
     async with first:
         tasks = [asyncio.create_task(hold()) for _ in range(MANY)]
-        await until(lambda: shop.waiting == MANY)
+        await until(lambda: shop.waiting == MANY + 1)  # The holder watches its own key.
         assert is_old or shop.told <= MANY * TOLD_MAX
         before, shop.reads = shop.reads, 0
         holder = await holder_of(kv, "shared")
@@ -136,6 +136,28 @@ async def test_all_get_the_lock_in_the_order_of_their_tokens(*, is_old: bool) ->
     assert len(held) == MANY
 
 
+@pytest.mark.parametrize("is_watching", [False, True])
+@pytest.mark.parametrize("how", ["revoke", "delete"])
+async def test_a_holder_stops_without_a_renewal_when_its_lock_is_taken_away(how, is_watching):
+    shop = Shop()
+    kv = KeyValue(shop)
+    lock = Lock(kv, "shared", ttl_s=80_000, value=b"")
+
+    async def hold():
+        async with lock:
+            if is_watching:
+                await until(lambda: shop.waiting)
+            await (kv.delete(lock.key) if how == "delete" else kv.revoke(int(lock.key[-16:], 16)))
+            await asyncio.Event().wait()
+
+    with pytest.raises(LeaseLost, match="has ended, or its key"):
+        await asyncio.wait_for(hold(), 30)
+    async with lock:
+        await until(lambda: shop.waiting)
+        assert lock.is_held
+    await until(lambda: not shop.waiting)
+
+
 async def test_the_end_of_one_wakes_the_one_behind_it_alone() -> None:
     """Also of one that gives up in the middle of the queue."""
     shop = Shop()
@@ -144,10 +166,10 @@ async def test_the_end_of_one_wakes_the_one_behind_it_alone() -> None:
         tasks = []
         for _ in range(MANY):
             tasks.append(asyncio.create_task(Lock(kv, "shared", ttl_s=60, value=b"").__aenter__()))
-            await until(lambda: shop.waiting == len(tasks))
+            await until(lambda: shop.waiting == len(tasks) + 1)
         shop.reads = 0
         tasks[MANY // 2].cancel()
-        await until(lambda: shop.reads == 2 and shop.waiting == MANY - 1)
+        await until(lambda: shop.reads == 2 and shop.waiting == MANY)
         for _ in range(MANY):
             await asyncio.sleep(0)
         assert shop.reads == 2
@@ -167,7 +189,7 @@ async def test_a_long_queue_is_not_looked_through_when_the_lock_is_passed_on(mon
         tasks = []
         for lock in [following, *(Lock(client, "shared", ttl_s=60, value=b"") for _ in range(MANY))]:
             tasks.append(asyncio.create_task(lock.__aenter__()))
-            await until(lambda: shop.waiting == len(tasks))
+            await until(lambda: shop.waiting == len(tasks) + 1)
         shop.reads = 0
     await until(lambda: following.is_held)
 

@@ -68,7 +68,8 @@ def test_a_function_starts_again_after_an_error_and_is_woken_at_the_end(
     assert caplog.text.count("singleton 'mailer' failed") == 1
 
 
-def test_the_store_refuses_work_that_has_not_noticed_its_loss(quorate_servers: Servers) -> None:
+def test_the_store_refuses_work_that_has_not_noticed_its_loss(quorate_servers, monkeypatch):
+    monkeypatch.setattr("quorate.lock._UNWATCHED_S", 80_000)
     results: SimpleQueue[object] = SimpleQueue()
 
     async def work() -> None:
@@ -117,7 +118,8 @@ def test_work_is_told_of_its_loss_and_its_jobs_in_other_threads_are_fenced(
         assert [answers.get_nowait(), answers.get_nowait()] == [False, True]
 
 
-def test_a_fenced_coroutine_cannot_write_from_another_loop_without_the_lock(quorate_servers: Servers) -> None:
+def test_a_fenced_coroutine_cannot_write_from_another_loop_without_the_lock(quorate_servers, monkeypatch):
+    monkeypatch.setattr("quorate.lock._UNWATCHED_S", 80_000)
     results: SimpleQueue[object] = SimpleQueue()
 
     async def job() -> None:

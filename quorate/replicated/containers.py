@@ -6,10 +6,11 @@ A class declares them by annotation.  The objects are views that last for one ru
 from __future__ import annotations
 
 import sys
-from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from collections.abc import Generator, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from copy import copy
 from datetime import timedelta
-from itertools import islice, repeat
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
+from itertools import islice, repeat, tee
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, overload
 
 from quorate.replicated.encoding.index_layout import Declared, declared
 from quorate.replicated.encoding.layout import KeyCodec
@@ -65,6 +66,43 @@ def open_view(kind: type[Container], rows: Rows, key: str, codec: ValueCodec, ke
 def is_view_of(view: Container, rows: Rows, key: str) -> bool:
     """Whether a view shows the rows at `key`, in the same run of a method."""
     return view._rows is rows and view._key == key
+
+
+class Results(islice, Generic[T]):  # type: ignore[type-arg]  # `islice` takes no type argument at run time.
+    """An iterator that is false if it has nothing left. A plain one would make `if table.range(...)` always true.
+
+    It is an `islice` of a `tee`, so that a loop runs no further Python code for each row.
+    """
+
+    __slots__ = ("_ahead", "_source")
+    _ahead: Iterator[T]
+    _source: Iterable[T]
+
+    def __bool__(self) -> bool:
+        return next(copy(self._ahead), ABSENT) is not ABSENT
+
+    def close(self) -> None:
+        """End it without reading the rest."""
+        if isinstance(self._source, Generator):
+            self._source.close()
+        next(self, None)  # A test may have read one ahead.
+
+    def send(self, _: object, /) -> Any:
+        """The next item, as from a generator that ignores what it is sent."""
+        return next(self)
+
+    def throw(self, *error: Any) -> Any:
+        """End it and raise an exception, as a generator does that catches none."""
+        self.close()
+        return (item for item in self).throw(*error)
+
+
+def results(source: Iterable[T], limit: int | None = None) -> Iterator[T]:
+    """The first items of a generator, as `Results`."""
+    (ahead,) = tee(source if limit is None else islice(source, limit), 1)
+    made: Results[T] = Results(ahead, None)
+    made._source, made._ahead = source, ahead
+    return made
 
 
 class Table(Container, MutableMapping[K, V]):
@@ -219,7 +257,7 @@ class Table(Container, MutableMapping[K, V]):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[K, V]]:
-        """The keys and values with `start <= key < stop`, at most `limit` of them.
+        """The keys and values with `start <= key < stop`, at most `limit` of them.  It is false if there are none.
 
         start, stop: a key, or the first parts of a tuple key, which sort before all keys that have them.
         prefix: the start of a str key, or the first parts of a tuple key.
@@ -234,9 +272,9 @@ class Table(Container, MutableMapping[K, V]):
         if stop is not None:
             high = min(high, self._key + self._keys.encode_bound(stop))
         if low >= high:
-            return iter(())
+            return results(())
         self._rows.note_scan(self._key, self._keys, self._codec)
-        return islice(self._rows.items(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
+        return results(self._rows.items(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
 
     def _checked(self, key: object) -> str:
         """The stored form of a key that a method tests for.  Its absence may be a guess."""

@@ -92,6 +92,7 @@ class IndexedField(ContainerField):
         # A generic base leaves the check to the class that names the type.
         declared = {} if isinstance(rows, TypeVar) else indexes
         self._layouts = {names: IndexLayout(rows, names, label, is_unique=one) for names, one in declared.items()}
+        self._codec.indexes = self._layouts.values()
         if len(indexes) > INDEXES_MAX:
             raise TypeError(f"{label} has {len(indexes)} indexes, and a table may have {INDEXES_MAX}")
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from quorate.errors import Duplicate
-from quorate.replicated.containers import Container, Table, open_view
+from quorate.replicated.containers import Container, Table, open_view, results
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
@@ -83,6 +83,15 @@ class RunIndex:
             rows.reader()
             yield self._keys.decode(key, skip), rows.found(key, self._codec, raw)
 
+    def missing(self) -> Iterator[Any]:
+        """The keys of the stored rows that have no entry, or not that of their value."""
+        run, table = self._rows.flushed(), self.stored.table
+        for key, raw in run.scan(table, prefix_end(table)):
+            entry = self.stored.entry(raw)
+            if key not in run.writes and (entry is None or entry != self.layout.entry_as_read(self._codec, raw)):
+                yield self._keys.decode(key, len(table))
+                self._rows.flushed()
+
     def check(self, records: dict[str, Any]) -> list[_Claim]:
         """Raise Duplicate if these records, at these keys, would give a row a value that another one has."""
         run, stored = self._rows.reader(), self.stored
@@ -94,7 +103,7 @@ class RunIndex:
             if entry is not None and self.layout.counts_as_unique(value):
                 first = firsts.setdefault(entry, key)
                 # Rows that came as duplicates stay free to change in all else.
-                if first != key and any(stored.entry(run.before(one)) != entry for one in (first, key)):
+                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
                     raise self._duplicate(first, value)
                 if not run.knows_before(key) or stored.entry(run.before(key)) != entry:
                     is_alone = self._check_others(key, value, entry, records)
@@ -112,17 +121,23 @@ class RunIndex:
             is_alone, self._reuses = False, True
             is_own = rows.holds(other) or other in run.writes
             if other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
-                if self.stored.entry(run.before(key)) != entry:
+                if not self._has_had(key, entry):
                     raise self._duplicate(other, value)
                 break
         return is_alone
 
     def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
         """A row may keep its stored value, but cannot take it back from a row that the run has given it to."""
-        run, stored = self._rows.reader(), self.stored
-        for _, other in self._own.between(*stored.span(entry)):
-            if other not in ignored and self._entry(self._value(other)) == entry != stored.entry(run.before(other)):
+        for _, other in self._own.between(*self.stored.span(entry)):
+            if other not in ignored and self._entry(self._value(other)) == entry and not self._has_had(other, entry):
                 raise self._duplicate(other, value)
+
+    def _has_had(self, key: str, entry: str) -> bool:
+        """Whether a row had this value before the run, even if the index missed it."""
+        before = self._rows.reader().before(key)
+        if not isinstance(before, bytes):
+            return False
+        return self.stored.entry(before) == entry or self.layout.entry_as_read(self._codec, before) == entry
 
     def assigned(self, claims: list[_Claim]) -> None:
         """Note that the records which `check` has passed are in their rows."""
@@ -138,6 +153,8 @@ class RunIndex:
         """For a unique index: check the rows that the run has written, which it may have changed in place."""
         self._follow_rows()
         run, settled = self._rows.reader(), self._settled
+        if self.layout.is_computed:
+            self._check_stored_forms()
         if len(settled) == len(self._values):
             return
         written = [key for key in self._values if key not in settled and key in run.writes]
@@ -148,6 +165,17 @@ class RunIndex:
                     self.layout.entry(self._values[key])  # It raises why no lookup would find the row.
         if written:
             self.check({key: self._rows.value(key) for key in written})
+
+    def _check_stored_forms(self) -> None:
+        """Refuse a row that no lookup of its value would find, since its duplicates would pass."""
+        writes, layout = self._rows.reader().writes, self.layout
+        for key, value in self._values.items():
+            entry = self._entry(value) if key in writes else None
+            if entry and layout.counts_as_unique(value) and entry != self.stored.entry(writes[key]):
+                raise TypeError(
+                    f"{layout.label} cannot keep {value!r:.80} unique: its stored form does not follow from that "
+                    "value alone; index a plain field that holds a copy"
+                )
 
     def _note(self, key: str) -> None:
         """Move one of the run's rows to the place in the index that its present value has."""
@@ -190,22 +218,6 @@ class RunIndex:
         )
 
 
-class _Found(Iterator[tuple[K, V]]):
-    """The rows of a lookup. A plain iterator would make `if index.find(value)` always true."""
-
-    def __init__(self, items: Iterator[tuple[K, V]]) -> None:
-        self._items = items
-        self._ahead: tuple[K, V] | None = None
-
-    def __next__(self) -> tuple[K, V]:
-        item, self._ahead = self._ahead, None
-        return item or next(self._items)
-
-    def __bool__(self) -> bool:
-        self._ahead = self._ahead or next(self._items, None)
-        return self._ahead is not None
-
-
 class Index(Container, Generic[K, V]):
     """The rows of a table in the order of some attributes, and then of their keys.  `Table.by` returns it.
 
@@ -219,10 +231,10 @@ class Index(Container, Generic[K, V]):
         """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none."""
         index = self._index
         span = index.stored.span(index.layout.entry(value))
-        if limit is None and not reverse:
+        if limit is None and not reverse and not index.layout.is_scanned:
             self._rows.note_lookup(value, index.stored.table, index.layout)
             if few := index.find_few(span):
-                return _Found(few)
+                return results(few)
         return self._items(span, reverse, limit)
 
     def range(
@@ -250,12 +262,22 @@ class Index(Container, Generic[K, V]):
             # None sorts first, but a job without a date is not overdue.
             fixed = prefix if isinstance(prefix, tuple) else ()
             if start is None and len(fixed) < len(layout.names):
-                nothing = layout.prefix((*fixed, None)) if len(layout.names) > 1 else layout.entry(None)
+                nothing = (layout.prefix(fixed) if fixed else "") + layout.definition.text([None])
                 low = max(low, prefix_end(base + nothing))
         return self._items((low, high), reverse, limit)
 
     def duplicates(self) -> Iterator[list[K]]:
         """The keys of each group of rows that share a value other than None.  This reads the whole index."""
+        return results(self._duplicates())
+
+    def missing(self) -> Iterator[K]:
+        """The keys of the rows that `find` misses, since they are stored with another value than they are read with.
+
+        This reads the whole table.  Assign such a row to mend it.
+        """
+        return results(self._index.missing())
+
+    def _duplicates(self) -> Iterator[list[K]]:
         layout = self._index.layout
         for value, items in groupby(self.range(), lambda item: layout.values_of(item[1])):
             if layout.counts_as_unique(value) and len(keys := [key for key, _ in items]) > 1:
@@ -265,8 +287,8 @@ class Index(Container, Generic[K, V]):
         if limit is not None and limit < 0:
             raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
         if span[0] >= span[1]:
-            return _Found(iter(()))
-        return _Found(islice(self._index.items(span, reverse=reverse, wanted=limit or 0), limit))
+            return results(())
+        return results(self._index.items(span, reverse=reverse, wanted=limit or 0), limit)
 
 
 class IndexedTable(Table[K, V]):

@@ -12,7 +12,7 @@ from itertools import count, islice
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
-from quorate.replicated.containers import DURATION_MAX_S, Container
+from quorate.replicated.containers import DURATION_MAX_S, Container, results
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import Rows
 from quorate.replicated.transactions.transaction import prefix_end
@@ -82,7 +82,10 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         raise IndexError(f"{self._codec.label} is empty")
 
     def failed(self) -> Iterator[FailedItem[V]]:
-        """The items that consumers have set aside, in the order of that."""
+        """The items that consumers have set aside, in the order of that.  The result is false if there are none."""
+        return results(self._failed())
+
+    def _failed(self) -> Iterator[FailedItem[V]]:
         rows, prefix = self._rows, state_prefix(self._key, "failed")
         errors = state_prefix(self._key, "errors")
         transaction, whys = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))

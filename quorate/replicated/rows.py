@@ -7,6 +7,7 @@ run, the rows that have changed are checked and written to the transaction.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from itertools import islice
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
@@ -20,6 +21,7 @@ from quorate.replicated.encoding.unknown_fields import Draft, Part, UnknownField
 from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
 from quorate.replicated.transactions.transaction import Transaction
+from transport.telemetry.logs import logger
 
 if TYPE_CHECKING:
     from quorate.replicated.indexes import RunIndex
@@ -28,6 +30,15 @@ ABSENT: Final[Any] = object()
 
 _QUERY_ROWS_KEPT = 10_000
 """A query keeps rows only to report a change in place, which is not worth the memory of a whole table."""
+_MENDED_ROWS_MAX = 500
+_MENDED_BYTES_MAX = 200_000
+"""A command that only reads many old rows must not become too large for a commit."""
+
+
+@cache
+def _warn_of_missing_rows(index: str) -> None:
+    form = "%s misses more old rows than one command saves unasked; assign the rows that its missing() names"
+    logger("quorate.calls").warning(form, index)
 
 
 class _Row(Struct, eq=False):
@@ -54,6 +65,7 @@ class Rows:
     """The classes through which the run has reached each instance, once it has called through a handle."""
     indexes: Mapping[tuple[str, ValueCodec], dict[tuple[str, ...], RunIndex]] = MappingProxyType({})
     """The indexes of each table that the run has used, by their attributes."""
+    _mended_bytes = 0
 
     def __init__(
         self, transaction: Transaction, scope: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
@@ -287,7 +299,19 @@ class Rows:
                 if known != raw and to_json(codec.decode(raw, key)) != known:
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.
                     row.saved = None
+                elif known != raw and self._mends(codec, raw, known):
+                    row.saved = None
         return value
+
+    def _mends(self, codec: ValueCodec, raw: bytes, known: bytes) -> bool:
+        """Whether to save a row because an index misses it, as when `__post_init__` has filled a new field."""
+        for index in codec.indexes:
+            if index.definition.entry(raw) != index.definition.entry(known):
+                self._mended_bytes += max(len(raw), len(known), _MENDED_BYTES_MAX // _MENDED_ROWS_MAX)
+                if self._mended_bytes <= _MENDED_BYTES_MAX:
+                    return True
+                _warn_of_missing_rows(index.label)
+        return False
 
     def _read_replaced(self) -> None:
         """Find the unknown fields of the rows that were assigned without being read."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import cache
 from math import inf
+from operator import attrgetter
 from time import monotonic
 from typing import Final
 
@@ -13,9 +16,12 @@ from quorate.replicated.transactions.index_reads import StoredIndex, definition_
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, Unindexed
-from storage.kv.messages.protocol import Changed, encode
-from transport.client.errors import Refused
+from storage.kv.messages.index_entries import Definition, definition_in
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, Delete, List, Page, encode
+from storage.kv.state.indexes import INDEXES_MAX
+from transport.client.errors import NotFound, Refused
 from transport.protocol import ForStore
+from transport.telemetry.logs import logger
 
 _POLL_MIN_S: Final = 0.01
 _POLL_MAX_S: Final = 0.25
@@ -34,8 +40,18 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
         for call in calls:
             if call.runs and index.key in call.transaction.indexes:
                 call.end(error=Leave.ALONE)
-    elif answer.state == "unavailable" or await _is_needless(link, calls, index) or not await _define(link, index):
+    elif not await _provide(link, calls, index, answer):
         snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
+
+
+async def _provide(link: Link, calls: list[Call], index: StoredIndex, answer: Unindexed) -> bool:
+    """Make the servers build an index; returns False if they will not."""
+    if answer.state == "missing" and await _is_needless(link, calls, index):
+        return False
+    has_dropped = False
+    with suppress(Refused):
+        has_dropped = await _make_room(link, index)
+    return await _define(link, index) if answer.state == "missing" else has_dropped
 
 
 async def _is_needless(link: Link, calls: list[Call], index: StoredIndex) -> bool:
@@ -53,6 +69,46 @@ async def _define(link: Link, index: StoredIndex) -> bool:
     except (Refused, StoreFull):
         return False
     return True
+
+
+async def _make_room(link: Link, index: StoredIndex) -> bool:
+    """If a table can have no further index, drop the oldest ones that differ from a newer one only in their defaults.
+
+    A default such as `datetime.now()` gives each start of a program its own definition. Dropping one loses no data,
+    and a process that still uses it defines it again. Returns whether any was dropped.
+    """
+    stored = await _definitions_beside(link, index)
+    variants = [one for one in stored.values() if _shape(one) == _shape(index.definition)]
+    if len(variants) > 1:
+        columns = zip(index.definition.parts, *(one.parts for one in variants), strict=True)
+        names = ", ".join(str(parts[0].name) for parts in columns if len({*parts}) > 1)
+        _warn_of_default(index.table.split("/")[-2], names)
+    stored[index.key] = index.definition
+    newest = {_shape(one): key for key, one in stored.items()}
+    outdated = [key for key, one in stored.items() if newest[_shape(one)] != key]
+    dropped = outdated[: max(0, len(stored) - INDEXES_MAX)]
+    for key in dropped:
+        with suppress(NotFound):  # Another process has started at the same time.
+            decoded(await link.propose(ForStore(encode(Delete(key)))), Changed)
+    return bool(dropped)
+
+
+async def _definitions_beside(link: Link, index: StoredIndex) -> dict[str, Definition]:
+    """The other definitions of an index's table by their keys, the oldest first."""
+    question = List(index.key.removesuffix(index.definition.digest), "", LIST_LIMIT_MAX)
+    items = sorted(decoded(await link.read(ForStore(encode(question))), Page).items, key=attrgetter("revision"))
+    return {item.key: one for item in items if item.key != index.key and (one := definition_in(item.value))}
+
+
+@cache
+def _warn_of_default(table: str, names: str) -> None:
+    form = "the table %s needs yet another index, because the default of %s keeps changing; use a default_factory"
+    logger("quorate.calls").warning(form, table, names)
+
+
+def _shape(definition: Definition) -> tuple[object, ...]:
+    """A definition without its defaults."""
+    return tuple((part.name, part.kind) for part in definition.parts)
 
 
 async def _wait_for_build(link: Link, calls: list[Call], index: StoredIndex, done: int) -> None:

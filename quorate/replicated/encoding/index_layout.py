@@ -8,18 +8,21 @@ from the row.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import date, datetime
 from difflib import get_close_matches
 from enum import Enum
+from inspect import getattr_static, isfunction
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_origin
 from uuid import UUID
 
 import msgspec
 from msgspec import inspect as described
 
 from quorate.replicated.encoding.layout import enum_base
-from quorate.replicated.encoding.values import real_class, to_json
+from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, order_of
+from quorate.replicated.encoding.values import ValueCodec, real_class, to_json
 from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part
 
 Declared = dict[tuple[str, ...], bool]
@@ -64,6 +67,20 @@ class _Attribute(NamedTuple):
     kind: Any
     """The class of its values."""
     part: Part
+    form: Form | None = None
+    """What a serializer makes of its values."""
+
+
+class Scanned(Definition):
+    """An index on a stored form that servers cannot index. Each run makes it from the table's decoded rows."""
+
+    def __init__(self, parts: list[Part], codec: ValueCodec, layout: IndexLayout) -> None:
+        super().__init__(parts)
+        self._codec, self._layout = codec, layout
+
+    def entry(self, row: bytes) -> str | None:
+        """The entry of the value that a row is read with."""
+        return self._layout.entry_as_read(self._codec, row)
 
 
 class IndexLayout:
@@ -73,15 +90,27 @@ class IndexLayout:
         self.names, self.is_unique = names, is_unique
         self.label = f"{table}.by({', '.join(map(repr, names))})"
         records = _options(described.type_info(row_type))
-        self._attributes = [_attribute(records, name, table) for name in names]
+        attributes = [_attribute(records, name, table) for name in names]
+        stored = [kept for one in attributes if (kept := _as_stored(one, records[0]))]
+        self.is_scanned = len(stored) < len(attributes)
+        self._attributes = attributes if self.is_scanned else stored
+        parts = [one.part for one in self._attributes]
         try:
-            self.definition = Definition([one.part for one in self._attributes])
+            self.definition = (
+                Scanned(parts, ValueCodec(row_type, table), self) if self.is_scanned else Definition(parts)
+            )
         except ValueError as error:
             raise TypeError(f"{self.label}: {error}") from None
+        self.is_computed = any(
+            _is_computed(get_origin(record.cls) or record.cls, name) for record in records for name in names
+        )
+        """Whether the program's own code stands between an attribute and its JSON, so that writes must be checked."""
+        self.is_computed |= any(one.form for one in self._attributes)
         self.has_time = any(one.kind is _DATETIME for one in self._attributes)
         """Whether values that are equal to Python may differ here, as in the hour that repeats in autumn."""
-        _, kind, (self._place, _, _) = self._attributes[0]
-        self._plain_kind = kind if len(names) == 1 and kind in (str, int) and isinstance(self._place, str) else None
+        _, kind, (self._place, _, _), form = self._attributes[0]
+        is_plain = len(names) == 1 and kind in (str, int) and isinstance(self._place, str) and form is None
+        self._plain_kind = kind if is_plain else None
         """The class of the values that need no conversion."""
         self.values_of: Callable[[Any], Any] = attrgetter(*names)
         """A record's value in this index: that of its attribute, or a tuple for several."""
@@ -110,6 +139,13 @@ class IndexLayout:
             return entry
         return self._text(self.parts(value))
 
+    def entry_as_read(self, codec: ValueCodec, row: bytes) -> str | None:
+        """The entry of the value that this code reads from a row's JSON. The servers may have another."""
+        try:
+            return self.entry(self.values_of(codec.decode(row, "")))
+        except (TypeError, ValueError):
+            return None
+
     def bound(self, value: Any) -> str:
         """The text of a range's start or stop, which may be the first parts of a tuple."""
         parts = self.parts(value, may_be_short=True)
@@ -130,6 +166,10 @@ class IndexLayout:
 
     def _as_json(self, attribute: _Attribute, value: Any) -> Any:
         kind = attribute.kind
+        if attribute.form:
+            usual = self._as_json(_Attribute(*attribute[:3]), value)
+            stored = attribute.form(value)
+            return usual if stored is OMITTED else stored
         if value is None or value is msgspec.UNSET:
             return None
         if type(value) is kind and kind in (str, int, bool):
@@ -143,7 +183,29 @@ class IndexLayout:
         if not (is_alike and isinstance(value, kind)) or isinstance(value, Enum):
             expected = f"{attribute.name} of type {attribute.kind.__name__}"
             raise TypeError(f"{self.label}: expected {expected}, got {value!r:.80}")
-        return value if kind in (str, int, bool) else msgspec.json.decode(to_json(value))
+        if isinstance(value, str | int):  # A subclass is stored as its base.
+            return str.__str__(value) if isinstance(value, str) else int(value)
+        return msgspec.json.decode(to_json(value))
+
+
+def _as_stored(attribute: _Attribute, record: Any) -> _Attribute | None:
+    """An attribute in the form that its record stores. None if the servers cannot index that."""
+    name, kind, (place, usual, default), _ = attribute
+    if isinstance(record, _RECORDS) or (form := form_of(record.cls, name)) is None:
+        return attribute
+    if (order := order_of(form, kind, usual)) is None:
+        return None
+    with suppress(ValueError):  # Pydantic takes a default that its serializer refuses.
+        if default and (stored := form(record.cls.model_fields[name].default)) is not OMITTED:
+            default = to_json(stored)
+    return _Attribute(name, kind, Part(place, order, default), form)
+
+
+def _is_computed(record: Any, name: str) -> bool:
+    """Whether reading an attribute runs the program's code, such as a property."""
+    member = getattr_static(record, name, None)
+    hooks = getattr(type(member), "__get__", None), record.__getattribute__
+    return isinstance(member, property) or any(map(isfunction, hooks))
 
 
 def _options(kind: Any) -> list[Any]:

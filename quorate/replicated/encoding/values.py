@@ -15,13 +15,16 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from types import MemberDescriptorType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import msgspec
 import msgspec.inspect
 
 from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT
+
+if TYPE_CHECKING:
+    from quorate.replicated.encoding.index_layout import IndexLayout
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _FAILURES = (msgspec.MsgspecError, TypeError, ValueError, ArithmeticError, RecursionError)
@@ -49,7 +52,8 @@ def _is_model(kind: type) -> bool:
     return hasattr(kind, "model_validate_json")
 
 
-def _dump_model(value: Any) -> Any:
+def dump_model(value: Any) -> Any:
+    """What msgspec encodes in place of a value that it does not know, such as a Pydantic model."""
     if _is_model(type(value)):
         return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
     if (real := real_class(type(value))) is not type(value):
@@ -74,7 +78,7 @@ def _by_name(kind: Any) -> dict[str, bool]:
     return {"by_name": True, "by_alias": False} if has_option else {}
 
 
-to_json = msgspec.json.Encoder(enc_hook=_dump_model).encode
+to_json = msgspec.json.Encoder(enc_hook=dump_model).encode
 
 
 class ValueCodec:
@@ -82,6 +86,8 @@ class ValueCodec:
 
     def __init__(self, annotation: Any, label: str) -> None:
         self.label = label
+        self.indexes: Iterable[IndexLayout] = ()
+        """The indexes of the field, if it is a table."""
         self._whole: _Place = (None, None, annotation)
         try:
             self._decode = msgspec.json.Decoder(annotation, dec_hook=_load_model).decode

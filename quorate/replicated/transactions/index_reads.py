@@ -14,6 +14,7 @@ from functools import lru_cache
 from heapq import merge
 from typing import TYPE_CHECKING, Final
 
+from quorate.replicated.encoding.index_layout import Scanned
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
 from storage.kv.messages.index_entries import Definition
 from storage.kv.messages.protocol import Put, encode
@@ -103,7 +104,7 @@ class IndexReads:
     Its methods are given the run: a reference to that would leave each call to the garbage collector.
     """
 
-    __slots__ = ("_guessed", "_whole", "index", "spans")
+    __slots__ = ("_guessed", "_scans", "_whole", "index", "spans")
 
     def __init__(self, index: StoredIndex) -> None:
         self.index = index
@@ -113,6 +114,8 @@ class IndexReads:
         """Those that it has taken to be empty."""
         self._whole: list[tuple[str, str, bytes]] | None = None
         """The whole index, if the run has had to make it from the table."""
+        self._scans = type(index.definition) is Scanned
+        """Whether it does without the servers' index."""
 
     def rows(
         self, run: Transaction, span: Range, *, reverse: bool = False, wanted: int = 0
@@ -131,7 +134,7 @@ class IndexReads:
     def holders(self, run: Transaction, span: Range) -> Iterator[tuple[str, str, bytes]]:
         """The rows with an entry that a write needs to be free. Where that costs a fetch, it is guessed."""
         guesses, question = run.guesses, (*span, False, FIRST_PAGE_ROWS)
-        if guesses is None or self._whole is not None or not guesses.takes_as_free(self.index, question):
+        if guesses is None or self._scans or not guesses.takes_as_free(self.index, question):
             return self.rows(run, span)
         self._guessed.add(span)
         return self._with_pending(run, (), span, reverse=False)
@@ -181,7 +184,7 @@ class IndexReads:
         (start, end), at, count, rest = span, len(self.spans), 0, span
         scanned = run.scanned
         self.spans.append((start, start, 0))
-        for page in run.lookup_pages(self.index, span, wanted, reverse=reverse) if self._whole is None else [None]:
+        for page in [None] if self._scans else run.lookup_pages(self.index, span, wanted, reverse=reverse):
             if page is None:
                 yield from self._from_table(run, *rest)[:: -1 if reverse else 1]
                 return
@@ -206,4 +209,5 @@ class IndexReads:
                 is_whole &= len(rows) <= ROWS_READ_MAX
             rows.sort()
             self._whole = rows if is_whole else None
+            self._scans |= is_whole
         return rows[bisect_left(rows, (start,)) : bisect_left(rows, (end,))]

@@ -1,0 +1,248 @@
+"""An index finds each row by its own value however that is stored, and an empty result is false."""
+
+import asyncio
+from contextlib import closing
+from dataclasses import dataclass, make_dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
+from random import Random
+from typing import Annotated, Any, NamedTuple, TypedDict
+from uuid import UUID
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from pydantic import BeforeValidator, PlainSerializer, WrapSerializer
+
+from quorate import Duplicate, Queue
+from quorate.testing import MemoryClient
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.index_entries import Definition, Part
+from tests.unit.quorate.replicated.sites import Local, Plan, Site, fill, found, people, put, site_of
+
+NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
+VALUES: dict[Any, list[Any]] = {
+    str: ["", "Ann", "ann", "a#é", "x" * 300],
+    int: [0, -1, 9, 10, 2**60],
+    bool: [False, True],
+    Plan: [*Plan],
+    UUID: [UUID(int=9), UUID(int=2**127)],
+    date: [date(2030, 1, 2), date(1999, 12, 31)],
+    datetime: [NOON, NOON + timedelta(seconds=1), NOON + timedelta(days=400)],
+}
+ZONES = [*VALUES[datetime], NOON.astimezone(timezone(timedelta(hours=5)))]
+
+
+class Terse(pydantic.BaseModel):
+    def model_dump(self, **options):
+        return super().model_dump(**options, exclude_defaults=True)
+
+
+def model(kind, default=None, **options):
+    return pydantic.create_model("Row", value=(kind, default), **options)
+
+
+def serialized(kind, dump, load=lambda value: value):
+    return Annotated[kind, PlainSerializer(dump), BeforeValidator(load)] | None
+
+
+def from_text(load):
+    return lambda value: load(value) if isinstance(value, str) else value
+
+
+RECORDS = {
+    "dataclass": lambda kind, default: make_dataclass("Row", [("value", kind, default)]),
+    "attrs": lambda kind, default: attrs.define(
+        type("Row", (), {"__annotations__": {"value": kind}, "value": default})
+    ),
+    "struct": lambda kind, default: msgspec.defstruct(
+        "Row", [("value", kind, default)], rename="upper", omit_defaults=True
+    ),
+    "array": lambda kind, default: msgspec.defstruct("Row", [("value", kind, default)], array_like=True, tag=True),
+    "named tuple": lambda kind, _: NamedTuple("Row", [("value", kind)]),
+    "typed dict": lambda kind, _: TypedDict("Row", {"value": kind}),  # type: ignore[operator]
+    "model": model,
+    "terse model": lambda kind, default: model(kind, default, __base__=Terse),
+}
+BOXED = serialized(int, lambda value: [value], lambda value: value[0] if isinstance(value, list) else value)
+SLASHED = "%d/%m/%Y %H:%M:%S %z"
+FORMS = {
+    "long id": (VALUES[int], True, lambda: model(serialized(int, str))),
+    "omitted default": (VALUES[int], True, lambda: model(serialized(int, str), 9, __base__=Terse)),
+    "wrapped": (VALUES[int], True, lambda: model(Annotated[int, WrapSerializer(lambda one, _: str(one))] | None)),
+    "encoder": (VALUES[int], True, lambda: model(int | None, __config__={"json_encoders": {int: str}})),
+    "pattern": (VALUES[str], True, lambda: model(str | None, pydantic.Field(pattern="^.*$"))),
+    "flag": (VALUES[bool], True, lambda: model(serialized(bool, int))),
+    "name": ([*Plan], True, lambda: model(serialized(Plan, lambda one: one.name, from_text(str.lower)))),
+    "urn": (VALUES[UUID], True, lambda: model(serialized(UUID, lambda one: one.urn))),
+    "iso": (ZONES, True, lambda: model(serialized(datetime, lambda one: one.isoformat()))),
+    "seconds": (VALUES[datetime], True, lambda: model(serialized(datetime, lambda one: int(one.timestamp())))),
+    "float": (VALUES[datetime], False, lambda: model(datetime | None, __config__={"ser_json_temporal": "seconds"})),
+    "boxed": (VALUES[int], False, lambda: model(BOXED)),
+    "offset": (
+        ZONES,
+        False,
+        lambda: model(
+            serialized(
+                datetime, lambda one: one.strftime(SLASHED), from_text(lambda text: datetime.strptime(text, SLASHED))
+            )
+        ),
+    ),
+}
+"""The values of each stored form, whether servers can index it, and its record."""
+
+
+def missing(state, name):
+    return [*state.users.by(name).missing()]
+
+
+def put_and_find(state, key, row, value):
+    state.users[key] = row
+    return found(state, "value", value)
+
+
+async def compare_with_a_dict(row, values, rng, client):
+    site, expected = site_of(row, unique=["value"]).on(client), dict[int, Any]()
+    for value in rng.sample([None, *values] * 2, 2 * len(values) + 2):
+        key = rng.randrange(6)
+        if value is not None and any(held == value for other, held in expected.items() if other != key):
+            with pytest.raises(Duplicate):
+                await site.change.aio(put, key, row(value=value))
+            continue
+        expected[key] = value
+        holders = sorted(other for other, held in expected.items() if held == value)
+        assert await site.change.aio(put_and_find, key, row(value=value), value) == holders
+        assert await site.ask.aio(found, "value", value) == holders
+    assert await site.ask.aio(missing, "value") == []
+
+
+@pytest.mark.parametrize("record", RECORDS)
+async def test_each_written_row_is_found_by_its_value_and_refuses_a_duplicate(record, seed):
+    rng = Random(seed)
+    for kind, values in (VALUES | {datetime: ZONES}).items():
+        await compare_with_a_dict(RECORDS[record](kind | None, rng.choice([None, *values])), values, rng, Local())
+
+
+@pytest.mark.filterwarnings("ignore:`json_encoders` is deprecated")
+@pytest.mark.parametrize("form", FORMS)
+async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
+    values, servers_keep_it, make = FORMS[form]
+    for level in (3, 4):
+        client = Local(level=level)
+        await compare_with_a_dict(make(), values, Random(seed), client)
+    assert bool(client.store.keyspace.indexes.of_table) == servers_keep_it
+
+
+def test_a_unique_value_whose_form_depends_on_another_field_is_refused():
+    class Row(pydantic.BaseModel):
+        value: int
+        as_text: bool
+
+        def model_dump(self, **options):
+            return super().model_dump(**options) | ({"value": str(self.value)} if self.as_text else {})
+
+    site = site_of(Row, unique=["value"]).in_memory()
+    site.change(put, 1, Row(value=1, as_text=False))
+    with pytest.raises(TypeError, match=r"by\('value'\) cannot keep 2 unique"):
+        site.change(put, 2, Row(value=2, as_text=True))
+
+
+@dataclass
+class Old:
+    email: str
+    note: str = "kept"
+
+
+@dataclass
+class Folded:
+    email: str
+    folded: str | None = None
+
+    def __post_init__(self):
+        self.folded = self.email.lower()
+
+
+@attrs.define
+class Converted:
+    email: str
+
+    def __attrs_post_init__(self):
+        self.email = self.email.lower()
+
+
+class Validated(pydantic.BaseModel, str_to_lower=True):
+    email: str
+
+
+def read_all(state):
+    return len([*state.users.values()])
+
+
+@pytest.mark.parametrize(("row", "name"), [(Folded, "folded"), (Converted, "email"), (Validated, "email")])
+def test_old_rows_that_an_index_misses_are_named_and_a_command_mends_them(row, name):
+    with MemoryClient() as client:
+        old, site = site_of(Old).on(client), site_of(row, unique=[name]).on(client)
+        old.change(fill, {1: Old("Ann", "first"), 2: Old("ANN"), 3: Old("Bob")})
+        assert site.ask(missing, name) == [1, 2, 3]
+        with pytest.raises(Duplicate):
+            site.change(lambda state: put(state, 4, row(email=state.users[3].email)))
+
+        site.change(lambda state: state.users[1].email)
+        assert site.ask(missing, name) == [2, 3]
+        site.change(read_all)
+
+        assert site.ask(missing, name) == []
+        assert site.ask(lambda state: [*state.users.by(name).duplicates()]) == [[1, 2]]
+        assert old.ask(lambda state: state.users[1].note) == "first"
+        with pytest.raises(Duplicate):
+            site.change(put, 4, row(email="bob"))
+
+
+def test_a_command_that_reads_many_missed_rows_stays_small_and_warns(caplog):
+    with MemoryClient() as client:
+        site_of(Old).on(client).change(fill, {number: Old(f"A{number}") for number in range(600)})
+        site = site_of(Folded, unique=["folded"]).on(client)
+        assert site.change(read_all) == 600
+        assert site.ask(missing, "folded") == [*range(500, 600)]
+    assert "by('folded') misses more old rows" in caplog.text
+
+
+@pytest.mark.parametrize("left_behind", [0, 30])
+async def test_a_default_that_changes_at_each_start_never_crowds_out_an_index(left_behind, caplog):
+    store, table, name = Local().store, "replicated/site/default/users/", f"started_{left_behind}"
+    other = Definition([Part("id")])
+    for one in (other, *(Definition([Part(name, "plain", b"%d" % start)]) for start in range(left_behind))):
+        store.apply(kv.encode(kv.Put(one.key(table), one.value)))
+
+    for start in range(29, 49):
+        row = make_dataclass("Row", [(name, int, start)])
+        site, twin = (site_of(row, unique=[name]).on(Local(store)) for _ in range(2))
+        await asyncio.gather(*(one.change.aio(put, start, row()) for one in (site, twin)))
+        assert await site.ask.aio(found, name, start) == [start]
+        for one in (other, Definition([Part(name, "plain", b"%d" % start)])):
+            assert store.keyspace.indexes.get(one.key(table).encode())
+    assert f"the default of {name} keeps changing" in caplog.text
+
+
+def test_results_are_false_when_empty_and_a_test_takes_no_row():
+    class Mailing(Site, name="site"):
+        outbox: Queue[str]
+
+    def check(state):
+        users, index = state.users, state.users.by("email")
+        assert not any([users.range(7), users.range(1, 1), users.range(limit=0), state.outbox.failed()])
+        assert not any([index.find("z"), index.range("z"), index.duplicates(), index.missing()])
+        for rows in (users.range(limit=2), index.range(limit=2)):
+            assert all([rows, rows, iter(rows) is rows])
+            assert [(key, bool(rows)) for key, _ in rows] == [(0, True), (1, False)]
+        assert state.users.by("plan").duplicates().send(None) == [0, 1, 2]
+        with closing(users.range()) as rows:
+            assert rows
+        assert (bool(rows), [*rows]) == (False, [])
+        with pytest.raises(KeyError):
+            state.outbox.failed().throw(KeyError())
+
+    site = Mailing.in_memory()
+    site.change(fill, people(3))
+    site.ask(check)
+    site.change(check)

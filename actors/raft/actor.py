@@ -227,7 +227,7 @@ class RaftActor(Actor):
         self._loading = Loading(self._core, self._applier, now)
         self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
         self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
-        self._wall_clock = WallClock(self._core, self._applier, lambda: time.time_ns() // 1_000_000)
+        self._wall_clock = WallClock(self._core, self._applier, lambda: time.time_ns() // 1_000_000, self.context.now)
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)

@@ -206,6 +206,8 @@ class Proposals:
         is_writing = journal.issued_sequence > journal.written_sequence and journal.durable_index < journal.last_index
         if is_writing and (len(self.waiting) < GATHERED_MAX or WRITE_BYTES < _size(self.waiting) < _WAITING_BYTES_MAX):
             return  # they could not be committed sooner, and one entry costs all servers less than many
+        if self._log_clock.awaits_clocks():
+            return  # the answer to a heartbeat brings the next turn
         # The end of the write brings the next turn.  So something has to be appended before the rest may wait.
         last_index = journal.last_index
         while self.waiting and journal.last_index == last_index:

@@ -152,6 +152,10 @@ class LogClock:
         anchor = self._core.state.journal.anchor_index
         return anchor == FRESH_ANCHOR_INDEX or self._applier.applied >= anchor
 
+    def awaits_clocks(self) -> bool:
+        """Whether a leader's commands have to wait until it is sure of the wall time."""
+        return self._wall_clock is not None and not self._wall_clock.is_sure()
+
     def entry(self, now: float, commands: Sequence[bytes]) -> bytes:
         """An entry with these commands, for a leader that appends it now."""
         now_ms = self._now_ms(now)

@@ -1,6 +1,7 @@
 """Real time in the log, by which keys of the store expire (storage/kv/state/timers.py).
 
-1. From level 4 on, each entry of commands carries its leader's wall clock. No other clock decides anything.
+1. From level 4 on, each entry of commands carries the cluster's time (core/clocks.py). While the leader is in doubt
+   about that, commands wait, and so do the reads of a store with deadlines.
 2. The leader makes an entry of its own when a deadline is due, and one after another while overdue keys are left. A
    deadline that is far away needs none.
 3. The leader gives a linearizable read an index only if the state there shows no key that was due when the read came.
@@ -14,6 +15,7 @@ from typing import Final
 
 from actors.raft.apply.applier import Applier
 from actors.raft.core.core import RaftCore
+from actors.raft.core.entries import wall_of
 
 WALL_FROM_LEVEL: Final = 4
 PAUSE_S: Final = 0.01
@@ -21,32 +23,51 @@ PAUSE_S: Final = 0.01
 STEP_PAUSE_S: Final = 0.002
 """The same while overdue keys are left."""
 SKEW_MAX_S: Final = 5.0
-"""A follower warns if its clock differs from the leader's by more."""
+"""A clock that differs from the cluster's time by more causes a warning."""
+_ADVICE: Final = "keep all clocks in step with NTP"
+_SPLIT: Final = f"no majority of the voters' clocks agrees, so rows and delays end by elapsed time: {_ADVICE}"
 
 
 class WallClock:
-    """One server's part in that. wall_ms: tells its clock, in milliseconds since 1970."""
+    """One server's part in that. wall_ms: tells its clock, in milliseconds since 1970; now: the core's."""
 
-    def __init__(self, core: RaftCore, applier: Applier, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, core: RaftCore, applier: Applier, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
         self._core = core
         self._applier = applier
-        self.wall_ms = wall_ms
+        self._clocks = clocks = core.clocks
+        clocks.own_ms, clocks.now, clocks.logged_ms = wall_ms, now, self._logged_ms
         self._stamped_ms = 0
         self._stamped_at = -inf
         self._seen_ms = 0
-        """The store's wall time at the last look."""
+        """The cluster's time at the last look."""
         self._lead_s, self._lead_since = 0.0, inf
-        """How far this clock was ahead of the entries that came, and since when it has been about that."""
+        """How far this clock was ahead of that time, and since when it has been about that."""
         self._skew_s = 0.0
         core.reads.clock = self
+
+    def is_sure(self) -> bool:
+        """Whether this leader knows the cluster's time, or needs none."""
+        return self._applier.store is None or self._sure_ms() > 0
+
+    def _sure_ms(self) -> int:
+        """The cluster's time; 0 while this leader is in doubt."""
+        clocks = self._clocks
+        time_ms = clocks.time_ms()
+        if clocks.is_question_due:
+            self._core.leader.heartbeat()
+        return time_ms if clocks.is_sure else 0
+
+    def _logged_ms(self) -> int:
+        journal, store = self._core.state.journal, self._applier.store
+        entries = reversed(journal.entries(journal.anchor_index + 1, journal.last_index))
+        return next(filter(None, (wall_of(data) for data, _, _ in entries)), 0 if store is None else store.wall_ms)
 
     def stamp(self, now: float) -> int:
         """The wall time for an entry that is appended now; 0 for none."""
         configuration = self._core.state.configuration
         if configuration.level < WALL_FROM_LEVEL or configuration.seal:
             return 0
-        # A clock before 1970 still has to be one.
-        self._stamped_ms, self._stamped_at = max(1, self.wall_ms()), now
+        self._stamped_ms, self._stamped_at = self._clocks.time_ms(), now
         return self._stamped_ms
 
     def next_entry_at(self, now: float) -> float:
@@ -54,35 +75,38 @@ class WallClock:
         core, state, store = self._core, self._core.state, self._applier.store
         if store is None or not (core.takes_proposals and core.leader.is_established) or state.configuration.seal:
             return inf
-        if state.configuration.level < WALL_FROM_LEVEL:
+        if state.configuration.level < WALL_FROM_LEVEL or not (time_ms := self._sure_ms()):
             return inf
         is_idle, due_ms = self._applier.applied == state.journal.last_index, store.next_deadline_ms
         at = self._stamped_at + STEP_PAUSE_S if is_idle and store.has_overdue else inf
         if due_ms is not None and (is_idle or self._stamped_ms < due_ms):
             earliest = -inf if core.reads.is_held else self._stamped_at + PAUSE_S
-            at = min(at, max(earliest, now + (due_ms - self.wall_ms()) / 1000))
+            at = min(at, max(earliest, now + (due_ms - time_ms) / 1000))
         return max(now, at)
 
-    def read_index(self, commit: int, came_ms: int) -> int | None:
-        """The index for reads that came at this wall time and commit index; None while they have to wait (rule 3)."""
+    def read_index(self, commit: int, came_at: float) -> int | None:
+        """The index for reads that came at this monotonic time and commit index; None while they must wait (rule 3)."""
         applier = self._applier
         if applier.store is None or self._core.state.configuration.level < WALL_FROM_LEVEL:
             return commit
         if applier.applied < commit:
             return None
         due_ms = applier.store.next_deadline_ms if applier.has_deadlines else None
-        # If the clock has gone back since, no entry with the earlier time would come.
-        if due_ms is not None and due_ms <= came_ms and due_ms <= self.wall_ms():
-            return None
+        if due_ms is not None:
+            waited_ms, time_ms = int((self._clocks.now() - came_at) * 1000), self._sure_ms()
+            if not time_ms or due_ms <= time_ms - waited_ms:
+                return None
         return max(commit, applier.timed_index)
 
     def look(self, now: float) -> None:
-        """Compare this clock with the leader's. A steady difference is one of clocks: that of a backlog shrinks."""
+        """Compare this clock with the cluster's time. Only a steady difference counts: that of a backlog shrinks."""
         store = self._applier.store
-        if store is None or not self._applier.has_deadlines or self._core.state.engine.is_leader:
+        # A leader of 0.4.0 tells its time only in entries.
+        told_ms = self._clocks.told_ms or (store.wall_ms if store is not None and self._applier.has_deadlines else 0)
+        if not told_ms or self._core.state.engine.is_leader:
             self._skew_s, self._lead_since = 0.0, inf
-        elif store.wall_ms != self._seen_ms:
-            self._seen_ms, lead_s = store.wall_ms, (self.wall_ms() - store.wall_ms) / 1000
+        elif told_ms != self._seen_ms:
+            self._seen_ms, lead_s = told_ms, (self._clocks.own_ms() - told_ms) / 1000
             if abs(lead_s - self._lead_s) > SKEW_MAX_S / 2 or self._lead_since == inf:
                 self._lead_s, self._lead_since, self._skew_s = lead_s, now, 0.0
             elif now >= self._lead_since + SKEW_MAX_S:
@@ -90,8 +114,12 @@ class WallClock:
 
     def warnings(self) -> list[str]:
         """For `status` and `health`."""
-        if abs(self._skew_s) <= SKEW_MAX_S:
-            return []
-        side = "ahead of" if self._skew_s > 0 else "behind"
-        advice = "rows expire by the clock of the server that leads, so keep all in step with NTP"
-        return [f"this server's clock is about {abs(self._skew_s):.0f} s {side} the leader's: {advice}"]
+        state = self._core.state
+        errors_ms = self._clocks.errors_ms() if state.engine.is_leader else {state.self_id: int(self._skew_s * 1000)}
+        lines = [_SPLIT] if self._clocks.is_split else []
+        for server, error_ms in errors_ms.items():
+            if (error_s := abs(error_ms) / 1000) > SKEW_MAX_S:
+                name = "this server" if server == state.self_id else state.configuration.name_of(server)
+                side = "ahead of" if error_ms > 0 else "behind"
+                lines.append(f"{name}'s clock is about {error_s:.0f} s {side} the cluster's time: {_ADVICE}")
+        return lines

@@ -201,7 +201,10 @@ class SimServer:
 
     def wall_ms(self) -> int:
         """What its wall clock showed at the last event."""
-        return self.wall_offset_ms + int(1000 * max(self.core.state.now, self._proposes_at))
+        return self.wall_offset_ms + int(1000 * self._event_at())
+
+    def _event_at(self) -> float:
+        return max(self.core.state.now, self._proposes_at)
 
     def start(self, now: float, seed: int, loaded: RaftLoaded | None = None, incarnation: int = 1) -> None:
         """Begin with what the disk holds and nothing else."""
@@ -216,7 +219,7 @@ class SimServer:
         clock = self.clock(now)
         self.running = RaftCore(self.id, loaded, self.timing, random.Random(seed), clock, self.known_level, incarnation)
         self.conduct = Conduct(self.running)
-        self.wall_clock = WallClock(self.running, self.applier, self.wall_ms)
+        self.wall_clock = WallClock(self.running, self.applier, self.wall_ms, self._event_at)
         self.log_clock = LogClock(self.running, self.applier, self.wall_clock)
         self.proposing = Proposals(
             self.running,

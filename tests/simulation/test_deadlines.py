@@ -38,9 +38,18 @@ class Cluster:
         self.errors_ms = dict.fromkeys(simulation.processes, 0)
         self._keys = count(1 << 40)
 
+    @property
+    def true_ms(self) -> int:
+        """What a right clock shows."""
+        return 1_800_000_000_000 + int(self.simulation.clock.now * 1000)
+
+    def set_clocks(self, error_ms: int) -> None:
+        """Have all clocks jump at once, as after the sleep of a laptop."""
+        self.errors_ms = dict.fromkeys(self.errors_ms, error_ms)
+
     def wall_ms(self, server_id: str) -> int:
         """What a server's wall clock shows."""
-        return 1_800_000_000_000 + int(self.simulation.clock.now * 1000) + self.errors_ms[server_id]
+        return self.true_ms + self.errors_ms[server_id]
 
     def until(self, holds: Callable[[], object]) -> None:
         """Run until something holds."""
@@ -105,7 +114,7 @@ class Cluster:
 
 @contextmanager
 def running(seed: int) -> Iterator[Cluster]:
-    """A calm cluster at level 4."""
+    """A calm cluster at level 5 or above."""
     with mock.patch.object(Simulation, "HAS_EXTRAS", False):
         with mock.patch.object(Weather, "of", return_value=evolve(CALM, clients=1)):
             simulation = Simulation(seed)
@@ -115,7 +124,7 @@ def running(seed: int) -> Iterator[Cluster]:
         with simulation.virtual_world(), wall:
             for process in cluster.all:
                 process.start()
-            cluster.until(lambda: cluster.leader.server.core.state.configuration.level >= 4)
+            cluster.until(lambda: cluster.leader.server.core.state.configuration.level >= 5)
             cluster.run(1)
             yield cluster
 
@@ -147,14 +156,14 @@ def at_a_follower(cluster: Cluster, how: str) -> bool:
     cluster.set(HOUR_MS, "login")
     cluster.run(0.1)
     assert cluster.shows(cluster.follower, "login", how)
-    cluster.errors_ms[cluster.leader.id] = HOUR_MS
+    cluster.set_clocks(HOUR_MS)
     return cluster.shows(cluster.follower, "login", how)
 
 
 def in_a_mass_expiry(cluster: Cluster, how: str) -> bool:
     """The key is the last of many that are due."""
     cluster.set(HOUR_MS, *(f"k{number}" for number in range(40)), "login")
-    cluster.errors_ms[cluster.leader.id] = HOUR_MS
+    cluster.set_clocks(HOUR_MS)
     with mock.patch.object(keyspace, "EXPIRED_KEYS_MAX", 1):
         shown = cluster.shows(cluster.leader, "login", how)
         assert cluster.holds(cluster.leader, "login"), "the read has not waited for all steps"
@@ -204,23 +213,23 @@ def test_without_the_leaders_entry_a_key_stays() -> None:
         assert cluster.holds(cluster.leader, "login")
 
 
-def test_expiry_goes_on_after_a_clock_has_jumped_ahead_and_back() -> None:
+def test_expiry_goes_on_after_all_clocks_have_jumped_ahead_and_back() -> None:
     """What the jump has ended stays ended."""
     with running(1) as cluster:
         leader = cluster.leader
         cluster.set(HOUR_MS, "early")
-        cluster.errors_ms[leader.id] = 24 * HOUR_MS
+        cluster.set_clocks(24 * HOUR_MS)
         assert not cluster.shows(leader, "early")
-        cluster.errors_ms[leader.id] = 0
+        cluster.set_clocks(0)
         cluster.set(300, "late")
         assert (cluster.shows(leader, "early"), cluster.shows(leader, "late")) == (False, True)
         cluster.run(0.3)
         assert not cluster.shows(leader, "late")
 
 
-def test_a_followers_wrong_clock_ends_nothing_until_it_leads() -> None:
+def test_below_level_5_a_followers_wrong_clock_ends_nothing_until_it_leads() -> None:
     """It warns before."""
-    with running(1) as cluster:
+    with mock.patch("actors.raft.core.clocks.MAJORITY_FROM_LEVEL", inf), running(1) as cluster:
         leader, follower = cluster.leader, cluster.follower
         cluster.errors_ms[follower.id] = 2 * HOUR_MS
         for number in range(3):
@@ -231,8 +240,8 @@ def test_a_followers_wrong_clock_ends_nothing_until_it_leads() -> None:
             cluster.run(3)
         assert cluster.shows(follower, "login")
         warned = {one.id: warnings for one in cluster.all if (warnings := one.server.wall_clock.warnings())}
-        assert [*warned] == [follower.id]
-        assert "7200 s ahead of the leader's" in warned[follower.id][0]
+        assert {*warned} == {follower.id, leader.id}
+        assert "7200 s ahead of the cluster's time" in warned[follower.id][0]
         leader.transfer(follower.id)
         cluster.until(lambda: follower.leads)
         assert not cluster.shows(follower, "login")

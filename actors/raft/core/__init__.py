@@ -6,6 +6,7 @@
 - leader.py, follower.py: the two sides of the log
 - entries.py, journal.py: what an entry is; the log in memory
 - reads.py: linearizable reads by ReadIndex
+- clocks.py: the time of day on which the voters agree
 - configuration.py, membership_changes.py: which servers take part, and changing it
 - snapshots.py: snapshots between servers
 - witnesses.py: which copies count against another, and the dispute when too few do

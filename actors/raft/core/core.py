@@ -10,6 +10,7 @@ from math import inf
 from typing import Any
 
 from actors.config import RaftTiming
+from actors.raft.core.clocks import Clocks
 from actors.raft.core.configuration import Configuration, ConfigurationLog, Seal
 from actors.raft.core.election import Election
 from actors.raft.core.engine import Engine
@@ -147,8 +148,9 @@ class RaftCore:
         if loaded.quarantine:
             self.restore, self.state.quarantine = None, Quarantine(loaded.quarantine, self.applied_index)
         self.state.configurations.append(journal.entries(self.applied_index + 1, journal.last_index))
-        self.leader = Leader(self.state)
-        self.follower = Follower(self.state)
+        self.clocks = Clocks(self.state)
+        self.leader = Leader(self.state, self.clocks)
+        self.follower = Follower(self.state, self.clocks)
         self.election = Election(self.state)
         self.sender = SnapshotSender(self.state, self.leader)
         self.receiver = SnapshotReceiver(self.state, loaded.arriving)
@@ -412,6 +414,7 @@ class RaftCore:
         self.state.divergence.end()
         self.handover.drop()
         self.election.reset()
+        self.clocks.won()
         self.leader.won()
         self.changes.won()
 

@@ -29,7 +29,7 @@ CONFIGURATION: Final = b"\x10"
 
 _COMMANDS: Final = b"\x00"
 _STAMPED: Final = b"\x20"
-"""Commands with the leader's wall time after the log's time; from level 4 on."""
+"""Commands with the cluster's wall time after the log's time; from level 4 on."""
 _TIME_BYTES: Final = 8
 _COMMANDS_FROM: Final = 1 + _TIME_BYTES
 _STAMPED_FROM: Final = _COMMANDS_FROM + _TIME_BYTES

@@ -17,7 +17,8 @@ what is new or in conflict goes into the journal. Rules:
    (storage/levels.py).
 """
 
-from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, SnapshotChunk
+from actors.raft.core.clocks import Clocks
+from actors.raft.core.messages import Append, AppendReply, ClockAnswer, Heartbeat, HeartbeatReply, SnapshotChunk
 from actors.raft.core.state import RaftState
 from storage.disk.log_table import Entry
 from transport.telemetry.logs import logger
@@ -28,8 +29,9 @@ _log = logger("quorate.raft")
 class Follower:
     """Takes what the leader of the current term sends; the core has compared terms."""
 
-    def __init__(self, state: RaftState) -> None:
+    def __init__(self, state: RaftState, clocks: Clocks) -> None:
         self._state = state
+        self._clocks = clocks
         self._foreign_level = 0
         self._heard_commit = 0, 0
         """The latest term in which a leader has said what is committed, and the highest index that it has named."""
@@ -89,12 +91,12 @@ class Follower:
         self.hear_commit(heartbeat.commit)
         state.freshness.heard(state.now, heartbeat.commit)
         if heartbeat.wants_reply:
-            self._answer_round(leader, heartbeat.round)
+            self._answer_round(leader, heartbeat.round, heartbeat.clock and self._clocks.answer(heartbeat.clock))
 
-    def _answer_round(self, leader: str, round_: int) -> None:
+    def _answer_round(self, leader: str, round_: int, clock: ClockAnswer | None = None) -> None:
         state = self._state
         wants = state.now < state.news_wanted_until, state.now < state.commits_wanted_until
-        reply = HeartbeatReply(state.engine.term, round_, state.verified_index, state.known_level, *wants)
+        reply = HeartbeatReply(state.engine.term, round_, state.verified_index, state.known_level, *wants, clock)
         state.outbox.send(leader, reply)
 
     def takes_snapshot(self, leader: str, chunk: SnapshotChunk) -> bool:

@@ -7,8 +7,9 @@ from operator import attrgetter
 
 from attrs import define, field
 
+from actors.raft.core.clocks import Clocks
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
-from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, LevelAppend
+from actors.raft.core.messages import Append, AppendReply, ClockQuestion, Heartbeat, HeartbeatReply, LevelAppend
 from actors.raft.core.state import RaftState
 from storage.disk.log_table import Entry
 from transport.telemetry.logs import logger
@@ -183,8 +184,9 @@ class Leader:
     is_established = False
     """Whether this server leads and has committed an entry of its term.  Only then is its commit index current."""
 
-    def __init__(self, state: RaftState) -> None:
+    def __init__(self, state: RaftState, clocks: Clocks) -> None:
         self._state = state
+        self._clocks = clocks
         self.is_replication_due = False
         """Whether some peer may have to be sent something."""
         self.spread = Spread(state)
@@ -233,7 +235,7 @@ class Leader:
         if self._state.now < self.heartbeat_at:
             return
         self.heartbeat_at = self._state.now + self._state.timing.heartbeat_s
-        self.heartbeat(wants_reply=self._beat_wants_reply)
+        self.heartbeat(wants_reply=self._beat_wants_reply or not self._clocks.is_sure)
         self._beat_wants_reply = not self._beat_wants_reply
         self._probe()
         self.is_replication_due = True
@@ -379,17 +381,18 @@ class Leader:
 
     def heartbeat(self, *, wants_reply: bool = True) -> int:
         """Begin a round: a heartbeat to every peer; returns its number."""
-        return self._begin_round(self.progress, wants_reply=wants_reply)
+        clock = self._clocks.question() if wants_reply else None
+        return self._begin_round(self.progress, wants_reply=wants_reply, clock=clock)
 
     def confirm(self) -> int:
         """Start a heartbeat round to a bare majority: the peers heard most recently, which should answer first."""
         asked = self._bare_majority(_last_ack)
         return self._begin_round(asked, wants_reply=True)
 
-    def _begin_round(self, peers: Iterable[str], *, wants_reply: bool) -> int:
+    def _begin_round(self, peers: Iterable[str], *, wants_reply: bool, clock: ClockQuestion | None = None) -> int:
         state = self._state
         self.round += 1
-        beat = Heartbeat(state.engine.term, self.round, state.engine.commit, wants_reply)
+        beat = Heartbeat(state.engine.term, self.round, state.engine.commit, wants_reply, clock)
         for peer in peers:
             state.outbox.send(peer, beat)
         return self.round
@@ -419,6 +422,8 @@ class Leader:
                 self.is_replication_due = True
                 self.hurry(peer)
             progress.must_compare = reply.verified < self._state.engine.match_index[peer]
+            if reply.clock is not None:
+                self._clocks.on_answer(peer, reply.clock)
             if reply.level != progress.level:
                 self._note_level(peer, progress, reply.level)
 

@@ -93,6 +93,24 @@ class AppendReply(Struct, frozen=True, array_like=True):
     end: int = 0
 
 
+class ClockQuestion(Struct, frozen=True, array_like=True):
+    """A leader asks for a clock (clocks.py). Releases before 0.5.0 pass over it.
+
+    asked_ms: the leader's monotonic time. time_ms: the cluster's time, or 0. is_split: no majority of clocks agrees.
+    """
+
+    asked_ms: int
+    time_ms: int
+    is_split: bool
+
+
+class ClockAnswer(Struct, frozen=True, array_like=True):
+    """What a server's clock showed when the question of ``asked_ms`` came, in milliseconds since 1970."""
+
+    asked_ms: int
+    own_ms: int
+
+
 @message("raft.heartbeat", urgent=True)
 class Heartbeat(Struct, frozen=True, array_like=True):
     """The leader of ``term`` lives. round: numbers the heartbeats of a term; a read waits for a round.
@@ -104,6 +122,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     round: int
     commit: int
     wants_reply: bool = True
+    clock: ClockQuestion | None = None
 
 
 @message("raft.heartbeat_reply", urgent=True)
@@ -123,6 +142,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     level: int = 1
     wants_news: bool = True
     wants_commits: bool = False
+    clock: ClockAnswer | None = None
 
 
 # --- between servers: reads and snapshots ---------------------------------------------------------------------------

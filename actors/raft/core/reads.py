@@ -19,7 +19,6 @@ actor answers it from the state machine once that index is applied. Rules:
    (actors/raft/wall_clock.py).
 """
 
-from collections.abc import Callable
 from math import inf
 from typing import Protocol
 
@@ -37,11 +36,8 @@ ASK_ALL_AFTER_HEARTBEATS = 0.1
 class Clock(Protocol):
     """What knows the deadlines of the state machine (rule 8)."""
 
-    wall_ms: Callable[[], int]
-    """Tells this server's wall time."""
-
-    def read_index(self, commit: int, came_ms: int) -> int | None:
-        """The index for reads that came at this wall time and commit index; None while they have to wait."""
+    def read_index(self, commit: int, came_at: float) -> int | None:
+        """The index for reads that came at this monotonic time and commit index; None while they have to wait."""
 
 
 @define
@@ -64,7 +60,7 @@ class _Round:
     reads: _Waiting
     ask_all_at: float
     """When to stop relying on the bare majority that was asked."""
-    began_ms: int
+    began_at: float
 
 
 @define
@@ -137,7 +133,7 @@ class Reads:
     def present_index(self) -> int | None:
         """A leader's index for a read that comes now and is confirmed otherwise; None if it would have to wait."""
         commit = self._state.engine.commit
-        return commit if self.clock is None else self.clock.read_index(commit, self.clock.wall_ms())
+        return commit if self.clock is None else self.clock.read_index(commit, self._state.now)
 
     def _needs_no_round(self, peer: str) -> bool:
         """Whether a peer's request in this leader's term confirms its reads (rule 6)."""
@@ -166,8 +162,8 @@ class Reads:
             if self._new and self._round is None and self._leader.is_established:
                 reads, self._new = self._new, _Waiting()
                 ask_all_at = self._state.now + ASK_ALL_AFTER_HEARTBEATS * self._state.timing.heartbeat_s
-                began_ms = 0 if self.clock is None else self.clock.wall_ms()
-                self._round = _Round(self._leader.confirm(), self._state.engine.commit, reads, ask_all_at, began_ms)
+                began_at = self._state.now
+                self._round = _Round(self._leader.confirm(), self._state.engine.commit, reads, ask_all_at, began_at)
                 self.deadline = ask_all_at
                 self._finish_round()
         elif self._new.tokens:
@@ -202,7 +198,7 @@ class Reads:
         done = self._round
         if done is None or not self._state.is_quorum(self._leader.acked(done.number)):
             return
-        index = done.index if self.clock is None else self.clock.read_index(done.index, done.began_ms)
+        index = done.index if self.clock is None else self.clock.read_index(done.index, done.began_at)
         self.is_held = index is None and not self._state.configuration.seal
         if self.is_held:
             return

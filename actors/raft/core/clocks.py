@@ -1,0 +1,147 @@
+"""The cluster's time: the time of day on which a majority of the voters' clocks agrees.
+
+The leader asks for the clocks in its heartbeats, and tells the cluster's time there. Rules:
+
+1. A majority of clocks within AGREED_MS sets the time: to the leader's clock if that is among them, else to the
+   middle one.
+2. Without such a majority the time runs on by the monotonic clock, also from one leader to the next.
+3. A leader that has never heard the time, and finds no majority, takes the middle one of the clocks that are not behind
+   the log. Of two it takes the earlier: what ends late can still be mended.
+4. A leader is in doubt when its clock jumps, or when it takes over with a clock that the last leader's time does not
+   confirm. The doubt lasts until a quorum has answered. Rule 3 waits an election timeout for the other voters too.
+5. Below level 5 the time is the leader's clock.
+
+Each clock is kept as an offset: what it shows, less this server's monotonic time, in milliseconds.
+"""
+
+from collections.abc import Callable
+from statistics import median_low
+from typing import Final, NamedTuple
+
+from actors.raft.core.messages import ClockAnswer, ClockQuestion
+from actors.raft.core.state import RaftState
+
+MAJORITY_FROM_LEVEL: Final = 5
+AGREED_MS: Final = 1_000
+FORGOTTEN_AFTER_ELECTIONS: Final = 4
+"""The clock of a silent server counts for this many election timeouts."""
+
+
+class _Reading(NamedTuple):
+    offset: int
+    asked_ms: int
+
+
+class Clocks:
+    """What one server knows of the clocks. Its driver sets the three functions (actors/raft/wall_clock.py)."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
+        self.now: Callable[[], float] = lambda: state.now
+        self.own_ms: Callable[[], int] = self._now_ms
+        """Tells this server's clock, in milliseconds since 1970."""
+        self.logged_ms: Callable[[], int] = lambda: 0
+        """Tells the last wall time in the log."""
+        self.is_sure = False
+        """Whether this leader's doubt is over (rule 4)."""
+        self.is_question_due = False
+        """Whether the clock has jumped since the last question."""
+        self.is_split = False
+        """Whether the leader has heard a quorum, and found no majority of clocks."""
+        self.told_ms = 0
+        """The time in the last question of a leader."""
+        self._offset: int | None = None
+        """That of the cluster's time."""
+        self._own = 0
+        """That of this server's clock, at the last decision."""
+        self._doubted_ms = 0
+        self._readings: dict[str, _Reading] = {}
+
+    # --- the leader -----------------------------------------------------------------------------------------------
+
+    def won(self) -> None:
+        """This server leads from now on."""
+        self._doubt()
+        self.is_sure |= self._offset is not None and abs(self._own - self._offset) <= AGREED_MS
+
+    def time_ms(self) -> int:
+        """The cluster's time, in milliseconds since 1970; 0 while this leader has none."""
+        now_ms, own_ms = int(self.now() * 1000), self.own_ms()
+        if abs(own_ms - now_ms - self._own) > AGREED_MS:
+            self._doubt()
+            self.is_question_due = not self.is_sure
+            now_ms, own_ms = self._doubted_ms, self._doubted_ms + self._own
+        if self._offset is None:
+            return 0
+        # A clock before 1970 still has to be one.
+        return max(1, own_ms if self._offset == self._own else now_ms + self._offset)
+
+    def question(self) -> ClockQuestion:
+        """For a heartbeat to all."""
+        self._decide()
+        time_ms, self.is_question_due = self.time_ms(), False
+        return ClockQuestion(self._now_ms(), time_ms if self.is_sure else 0, self.is_split)
+
+    def on_answer(self, peer: str, answer: ClockAnswer) -> None:
+        """A peer has read its clock, at some moment since the question."""
+        last = self._readings.get(peer) or _Reading(self._offset or self._own, self._doubted_ms)
+        if answer.asked_ms >= last.asked_ms:
+            # The offset moves only as far as the answer proves. So a slow answer does not look like a slow clock.
+            least, most = answer.own_ms - self._now_ms(), answer.own_ms - answer.asked_ms
+            self._readings[peer] = _Reading(min(max(last.offset, least), most), answer.asked_ms)
+            self._decide()
+
+    def errors_ms(self) -> dict[str, int]:
+        """How far each server's clock is ahead of the cluster's time, by id."""
+        return {} if self._offset is None else {one: at - self._offset for one, at in self._offsets().items()}
+
+    def _doubt(self) -> None:
+        # All clocks may have jumped, as after the sleep of a machine: earlier answers say nothing.
+        self._readings.clear()
+        self.is_sure, self._doubted_ms = False, self._now_ms()
+        self._own = self.own_ms() - self._doubted_ms
+        self._decide()
+
+    def _decide(self) -> None:
+        configuration, now_ms = self._state.configuration, self._now_ms()
+        own = self.own_ms() - now_ms
+        if abs(own - self._own) <= AGREED_MS:  # else `time_ms` finds the jump
+            self._own = own
+        offsets = sorted(at for one, at in self._offsets().items() if one in configuration.voters)
+        quorum = len(configuration.voters) // 2 + 1
+        agreed = _agreed(offsets, quorum, self._own) if configuration.level >= MAJORITY_FROM_LEVEL else self._own
+        self.is_split = agreed is None and len(offsets) >= quorum
+        has_waited = now_ms - self._doubted_ms >= self._state.timing.election_min_s * 1000
+        if agreed is not None:
+            self._offset, self.is_sure = agreed, True
+        elif self._offset is not None:
+            self.is_sure |= self.is_split
+        elif self.is_split and (has_waited or len(offsets) == len(configuration.voters)):
+            least = self.logged_ms() - now_ms - AGREED_MS
+            self._offset, self.is_sure = median_low([at for at in offsets if at >= least] or offsets[-1:]), True
+
+    def _offsets(self) -> dict[str, int]:
+        since_ms = self._now_ms() - FORGOTTEN_AFTER_ELECTIONS * self._state.timing.election_max_s * 1000
+        heard = {peer: one.offset for peer, one in self._readings.items() if one.asked_ms >= since_ms}
+        return heard | {self._state.self_id: self._own}
+
+    def _now_ms(self) -> int:
+        return int(self.now() * 1000)
+
+    # --- a follower -----------------------------------------------------------------------------------------------
+
+    def answer(self, question: ClockQuestion) -> ClockAnswer:
+        """Take the leader's time, and tell this server's clock."""
+        if question.time_ms:
+            self.told_ms, self.is_split = question.time_ms, question.is_split
+            self._offset = question.time_ms - self._now_ms()
+        return ClockAnswer(question.asked_ms, self.own_ms())
+
+
+def _agreed(offsets: list[int], quorum: int, own: int) -> int | None:
+    """Rule 1, for offsets in rising order; None if no majority agrees."""
+    groups = [offsets[first : first + quorum] for first in range(len(offsets) - quorum + 1)]
+    agreeing = [at for group in groups if group[-1] - group[0] <= AGREED_MS for at in group]
+    if not agreeing:
+        return None
+    return own if own in agreeing else median_low(agreeing)

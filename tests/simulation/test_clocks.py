@@ -1,0 +1,124 @@
+"""Among three voters, one wrong clock ends nothing early and nothing late."""
+
+import pytest
+
+from actors.raft.core.entries import wall_of
+from tests.simulation.test_deadlines import HOUR_MS, running
+
+ERRORS = pytest.mark.parametrize("error_ms", [2 * HOUR_MS, -2 * HOUR_MS])
+
+
+def voters(cluster):
+    """The leader, and the two others."""
+    leader = cluster.leader
+    others = [one for one in cluster.all if one is not leader and leader.members().get(one.id)]
+    assert len(others) == 2
+    return leader, *others
+
+
+def warnings(process):
+    return " ".join(process.server.wall_clock.warnings())
+
+
+def assert_keeps_time(cluster):
+    """The login lasts, a new code ends on time, and every entry in the log has a true time."""
+    cluster.set(400, "code")
+    leader = cluster.leader
+    assert (cluster.shows(leader, "login"), cluster.shows(leader, "code")) == (True, True)
+    cluster.run(0.45)
+    assert not cluster.shows(leader, "code")
+    stamps = [wall_of(data) for data, _, _ in leader.server.log if wall_of(data)]
+    assert stamps[-1] == pytest.approx(cluster.true_ms, abs=1_000)
+    assert max(stamps) - min(stamps) < 60_000
+
+
+def restart_under(cluster, leader, *others):
+    """All stop, so none remembers the time. These start again, and the first one leads."""
+    cluster.run(0.5)
+    for process in cluster.all:
+        process.crash(0, is_torn=False)
+    cluster.run(2)
+    for process in leader, *others:
+        process.start()
+    cluster.until(lambda: all(one.server.running for one in (leader, *others)))
+    leader.server.core.election.hurry()
+    leader.wake()
+    assert cluster.leader is leader
+
+
+@ERRORS
+def test_a_leaders_clock_that_jumps_to_and_fro_decides_nothing(error_ms):
+    with running(1) as cluster:
+        cluster.set(HOUR_MS, "login")
+        for jump_ms in error_ms, 0, -error_ms, 3_000:
+            cluster.errors_ms[cluster.leader.id] = jump_ms
+            assert_keeps_time(cluster)
+
+
+@ERRORS
+@pytest.mark.parametrize("old_leader", ["lives", "dies"])
+def test_a_wrong_clock_decides_nothing_when_its_server_takes_over(error_ms, old_leader):
+    with running(1) as cluster:
+        leader, wrong, _ = voters(cluster)
+        cluster.errors_ms[wrong.id] = error_ms
+        cluster.set(HOUR_MS, "login")
+        assert_keeps_time(cluster)
+        leader.transfer(wrong.id)
+        cluster.until(lambda: wrong.server.core.role != "follower")
+        if old_leader == "dies":
+            leader.crash(0, is_torn=False)
+        assert cluster.leader is wrong
+        assert wrong.server.wall_clock.is_sure(), "no write waits for the clocks after a failover"
+        assert_keeps_time(cluster)
+
+
+@ERRORS
+@pytest.mark.parametrize(("started", "wrong"), [(3, 0), (2, 0), (2, 1)])
+def test_a_wrong_clock_decides_nothing_after_all_servers_were_down(error_ms, started, wrong):
+    with running(1) as cluster:
+        three = voters(cluster)
+        cluster.set(HOUR_MS, "login")
+        cluster.errors_ms[three[wrong].id] = error_ms
+        restart_under(cluster, *three[:started])
+        assert_keeps_time(cluster)
+
+
+def test_late_answers_do_not_look_like_clocks_that_are_behind():
+    with running(1) as cluster:
+        leader = cluster.leader
+        cluster.errors_ms[leader.id] = HOUR_MS
+        cluster.run(1)
+        clocks = leader.server.core.clocks
+        answers = {one.id: one.server.core.clocks.answer(clocks.question()) for one in voters(cluster)[1:]}
+        leader.pause()
+        cluster.run(3)
+        leader.server.core.state.now = leader.local_now()
+        for peer, answer in answers.items():
+            clocks.on_answer(peer, answer)
+        assert clocks.time_ms() == pytest.approx(cluster.true_ms, abs=300)
+
+
+def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server():
+    with running(1) as cluster:
+        leader, wrong, sound = voters(cluster)
+        cluster.errors_ms[wrong.id] = 2 * HOUR_MS
+        for _ in range(3):
+            cluster.run(3)
+            for process in cluster.all:
+                process.server.wall_clock.look(cluster.simulation.clock.now)
+        assert "this server's clock is about 7200 s ahead" in warnings(wrong)
+        assert f"{leader.server.configuration.name_of(wrong.id)}'s clock is about 7200 s ahead" in warnings(leader)
+        assert warnings(sound) == ""
+
+
+def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns():
+    with running(1) as cluster:
+        three = voters(cluster)
+        cluster.set(HOUR_MS, "login")
+        cluster.errors_ms |= {one.id: hours * HOUR_MS for one, hours in zip(three, (2, 4, 6), strict=True)}
+        assert_keeps_time(cluster)
+        cluster.run(0.5)
+        assert all("no majority of the voters' clocks agrees" in warnings(one) for one in three)
+        cluster.set_clocks(0)
+        cluster.run(1)
+        assert not any(map(warnings, three))

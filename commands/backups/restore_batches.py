@@ -38,7 +38,7 @@ from storage.kv.messages.etcd_protocol import (
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
 from storage.kv.state.leases import TTL_MAX_MS
-from storage.kv.state.timers import EXPIRY_MAX_MS, moves
+from storage.kv.state.timers import EXPIRY_MAX_MS, LEFT_MAX_MS, is_claim, moves
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
 from transport.system.clock import boot_time
@@ -263,7 +263,7 @@ async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Row],
     if not force:
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
     for key, value, deadline in batch:
-        left_ms = deadline - wall_ms()
+        left_ms = deadline if deadline <= LEFT_MAX_MS and is_claim(key_bytes(key)) else deadline - wall_ms()
         if deadline and left_ms <= 0 and not moves(key_bytes(key)):
             commit.writes[key] = None
         else:

@@ -155,6 +155,8 @@ class RestorableMachine(StagingMachine):
         self.at_cluster_level(self._level)
         # Deadlines in the backup are of its cluster's clock, and a new cluster's has only just begun.
         super().advance(max(self.time_ms, upload.begin.time_ms))
+        if isinstance(loaded, KeyValueStore):
+            loaded.keyspace.resume_claims()
         if isinstance(loaded, KeyValueStore) and upload.begin.plan is not None:
             loaded.keyspace.revision = max(loaded.revision, reached)
             self.recovered(upload.begin.plan.wall_us)
@@ -172,17 +174,18 @@ class RestorableMachine(StagingMachine):
 
 @contextmanager
 def _in_earlier_format(keys: Keyspace) -> Iterator[None]:
-    """Have a store without deadlines and indexes write a snapshot that 0.3.0 reads.
+    """Have a store without deadlines and indexes write a snapshot that 0.3.0 reads, and any other one that 0.4.0 reads.
 
-    It lacks the wall time and the history, which may have expired keys. A restore drops both anyway.
+    The first lacks the wall time and the history, which may have expired keys. A restore drops both anyway.
     """
-    kept = keys.wall_ms, keys.history, keys.loaded_bytes
+    kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.records
+    keys.records = keys.records.for_backup(keys.time_ms)
     if keys.wall_ms and not (keys.records.timed_count or keys.indexes.rows()):
         keys.wall_ms, keys.history, keys.loaded_bytes = 0, History(keys.revision), keys.size
     try:
         yield
     finally:
-        keys.wall_ms, keys.history, keys.loaded_bytes = kept
+        keys.wall_ms, keys.history, keys.loaded_bytes, keys.records = kept
 
 
 def _load(instance: StateMachine, upload: Upload) -> StateMachine | str:

@@ -132,6 +132,7 @@ class Draft:
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
         store.records, store.loaded_bytes = self._records, self._size
+        store.resume_claims()
         store.indexes = Indexes.found_in(store.records) if store.indexes.is_on else Indexes()
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision

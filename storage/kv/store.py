@@ -189,6 +189,7 @@ class KeyValueStore(StateMachine):
         self._keys.has_versions = level >= 2
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
+        self._keys.has_elapsed_claims = level >= 5
         self._level = level
         self._switch_indexes()
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
@@ -230,10 +231,12 @@ class KeyValueStore(StateMachine):
 
     @property
     def next_end_ms(self) -> int | None:
-        """When the next lease ends, by the log's time; now if a large delete or an index's build has steps left."""
+        """When the next lease or claim ends, by the log's time; now if a large delete or a build has steps left."""
         if self._keys.sweeps or self._keys.indexes.building:
             return self.time_ms
         lease = self._keys.leases.next
+        if self._keys.records.elapsed_count and self._keys.has_elapsed_claims:
+            return min(self._keys.records.next_claim_end(), maxsize if lease is None else lease.ends_ms)
         return None if lease is None else lease.ends_ms
 
     def read(self, query: bytes) -> bytes:
@@ -272,6 +275,7 @@ class KeyValueStore(StateMachine):
         keys.has_versions |= self._keys.has_versions
         keys.has_wide_records, keys.value_bytes_max = self._keys.has_wide_records, self._keys.value_bytes_max
         keys.finishes_steps |= self._keys.finishes_steps
+        keys.has_elapsed_claims = self._keys.has_elapsed_claims
         keys.wall_ms = keys.wall_ms or self._keys.wall_ms
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms

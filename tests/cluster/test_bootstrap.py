@@ -81,3 +81,18 @@ def test_servers_of_two_releases_found_one_cluster(cluster: Cluster, earlier: tu
     cluster.agree()
     assert servers[0].status()["version"] == VERSIONS[Path(earlier[1]).parent.name]
     assert [peer["voter"] for peer in servers[2].ask("raft.peers")] == [True] * 3
+
+
+@pytest.mark.slow
+def test_founders_of_two_releases_with_a_backup_target_found_one_cluster(cluster, previous, tmp_path):
+    """It stays at the level that all know, and each of them serves."""
+    servers, target = equals(cluster, 3), tmp_path / "backups"
+    target.mkdir()
+    servers[0].program = previous
+    for server in servers:
+        server.options = [*server.options, "--backup-to", str(target)]
+        server.start()
+
+    cluster.agree()
+    assert servers[1].cli("kv", "put", "k", "v").code == 0
+    assert [(server.get("k") is not None, server.status()["level"]) for server in servers] == [(True, 4)] * 3

@@ -9,6 +9,7 @@ import pytest
 from actors.etcd.store_client import result_of
 from quorate import Queue, Refused, Replicated, SyncClient, Table, command, query
 from storage.backup.file_format import BackupReader, BackupWriter, Head
+from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import encode
@@ -271,3 +272,28 @@ def test_0_3_0_makes_no_backup_without_the_deadlines(cluster, earlier, tmp_path)
     put(server, lasts=HOUR_MS)
     assert run("backup", str(file), "--address", server.address, program=earlier).code == 1
     assert not file.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "how", ["atomic", *(pytest.param(one, marks=pytest.mark.long) for one in ("batches", "state"))]
+)
+def test_a_restored_claim_has_the_time_that_it_had_left_and_0_4_0_ends_it(cluster, previous, tmp_path, how):
+    app = [] if how == "atomic" else ["--app", "tests.cluster.fakes:Shop"]
+    server, file, queue = cluster.add(*app), str(tmp_path / "b"), "replicated/c/i/q/"
+    server.start()
+    cluster.agree()
+    with server.client() as client:
+        client.propose(encode(TimedCommit(writes={queue + "1": b"1"})))
+        client.propose(encode(Claim(queue, HOUR_MS, ["a"])))
+    assert server.cli("backup", *["--state"] * (how == "state"), file).code == 0
+    assert server.cli("restore", file, "--replace", "--force").code == 0
+    assert deadlines(server) == about({"replicated/c/i/~queue/q/claimed/a/1": time.time() * 1000 + HOUR_MS})
+    if how == "atomic":
+        server.kill()
+        old = cluster.add()
+        old.program, old.options = previous, server.options
+        old.start()
+        cluster.agree([old])
+        assert old.cli("restore", file).code == 0
+        assert [*old.state()] == [queue + "1~lost"]

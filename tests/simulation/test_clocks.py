@@ -3,6 +3,8 @@
 import pytest
 
 from actors.raft.core.entries import wall_of
+from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.protocol import Put
 from tests.simulation.test_deadlines import HOUR_MS, running
 
 ERRORS = pytest.mark.parametrize("error_ms", [2 * HOUR_MS, -2 * HOUR_MS])
@@ -22,11 +24,11 @@ def warnings(process):
 
 def assert_keeps_time(cluster):
     """The login lasts, a new code ends on time, and every entry in the log has a true time."""
-    cluster.set(400, "code")
+    cluster.set(400, code := f"code/{cluster.true_ms}")
     leader = cluster.leader
-    assert (cluster.shows(leader, "login"), cluster.shows(leader, "code")) == (True, True)
+    assert (cluster.shows(leader, "login"), cluster.shows(leader, code)) == (True, True)
     cluster.run(0.45)
-    assert not cluster.shows(leader, "code")
+    assert not cluster.shows(leader, code)
     stamps = [wall_of(data) for data, _, _ in leader.server.log if wall_of(data)]
     assert stamps[-1] == pytest.approx(cluster.true_ms, abs=1_000)
     assert max(stamps) - min(stamps) < 60_000
@@ -67,7 +69,7 @@ def test_a_wrong_clock_decides_nothing_when_its_server_takes_over(error_ms, old_
         cluster.until(lambda: wrong.server.core.role != "follower")
         if old_leader == "dies":
             leader.crash(0, is_torn=False)
-        assert cluster.leader is wrong
+        cluster.until(lambda: wrong.server.core.leader.is_established)
         assert wrong.server.wall_clock.is_sure(), "no write waits for the clocks after a failover"
         assert_keeps_time(cluster)
 
@@ -122,3 +124,17 @@ def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns():
         cluster.set_clocks(0)
         cluster.run(1)
         assert not any(map(warnings, three))
+
+
+@ERRORS
+def test_a_claim_lasts_its_time_through_an_outage_and_a_jump_of_all_clocks(error_ms):
+    queue, claimed = "replicated/c/i/q/", "replicated/c/i/~queue/q/claimed/a/1"
+    with running(1) as cluster:
+        cluster.write(Put(queue + "1", b"1"))
+        cluster.write(Claim(queue, 2_000, ["a"]))
+        cluster.set_clocks(error_ms)
+        restart_under(cluster, *voters(cluster))
+        cluster.run(1.2)
+        assert cluster.shows(cluster.leader, claimed)
+        cluster.run(1.2)
+        assert all(cluster.holds(one, queue + "1~lost") for one in voters(cluster))

@@ -18,7 +18,7 @@ from actors.raft.core.messages import Propose, Read
 from actors.raft.wall_clock import WallClock
 from storage.envelope import RAW
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.protocol import Found, decode_result, encode, get
+from storage.kv.messages.protocol import Command, Found, decode_result, encode, get
 from storage.kv.state import keyspace
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.guarded import GuardedProcess
@@ -83,8 +83,12 @@ class Cluster:
         """Write keys that expire."""
         commit = TimedCommit(writes=dict.fromkeys(keys, b"1"), expiries=dict.fromkeys(keys, ttl_ms))
         leader = self.leader
-        self._answer(leader, lambda number: Propose([(number, RAW + encode(commit))]))
+        self.write(commit)
         self.until(lambda: self.holds(leader, keys[0]))
+
+    def write(self, command: Command) -> None:
+        """Have the leader answer a command."""
+        self._answer(self.leader, lambda number: Propose([(number, RAW + encode(command))]))
 
     def shows(self, process: GuardedProcess, key: str, how: str = LINEARIZABLE) -> bool:
         """Whether a read that begins now finds the key. A refused one is asked again."""

@@ -254,7 +254,8 @@ class Applier:
     def _look_at_store(self, index: int) -> None:
         # A restore may have put another store in its place.
         self.store: KeyValueStore | None = None if self._sessions is None else self._sessions.any_store
-        has_deadlines = self.store is not None and self.store.keyspace.records.timed_count > 0
+        records = None if self.store is None else self.store.keyspace.records
+        has_deadlines = records is not None and records.timed_count > records.elapsed_count
         if has_deadlines or self.has_deadlines:
             self.has_deadlines, self.timed_index = has_deadlines, index
 
@@ -307,7 +308,11 @@ class Applier:
             return []
 
     def _configure(self, entry: Beginning) -> None:
+        keys = None if self.store is None else self.store.keyspace
+        was_converted = keys is not None and keys.has_elapsed_claims
         self.enter(entry.level)
+        if keys is not None and keys.has_elapsed_claims and not was_converted:
+            keys.convert_claims()
         if isinstance(self.machine, SessionMachine):
             if entry.lease_seed:
                 self.machine.seed_lease_ids(entry.lease_seed)

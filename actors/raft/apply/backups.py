@@ -36,7 +36,7 @@ class View:
 
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
-        self._records = keys.records.copy()  # with overdue keys: a delayed item has yet to become ready
+        self._records = keys.records.for_backup(keys.time_ms)  # with overdue keys: delayed items must become ready
         self._leases = keys.leases.of_key.copy()
         self._sweeps = [*keys.sweeps]
 

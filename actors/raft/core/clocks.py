@@ -30,6 +30,7 @@ FORGOTTEN_AFTER_ELECTIONS: Final = 4
 class _Reading(NamedTuple):
     offset: int
     asked_ms: int
+    heard_ms: int = 0
 
 
 class Clocks:
@@ -45,11 +46,11 @@ class Clocks:
         self.is_sure = False
         """Whether this leader's doubt is over (rule 4)."""
         self.is_question_due = False
-        """Whether the clock has jumped since the last question."""
+        """Whether a doubt has begun since the last question."""
         self.is_split = False
         """Whether the leader has heard a quorum, and found no majority of clocks."""
         self.told_ms = 0
-        """The time in the last question of a leader."""
+        """The time in the last question of this term's leader; 0 for none."""
         self._offset: int | None = None
         """That of the cluster's time."""
         self._own = 0
@@ -63,6 +64,7 @@ class Clocks:
         """This server leads from now on."""
         self._doubt()
         self.is_sure |= self._offset is not None and abs(self._own - self._offset) <= AGREED_MS
+        self.is_question_due = not self.is_sure
 
     def time_ms(self) -> int:
         """The cluster's time, in milliseconds since 1970; 0 while this leader has none."""
@@ -88,7 +90,7 @@ class Clocks:
         if answer.asked_ms >= last.asked_ms:
             # The offset moves only as far as the answer proves. So a slow answer does not look like a slow clock.
             least, most = answer.own_ms - self._now_ms(), answer.own_ms - answer.asked_ms
-            self._readings[peer] = _Reading(min(max(last.offset, least), most), answer.asked_ms)
+            self._readings[peer] = _Reading(min(max(last.offset, least), most), answer.asked_ms, self._now_ms())
             self._decide()
 
     def errors_ms(self) -> dict[str, int]:
@@ -122,7 +124,7 @@ class Clocks:
 
     def _offsets(self) -> dict[str, int]:
         since_ms = self._now_ms() - FORGOTTEN_AFTER_ELECTIONS * self._state.timing.election_max_s * 1000
-        heard = {peer: one.offset for peer, one in self._readings.items() if one.asked_ms >= since_ms}
+        heard = {peer: one.offset for peer, one in self._readings.items() if one.heard_ms >= since_ms}
         return heard | {self._state.self_id: self._own}
 
     def _now_ms(self) -> int:

@@ -424,7 +424,7 @@ class RaftCore:
         self.leader.is_established = False
         self.state.engine.step_down(term)
         self.state.leader = None
-        self.state.verified_index = 0
+        self.state.verified_index = self.clocks.told_ms = 0
         self.handover.drop()
         self.sender.clear()
         self.reads.fail_all()

@@ -19,7 +19,7 @@ from storage.kv.messages.keys import Span, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LEASES_MAX, Lease
-from storage.kv.state.records import REVISION_MAX, deadline_of
+from storage.kv.state.records import REVISION_MAX
 from transport import frozen_texts
 
 SWEEPS_MAX = 1_024
@@ -215,7 +215,7 @@ class EtcdKv:
             records = keys.history.views.read(request.revision).get_all(request.keys)
         else:
             records = [keys.record(key, max(request.revision, 0)) for key in request.keys]
-        deadlines = [*map(deadline_of, records)]
+        deadlines = [*map(keys.wall_deadline, records)]
         has_overdue = bool(keys.cuts.at(request.revision) if request.revision > 0 else keys.overdue_ms)
         return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
 

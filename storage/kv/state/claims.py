@@ -175,7 +175,7 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
             _keep(keys, revision, claim.queue, ending, (token, _name_in(name), value_of(held[1])))
     renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}
     for key, record in dict(filter(None, renewed.values())).items():
-        keys.put(revision, key, value_of(record), deadline=keys.wall_ms + claim.ttl_ms)
+        keys.put(revision, key, value_of(record), deadline=keys.claim_deadline(claim.ttl_ms))
     return lost + [one for one, held in renewed.items() if held is None]
 
 
@@ -223,7 +223,7 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
         else:
             continue
         value = value_of(record)
-        keys.put(revision, key, value, deadline=keys.wall_ms + claim.ttl_ms)
+        keys.put(revision, key, value, deadline=keys.claim_deadline(claim.ttl_ms))
         items[token] = key[len(prefix) :].decode(errors="replace"), value
         room -= len(key) + len(value)
     return room

@@ -30,9 +30,20 @@ from storage.kv.state.records import (
     put_records,
     record_of,
     revision_of,
+    value_of,
     with_deadline,
 )
-from storage.kv.state.timers import EXPIRED_KEYS_MAX, Cuts, RecordMap, View, moves, unless_overdue, view_of
+from storage.kv.state.timers import (
+    ELAPSED,
+    EXPIRED_KEYS_MAX,
+    LEFT_MAX_MS,
+    Cuts,
+    RecordMap,
+    View,
+    moves,
+    unless_overdue,
+    view_of,
+)
 
 CHECKED_KEYS_MAX = 262_144
 """How many keys are looked at to tell that a watch has missed nothing."""
@@ -75,6 +86,8 @@ class Keyspace:
     """Whether the cluster is at level 3 or above."""
     finishes_steps: bool = False
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
+    has_elapsed_claims: bool = False
+    """Whether it is at level 5 or above, where claims end by the log's time (timers.py)."""
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
     """The size limit of a value at the cluster's level."""
     sweeps: list[Sweep] = field(factory=list)
@@ -87,7 +100,7 @@ class Keyspace:
     loaded_bytes: int = 0
     """The size before the first change that was added to the history."""
     wall_ms: int = 0
-    """The leader's clock at the last entry, in milliseconds since 1970; 0 below level 4."""
+    """The cluster's time at the last entry, in milliseconds since 1970; 0 below level 4."""
     overdue_ms: int = 0
     """The wall time while overdue keys are left over (timers.py), else 0."""
     cuts: Cuts = field(factory=Cuts)
@@ -125,7 +138,7 @@ class Keyspace:
     def put(self, revision: int, key: bytes, value: bytes, lease: int = 0, deadline: int | None = None) -> None:
         """Set a key, at the store's revision or the next. It must not be overdue: `settle` comes first.
 
-        deadline: a wall time after the present one, 0 for none, or None to keep the key's.
+        deadline: a wall time after the present one or a `claim_deadline`, 0 for none, or None to keep the key's.
         """
         block = self.records.block_for(key)
         before = block.get(key)
@@ -184,6 +197,30 @@ class Keyspace:
         if first is not None and first <= wall_ms:
             self._expire_all(self.records.due(wall_ms, EXPIRED_KEYS_MAX))
             self._note_overdue()
+        # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.
+        if self.records.elapsed_count and self.has_elapsed_claims and self.records.next_claim_end() <= self.time_ms:
+            self._expire_all(self.records.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
+
+    def claim_deadline(self, ttl_ms: int) -> int:
+        """The deadline of a claim that is to last so long from now."""
+        return (ELAPSED + self.time_ms if self.has_elapsed_claims else self.wall_ms) + ttl_ms
+
+    def wall_deadline(self, record: bytes | None) -> int:
+        """At what wall time a key is expected to end; 0 for never."""
+        deadline = deadline_of(record)
+        return deadline if deadline < ELAPSED else max(1, self.wall_ms + deadline - ELAPSED - self.time_ms)
+
+    def convert_claims(self) -> None:
+        """Have the claims of level 4 last by the log's time, for as long as they have left."""
+        revision = self.revision + 1
+        for key, record in self.records.claims_between(self.wall_ms, ELAPSED):
+            self.put(revision, key, value_of(record), deadline=self.claim_deadline(deadline_of(record) - self.wall_ms))
+
+    def resume_claims(self) -> None:
+        """Give the claims of a backup that was just restored the time that they had left."""
+        if self.has_elapsed_claims:
+            for key, record in self.records.claims_between(0, LEFT_MAX_MS):
+                self.records.put(key, with_deadline(record, self.claim_deadline(deadline_of(record))))
 
     def settle(self, keys: Iterable[bytes]) -> None:
         """Expire those of these keys that are overdue, at a revision of their own, so that they can be written."""

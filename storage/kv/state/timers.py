@@ -3,7 +3,11 @@
 1. Only the store's wall time decides, which comes with the entries of the log. A key is overdue from its deadline on.
 2. An entry removes EXPIRED_KEYS_MAX overdue keys at most. While some are left over, every read sees `Unexpired`.
 3. The set of overdue keys grows only together with a new revision, so a revision always shows the same keys (`Cuts`).
-4. The wall time follows the leader's clock back, but not while keys are left over: none of them may come back.
+4. The wall time follows the clocks back, but not while keys are left over: none of them may come back.
+5. From level 5 on a claim ends by the log's time, as a lease does. Its deadline is ELAPSED plus that time, so it is
+   never overdue: it holds until an entry removes it.
+6. The log's time means nothing to another cluster. So in a backup a claim's deadline is the time that it has left.
+   Below level 5 that reads as a day of 1970, and the item returns to its queue at once.
 
 All that is kept here follows from the records. What a step removes does not depend on how they lie in blocks.
 """
@@ -19,13 +23,17 @@ from operator import itemgetter
 from typing import Final, Self, TypeAlias
 
 from storage.kv.messages.claim_protocol import WAITING_KEY
-from storage.kv.state.records import IS_TIMED, deadline_of, deadlines_in
+from storage.kv.state.records import IS_TIMED, deadline_of, deadlines_in, with_deadline
 from storage.kv.state.sorted_map import SortedMap
 
 EXPIRED_KEYS_MAX = 256
 """How many overdue keys one entry of the log removes: the commands of that entry wait for it."""
 EXPIRY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The longest time until a deadline."""
+ELAPSED: Final = 1 << 61
+"""Deadlines from here on are of the log's time (rule 5)."""
+LEFT_MAX_MS: Final = 366 * 86_400_000
+"""A claim's deadline up to here is the time that it has left (rule 6)."""
 
 _NO_DEADLINES: Final = array("Q")
 _SORTED_MAX: Final = 65_536
@@ -38,6 +46,16 @@ def moves(key: bytes) -> bool:
     return WAITING_KEY.match(key) is not None
 
 
+def is_claim(key: bytes) -> bool:
+    """Whether a key is that of a claimed item."""
+    found = WAITING_KEY.match(key)
+    return found is not None and found[3] == b"claimed"
+
+
+def _order_of(key: bytes, deadline: int) -> int:
+    return 2 if deadline >= ELAPSED else int(not moves(key))
+
+
 class RecordMap(SortedMap):
     """The store's records, which also knows their deadlines. A write through `block_for` must keep the deadline."""
 
@@ -47,8 +65,12 @@ class RecordMap(SortedMap):
         """How many keys have a deadline."""
         self._deadlines = [_NO_DEADLINES]
         """The deadlines in each block, rising. An array is replaced and never changed, since copies share it."""
-        self._orders = SortedMap(), SortedMap()
-        """The places of the keys that move, and of the others. A place is the deadline and the key."""
+        self._orders = [SortedMap(), SortedMap(), SortedMap()]
+        """The places of the keys that move, of the others, and of rule 5. A place is the deadline and the key."""
+        self.elapsed_count = 0
+        """How many of the deadlines are of the log's time."""
+        self._first_elapsed = 0
+        """The first of these; 0 if it has to be looked up."""
         self._next: tuple[int, int | None] | None = None
         """The last question to `next_deadline`, and its answer."""
 
@@ -57,8 +79,7 @@ class RecordMap(SortedMap):
         """Build the map from records in ascending key order."""
         made = super().of_sorted(pairs)
         made._deadlines = []
-        first, second = map(_in_order, made._take_new_blocks())
-        made._orders = SortedMap.of_sorted(zip(first, repeat(b""))), SortedMap.of_sorted(zip(second, repeat(b"")))
+        made._orders = [SortedMap.of_sorted(zip(_in_order(one), repeat(b""))) for one in made._take_new_blocks()]
         return made
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
@@ -81,27 +102,51 @@ class RecordMap(SortedMap):
         for order, places in zip(self._orders, self._take_new_blocks(), strict=True):
             for place in places:
                 order.put(place, b"")
-        self._next = None
+        self._next, self._first_elapsed = None, 0
         return grown
 
     def copy(self) -> Self:
         """A map with the same records, which shares the blocks."""
         made = super().copy()
-        made.timed_count = self.timed_count
-        made._deadlines, made._orders = [*self._deadlines], (self._orders[0].copy(), self._orders[1].copy())
+        made.timed_count, made.elapsed_count = self.timed_count, self.elapsed_count
+        made._deadlines, made._orders = [*self._deadlines], [order.copy() for order in self._orders]
         return made
 
     def next_deadline(self, after_ms: int = 0) -> int | None:
-        """The first deadline after this time; None if there is none."""
+        """The first deadline after this wall time; None if there is none."""
         if self._next is None or self._next[0] != after_ms:
-            firsts = (first for order in self._orders for first in islice(order.pairs(_place(after_ms + 1), _END), 1))
+            firsts = (one for order in self._orders[:2] for one in islice(order.pairs(_place(after_ms + 1), _END), 1))
             self._next = after_ms, min((int.from_bytes(place[:8]) for place, _ in firsts), default=None)
         return self._next[1]
 
     def due(self, wall_ms: int, most: int) -> list[bytes]:
         """The first keys that are overdue at this time."""
-        places = chain.from_iterable(order.pairs(b"", _place(wall_ms + 1)) for order in self._orders)
+        places = chain.from_iterable(order.pairs(b"", _place(wall_ms + 1)) for order in self._orders[:2])
         return [place[8:] for place, _ in islice(places, most)]
+
+    def next_claim_end(self) -> int:
+        """When the first claim ends, by the log's time. `elapsed_count` must not be 0."""
+        if not self._first_elapsed:
+            self._first_elapsed = int.from_bytes(next(self._orders[2].pairs(b"", _END))[0][:8])
+        return self._first_elapsed - ELAPSED
+
+    def ended_claims(self, time_ms: int, most: int) -> list[bytes]:
+        """The first claims that have run out at this time of the log."""
+        return [place[8:] for place, _ in islice(self._orders[2].pairs(b"", _place(ELAPSED + time_ms + 1)), most)]
+
+    def claims_between(self, after_ms: int, until_ms: int) -> list[tuple[bytes, bytes]]:
+        """The keys and records of the claims with a deadline between these wall times."""
+        keys = (place[8:] for place, _ in self._orders[0].pairs(_place(after_ms + 1), _place(until_ms + 1)))
+        return [(key, record) for key in keys if is_claim(key) and (record := self.get(key))]
+
+    def for_backup(self, time_ms: int) -> Self:
+        """A copy in which each claim has the time that is left at this time of the log (rule 6)."""
+        made = self.copy()
+        for place, _ in self._orders[2].pairs(b"", _END):
+            if record := self.get(key := place[8:]):
+                left_ms = deadline_of(record) - ELAPSED - time_ms
+                made.put(key, with_deadline(record, min(max(1, left_ms), LEFT_MAX_MS)))
+        return made
 
     def live_blocks(self, start: bytes, end: bytes, cut_ms: int, step: int) -> Iterator[dict[bytes, bytes]]:
         """The blocks of a range that have a key which is not overdue at this time."""
@@ -122,25 +167,28 @@ class RecordMap(SortedMap):
     def _retime(self, key: bytes, old: int, new: int) -> None:
         if old == new:
             return
-        number, order = bisect_right(self._firsts, key) - 1, self._orders[not moves(key)]
+        number = bisect_right(self._firsts, key) - 1
         deadlines = self._deadlines[number] = self._deadlines[number][:]
         self.timed_count += bool(new) - bool(old)
         if old:
             del deadlines[bisect_left(deadlines, old)]
-            order.delete(_place(old, key))
+            self._orders[_order_of(key, old)].delete(_place(old, key))
         if new:
             deadlines.insert(bisect_right(deadlines, new), new)
-            order.put(_place(new, key), b"")
+            self._orders[_order_of(key, new)].put(_place(new, key), b"")
+        self.elapsed_count += (new >= ELAPSED) - (old >= ELAPSED)
+        if old == self._first_elapsed or ELAPSED <= new < self._first_elapsed:
+            self._first_elapsed = 0
         if self._next is not None:
             after_ms, first = self._next
             if old == first:
                 self._next = None
-            elif after_ms < new and (first is None or new < first):
+            elif after_ms < new < ELAPSED and (first is None or new < first):
                 self._next = after_ms, new
 
-    def _take_new_blocks(self) -> tuple[list[bytes], list[bytes]]:
+    def _take_new_blocks(self) -> list[list[bytes]]:
         """Note the deadlines of blocks that were appended whole; returns the places for each order."""
-        places: tuple[list[bytes], list[bytes]] = [], []
+        places: list[list[bytes]] = [[], [], []]
         for block in self._blocks[len(self._deadlines) :]:
             deadlines = deadlines_in(block.values())
             self._deadlines.append(array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES)
@@ -148,7 +196,8 @@ class RecordMap(SortedMap):
             if deadlines:
                 keys = [key for key, record in block.items() if record[0] == IS_TIMED]
                 for key, deadline in zip(keys, deadlines, strict=True):
-                    places[not moves(key)].append(deadline.to_bytes(8) + key)
+                    places[_order_of(key, deadline)].append(deadline.to_bytes(8) + key)
+        self.elapsed_count += len(places[2])
         return places
 
     def _split(self, number: int, new: bytes) -> dict[bytes, bytes]:

@@ -19,7 +19,7 @@ from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import Failure
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import deadline_of, revision_of, value_of
+from storage.kv.state.records import revision_of, value_of
 
 PAGE: Final = 50
 PREVIEW_BYTES: Final = 400
@@ -150,7 +150,7 @@ def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool
         parts = key.split(b"/", 4)
         if len(parts) < 5:
             if len(parts) == 4 and not (only_queues or parts[3].startswith(b"~")):
-                answer.groups.append(Group(key_text(key), "value", 1, _row(key, record)))
+                answer.groups.append(Group(key_text(key), "value", 1, _row(view, key, record)))
             continue
         prefix = own = key[: len(key) - len(parts[4])]
         kind: Kind | None = None
@@ -162,7 +162,7 @@ def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool
         elif not parts[3].startswith(b"~"):
             kind = "ready" if _ITEM.search(parts[4]) else None if only_queues else "table"
         if kind:
-            first = _row(key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
+            first = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
             answer.groups.append(Group(key_text(prefix), kind, view.count(*prefix_span(own)), first))
         view.skip(own)
 
@@ -171,15 +171,17 @@ def _add_rows(answer: Catalog, view: _View, start: bytes, *, reverse: bool) -> N
     if reverse:
         start = min(islice(view.pairs(view.start, start or view.end, reverse=True), PAGE), default=(b"",))[0]
     pairs = [*islice(view.pairs(start, view.end), PAGE + 1)]
-    answer.rows = [_row(key, record, failure=_failure(view, key)) for key, record in pairs[:PAGE]]
+    answer.rows = [_row(view, key, record, failure=_failure(view, key)) for key, record in pairs[:PAGE]]
     answer.total, answer.before = view.count(view.start, view.end), view.count(view.start, start)
     answer.previous = key_text(start) if answer.before else ""
     answer.next = key_text(pairs[PAGE][0]) if len(pairs) > PAGE else ""
 
 
-def _row(key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None) -> Row:
+def _row(
+    view: _View, key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
+) -> Row:
     value = value_of(record)
-    return Row(key_text(key), value[:most], len(value), revision_of(record), deadline_of(record), failure)
+    return Row(key_text(key), value[:most], len(value), revision_of(record), view.keys.wall_deadline(record), failure)
 
 
 def _failure(view: _View, key: bytes) -> tuple[str, int] | None:

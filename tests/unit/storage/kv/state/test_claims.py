@@ -8,7 +8,11 @@ from typing import Any
 
 import pytest
 
+from actors.etcd.store_client import result_of
 from actors.gateway.admission.permissions import keys_in, missing_right
+from actors.raft.apply.applier import Applier
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.entries import encode_configuration
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Ending
@@ -20,6 +24,7 @@ from storage.kv.state.records import value_of
 from storage.kv.state.timers import EXPIRED_KEYS_MAX
 from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
+from storage.sessions import SessionMachine
 
 QUEUE = "replicated/c/i/q/"
 
@@ -188,3 +193,25 @@ def test_a_full_store_lets_consumers_finish() -> None:
     for command in (claim, TimedCommit(writes={state_prefix(QUEUE, "claimed") + "a/": None}, claims=[claim])):
         assert without_additions(RAW + encode(command)) == RAW + encode(command)
     assert without_additions(RAW + encode(TimedCommit(writes={"k": b""}, expiries={"k": 1}))) == RAW + OVER_QUOTA
+
+
+def test_claims_keep_what_they_have_left_across_the_rise_to_level_5_and_a_snapshot() -> None:
+    """From then on the wall time ends none. They return in steps."""
+    old, count = new_store(), EXPIRED_KEYS_MAX + 1
+    applier = Applier(SessionMachine(old))
+    applier.enter(4)
+    apply(old, Commit(appends=[(QUEUE, b"1")] * count))
+    for number in range(count):
+        apply(old, Claim(QUEUE, 100, [str(number)]))
+    old.advance(5)
+    old.advance_wall(1_040)
+    applier.apply([(encode_configuration(Configuration((), 5).encode()), 2, 1)])
+    store = KeyValueStore()
+    store.at_cluster_level(5)
+    store.restore(old.snapshot())
+    key = store.keyspace.records.ended_claims(65, 1)
+    assert result_of(store.read(encode(etcd.DeadlinesRequest(key)))).deadlines == [1_100]
+    for time_ms, ready, end_ms in (64, 0, 65), (65, count - 1, 65), (65, count, None):
+        store.advance(time_ms)
+        store.advance_wall(1 << 40)
+        assert (len(values(store)), store.next_end_ms, store.next_deadline_ms) == (ready, end_ms, None)

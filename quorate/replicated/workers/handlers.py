@@ -126,7 +126,8 @@ class Handler:
 
     async def call(self, workers: Workers, job: Job) -> BaseException | None:
         """Call the function or the coroutine; returns what it has raised."""
-        call, context = partial(self._function, job.item), job.new_context()
+        call: Callable[[], Any] = partial(self._function, job.item)
+        context = job.new_context()
         if self._is_async:
             return (await workers.on_loop(job, context, partial(await_as_request, call)))[1]
         value, error = await workers.on_thread(job, context, partial(call_as_request, call))

@@ -5,12 +5,13 @@ import pytest
 from actors.raft.core.entries import wall_of
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import Put
-from tests.simulation.test_deadlines import HOUR_MS, running
+from tests.simulation.guarded import GuardedProcess
+from tests.simulation.test_deadlines import HOUR_MS, Cluster, running
 
 ERRORS = pytest.mark.parametrize("error_ms", [2 * HOUR_MS, -2 * HOUR_MS])
 
 
-def voters(cluster):
+def voters(cluster: Cluster) -> tuple[GuardedProcess, ...]:
     """The leader, and the two others."""
     leader = cluster.leader
     others = [one for one in cluster.all if one is not leader and leader.members().get(one.id)]
@@ -18,11 +19,11 @@ def voters(cluster):
     return leader, *others
 
 
-def warnings(process):
+def warnings(process: GuardedProcess) -> str:
     return " ".join(process.server.wall_clock.warnings())
 
 
-def assert_keeps_time(cluster):
+def assert_keeps_time(cluster: Cluster) -> None:
     """The login lasts, a new code ends on time, and every entry in the log has a true time."""
     cluster.set(400, code := f"code/{cluster.true_ms}")
     leader = cluster.leader
@@ -34,7 +35,7 @@ def assert_keeps_time(cluster):
     assert max(stamps) - min(stamps) < 60_000
 
 
-def restart_under(cluster, leader, *others):
+def restart_under(cluster: Cluster, leader: GuardedProcess, *others: GuardedProcess) -> None:
     """All stop, so none remembers the time. These start again, and the first one leads."""
     cluster.run(0.5)
     for process in cluster.all:
@@ -49,7 +50,7 @@ def restart_under(cluster, leader, *others):
 
 
 @ERRORS
-def test_a_leaders_clock_that_jumps_to_and_fro_decides_nothing(error_ms):
+def test_a_leaders_clock_that_jumps_to_and_fro_decides_nothing(error_ms: int) -> None:
     with running(1) as cluster:
         cluster.set(HOUR_MS, "login")
         for jump_ms in error_ms, 0, -error_ms, 3_000:
@@ -59,7 +60,7 @@ def test_a_leaders_clock_that_jumps_to_and_fro_decides_nothing(error_ms):
 
 @ERRORS
 @pytest.mark.parametrize("old_leader", ["lives", "dies"])
-def test_a_wrong_clock_decides_nothing_when_its_server_takes_over(error_ms, old_leader):
+def test_a_wrong_clock_decides_nothing_when_its_server_takes_over(error_ms: int, old_leader: str) -> None:
     with running(1) as cluster:
         leader, wrong, _ = voters(cluster)
         cluster.errors_ms[wrong.id] = error_ms
@@ -76,7 +77,7 @@ def test_a_wrong_clock_decides_nothing_when_its_server_takes_over(error_ms, old_
 
 @ERRORS
 @pytest.mark.parametrize(("started", "wrong"), [(3, 0), (2, 0), (2, 1)])
-def test_a_wrong_clock_decides_nothing_after_all_servers_were_down(error_ms, started, wrong):
+def test_a_wrong_clock_decides_nothing_after_all_servers_were_down(error_ms: int, started: int, wrong: int) -> None:
     with running(1) as cluster:
         three = voters(cluster)
         cluster.set(HOUR_MS, "login")
@@ -85,7 +86,7 @@ def test_a_wrong_clock_decides_nothing_after_all_servers_were_down(error_ms, sta
         assert_keeps_time(cluster)
 
 
-def test_late_answers_do_not_look_like_clocks_that_are_behind():
+def test_late_answers_do_not_look_like_clocks_that_are_behind() -> None:
     with running(1) as cluster:
         leader = cluster.leader
         cluster.errors_ms[leader.id] = HOUR_MS
@@ -100,7 +101,7 @@ def test_late_answers_do_not_look_like_clocks_that_are_behind():
         assert clocks.time_ms() == pytest.approx(cluster.true_ms, abs=300)
 
 
-def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server():
+def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server() -> None:
     with running(1) as cluster:
         leader, wrong, sound = voters(cluster)
         cluster.errors_ms[wrong.id] = 2 * HOUR_MS
@@ -113,7 +114,7 @@ def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server():
         assert warnings(sound) == ""
 
 
-def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns():
+def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns() -> None:
     with running(1) as cluster:
         three = voters(cluster)
         cluster.set(HOUR_MS, "login")
@@ -127,7 +128,7 @@ def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns():
 
 
 @ERRORS
-def test_a_claim_lasts_its_time_through_an_outage_and_a_jump_of_all_clocks(error_ms):
+def test_a_claim_lasts_its_time_through_an_outage_and_a_jump_of_all_clocks(error_ms: int) -> None:
     queue, claimed = "replicated/c/i/q/", "replicated/c/i/~queue/q/claimed/a/1"
     with running(1) as cluster:
         cluster.write(Put(queue + "1", b"1"))

@@ -8,7 +8,7 @@ from actors.raft import turn as attesting
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.core.core import RaftCore
 from actors.raft.core.leader import Leader
-from actors.raft.core.messages import Heartbeat, ReadIndexReply
+from actors.raft.core.messages import ClockQuestion, Heartbeat, ReadIndexReply
 from actors.raft.core.reads import Reads
 from actors.raft.core.state import RaftState
 from actors.raft.proposals import Repeats
@@ -60,11 +60,11 @@ def a_read_is_not_confirmed() -> Patch:
 def an_earlier_round_confirms_a_read() -> Patch:
     """answers to heartbeats that were sent before a read arrived count for it (few simulated runs show it)"""
 
-    def begin_round(self: Leader, peers: Any, *, wants_reply: bool) -> int:
+    def begin_round(self: Leader, peers: Any, *, wants_reply: bool, clock: ClockQuestion | None = None) -> int:
         state = self._state
         self.round += 1
         for peer in peers:
-            state.outbox.send(peer, Heartbeat(state.engine.term, self.round, state.engine.commit, wants_reply))
+            state.outbox.send(peer, Heartbeat(state.engine.term, self.round, state.engine.commit, wants_reply, clock))
         return self.round - 1
 
     return patch.object(Leader, "_begin_round", begin_round)
@@ -158,7 +158,7 @@ def any_copy_serves_local_reads() -> Patch:
 @MUTATIONS.row(20, story="../simulation/test_deadlines.py::test_no_read_shows_an_overdue_key")
 def a_read_ignores_deadlines() -> Patch:
     """a leader gives a read its commit index although a key is due by its clock (storms write no deadlines)"""
-    return patch.object(WallClock, "read_index", lambda self, commit, came_ms: commit)
+    return patch.object(WallClock, "read_index", lambda self, commit, came_at: commit)
 
 
 @MUTATIONS.row(20, seed=3)

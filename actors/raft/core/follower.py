@@ -91,7 +91,9 @@ class Follower:
         self.hear_commit(heartbeat.commit)
         state.freshness.heard(state.now, heartbeat.commit)
         if heartbeat.wants_reply:
-            self._answer_round(leader, heartbeat.round, heartbeat.clock and self._clocks.answer(heartbeat.clock))
+            self._answer_round(
+                leader, heartbeat.round, self._clocks.answer(heartbeat.clock) if heartbeat.clock else None
+            )
 
     def _answer_round(self, leader: str, round_: int, clock: ClockAnswer | None = None) -> None:
         state = self._state

@@ -35,7 +35,7 @@ def heartbeat_commits_unverified_entries() -> Patch:
     def on_heartbeat(self: Follower, leader: str, heartbeat: Heartbeat) -> None:
         state = self._state
         state.engine.learn_commit(min(heartbeat.commit, state.journal.last_index))
-        clock = heartbeat.clock and self._clocks.answer(heartbeat.clock)
+        clock = self._clocks.answer(heartbeat.clock) if heartbeat.clock else None
         state.outbox.send(leader, HeartbeatReply(heartbeat.term, heartbeat.round, state.verified_index, clock=clock))
 
     return patch.object(Follower, "on_heartbeat", on_heartbeat)

@@ -1,6 +1,6 @@
-"""SIGTERM in a container whose program has no handler for it.
+"""SIGTERM in a program that has no handler for it.  While consumers run, it waits for their jobs.
 
-Elsewhere such a program dies, and its server notices that and hands over.  In a container the server would die with it,
+Then such a program dies, and its server notices that and hands over.  In a container the server would die with it,
 and process 1 does not even get a signal that it has no handler for.  So there, and only there, a handler stops the
 server first, and then lets the signal end the program as it would have.
 """
@@ -17,6 +17,25 @@ from transport.system import IS_WINDOWS
 from transport.system.processes import is_unhandled_in_container
 
 _actions: list[Callable[[], None]] = []
+_must_wait: list[Callable[[], bool]] = []
+
+
+def delay_sigterm(must_wait: Callable[[], bool]) -> None:
+    """Have SIGTERM ask before it ends a program that has no handler.  If it must wait, the caller sends it again later.
+
+    The handler itself cannot wait: it may have interrupted the event loop, or code that holds a lock.
+    """
+    _must_wait[:] = [must_wait]
+    if not IS_WINDOWS and "uwsgi" not in sys.modules and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        with suppress(ValueError):  # Only the main thread may.
+            signal.signal(signal.SIGTERM, _on_sigterm)
+
+
+def end_delay_of_sigterm() -> None:
+    """Undo `delay_sigterm`."""
+    _must_wait.clear()
+    if not _actions:
+        _restore()
 
 
 def call_at_sigterm(action: Callable[[], None]) -> bool:
@@ -38,7 +57,7 @@ def forget_at_sigterm(action: Callable[[], None]) -> None:
     """Undo `call_at_sigterm`."""
     if action in _actions:
         _actions.remove(action)
-        if not _actions:
+        if not (_actions or _must_wait):
             _restore()
 
 
@@ -53,6 +72,8 @@ def _would_kill_server() -> bool:
 def _on_sigterm(number: int, _frame: object) -> None:
     if signal.getsignal(signal.SIGTERM) is not _on_sigterm:
         return  # A later handler of the program calls the one before it, and does not expect that to end the process.
+    if any(must_wait() for must_wait in _must_wait):
+        return
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         for action in _actions.copy():
@@ -71,7 +92,7 @@ def _restore() -> None:
 
 def _in_child() -> None:
     _actions.clear()
-    _restore()
+    end_delay_of_sigterm()
 
 
 if not IS_WINDOWS:

@@ -31,7 +31,7 @@ from quorate.replicated.workers.background import Background
 from quorate.replicated.workers.claims import LOOK_S, RESEND_MAX_S, Claims, Keeper, log
 from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
-from quorate.replicated.workers.stops import Stop, hold_exit
+from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
 from quorate.watch import Watch
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
 from transport.client.errors import ClientError
@@ -126,6 +126,11 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
         Then coroutines are cancelled, and their items go back.  A function keeps its item while the process lives.
         """
         super().stop()
+        release_sigterm()
+
+    async def __aexit__(self, *_: object) -> None:
+        await super().__aexit__()
+        release_sigterm()
 
     def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
         self._consumer = consumer = _Consumer(self._settings, client, Workers(loop_of(client), home), stopping)
@@ -424,8 +429,19 @@ class _Consumer:
         if (limit_s := self._settings.time_limit_s) is None:
             return await run
         job.deadline = job.began_at + limit_s
+        loop = loop_of(self._client)
+        timer: asyncio.TimerHandle
+
+        def look() -> None:
+            nonlocal timer
+            if (left_s := job.deadline - monotonic()) > 0:  # It has waited for a loop that another job blocked.
+                timer = loop.call_later(min(left_s, limit_s), look)
+            else:
+                timeout.reschedule(loop.time())
+
+        timer = loop.call_later(limit_s, look)
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(None) as timeout:
                 return await run
         except TimeoutError as error:
             job.is_late = True
@@ -433,6 +449,8 @@ class _Consumer:
             if self._workers.running - len(self._slots) >= HUNG_MAX - 1:
                 log.error("a consumer of %s takes no items while %d functions hang: restart it", self._queue, HUNG_MAX)
             return error
+        finally:
+            timer.cancel()
 
     async def _open(self, job: Job) -> bool:
         """Decode an item for the handler. If it cannot be handled now, give it its ending or park it instead."""

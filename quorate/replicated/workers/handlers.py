@@ -311,8 +311,12 @@ class Workers:
         except RuntimeError as error:  # no thread is to be had
             return None, error
         done: asyncio.Future[Result] = self._loop.create_future()
+        # The wait for the loop is not the job's time.
+        deadline, job.deadline, asked_at = job.deadline, inf, monotonic()
 
         def begin() -> None:
+            waited_s = monotonic() - asked_at
+            job.began_at, job.deadline = job.began_at + waited_s, deadline + waited_s
             task = home.create_task(_result_of(function), context=context)
             task.add_done_callback(end)
             if is_cancellable:

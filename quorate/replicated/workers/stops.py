@@ -1,7 +1,7 @@
 """When a consumer stops, and how long its jobs may then go on.
 
-A consumer stops when the program says so, when its client is closed, and when the interpreter exits. This module knows
-all consumers of the process, since they share the time that the process has left.
+A consumer stops when the program says so, when its client is closed, when the interpreter exits, and at a SIGTERM that
+has no handler. This module knows all consumers of the process, since they share the time that the process has left.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import signal
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
@@ -19,6 +20,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
+from quorate.hosting.sigterm import delay_sigterm, end_delay_of_sigterm
 from quorate.internals import before_close
 from quorate.replicated.calls.client_loop import call_soon, make_future, wait_for
 from quorate.sync_client import AnyClient, SyncClient
@@ -70,6 +72,7 @@ class Stop:
         """Stop with the client and with the process. Call it in the program's thread."""
         self.ended = ended
         _stops[self] = None
+        delay_sigterm(_terminate)
         ended.add_done_callback(self._forget)
         before_close(self.client, _close_blocking if isinstance(self.client, SyncClient) else _close)
         _precede_pools()
@@ -136,7 +139,7 @@ class Stop:
 
 
 def is_exiting() -> bool:
-    """Whether the interpreter exits."""
+    """Whether the interpreter exits, or SIGTERM is about to end it."""
     return _exiting_pid == os.getpid()
 
 
@@ -144,6 +147,12 @@ def hold_exit(future: Future[None]) -> None:
     """Let the interpreter's exit wait for work that ends soon after `is_exiting`."""
     _holding[future] = os.getpid()
     future.add_done_callback(_holding.pop)
+
+
+def release_sigterm() -> None:
+    """Give SIGTERM its default again after the last consumer. Call it in the program's thread."""
+    if not _holding and all(stop.ended.done() for stop in _running()):
+        end_delay_of_sigterm()
 
 
 def _running() -> list[Stop]:
@@ -161,12 +170,14 @@ def _ask_to_close(client: AnyClient) -> list[Future[None]]:
 
 async def _close(client: AnyClient) -> None:
     await asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True)
+    release_sigterm()
 
 
 def _close_blocking(client: AnyClient) -> None:
     # A signal's handler may have interrupted a call, and the loop then stands still until it returns.
     if not any(isinstance(stop.loop, EnteredLoop) and stop.loop.is_held() for stop in _running()):
         _wait_for_all(_ask_to_close(client))
+        release_sigterm()
 
 
 def _wait_for_all(futures: list[Future[None]]) -> None:
@@ -176,14 +187,30 @@ def _wait_for_all(futures: list[Future[None]]) -> None:
                 wait_for(future)
 
 
-def _exit() -> None:
+def _ask_to_exit() -> list[Future[None]]:
     global _exiting_pid  # noqa: PLW0603 - a fact of the process
     _exiting_pid = os.getpid()
     stops = [stop for stop in _running() if stop.loop.is_running()]
     for stop in stops:
         stop.ask()
-    _wait_for_all([stop.ended for stop in stops])
-    _wait_for_all([future for future, pid in _holding.copy().items() if pid == _exiting_pid])
+    holding = [future for future, pid in _holding.copy().items() if pid == _exiting_pid]
+    return [future for future in (*(stop.ended for stop in stops), *holding) if not future.done()]
+
+
+def _exit() -> None:
+    _wait_for_all(_ask_to_exit())
+
+
+def _terminate() -> bool:
+    """Whether SIGTERM has to wait. It is sent again when the last consumer has ended."""
+
+    def send_again(_: object) -> None:
+        if all(future.done() for future in futures):
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    for future in (futures := _ask_to_exit()):
+        future.add_done_callback(send_again)
+    return bool(futures)
 
 
 @cache

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import signal
 import subprocess
 import sys
 import threading
@@ -130,6 +131,39 @@ def test_the_exit_lets_a_job_finish_with_its_pool_and_gives_a_hung_one_back(quor
     ran = subprocess.run(line, cwd=ROOT, env=environment(), capture_output=True, timeout=DEADLINE_S, check=True)
     assert (Tally.on(client, "exit").counted(), ready(client, "exit"), ready(client, "exit-hung")) == (1, ["2"], ["3"])
     assert b"Traceback" not in ran.stderr
+
+
+TERMINATED = """
+import asyncio, os, signal, sys, time
+from quorate import Client, SyncClient, consume
+from tests.support.consumer import Tally
+
+async def handle(job):
+    for _ in range(2):  # as from systemd and from run
+        os.kill(os.getpid(), signal.SIGTERM)
+        await asyncio.sleep(0.05)
+    while not consumer._consumer._is_stopping:
+        await asyncio.sleep(0.01)
+    await tally.count.aio(job)
+
+async def main():
+    async with client, consumer:
+        await tally.add.aio(1, 2)
+        await asyncio.Event().wait()
+
+client = globals()[sys.argv[1]](*sys.argv[2:], timeout_s=60)
+tally = Tally.on(client, sys.argv[1])
+consumer = consume(tally.jobs, handle, stop_s=60)
+asyncio.run(main()) if isinstance(client, Client) else (consumer.start(), tally.add(1, 2), time.sleep(600))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["Client", "SyncClient"])
+def test_a_sigterm_without_a_handler_ends_the_process_after_its_job(quorate_servers, client, kind):
+    line = [sys.executable, "-c", TERMINATED, kind, *quorate_servers.addresses]
+    ran = subprocess.run(line, cwd=ROOT, env=environment(), timeout=DEADLINE_S, check=False)
+    assert (ran.returncode, Tally.on(client, kind).counted(), ready(client, kind)) == (-signal.SIGTERM, 1, ["2"])
 
 
 def test_the_grace_stops_all_consumers_and_their_jobs_go_back_without_a_failure(memory, monkeypatch, caplog):
@@ -298,6 +332,17 @@ def test_a_job_beyond_its_time_limit_fails_is_fenced_and_frees_its_place(client,
         release.set()
         wait_until("they are refused", lambda: kind != "function" or len(refused) == 2)
     assert {one.error for one in tally.failed()} == {"TimeoutError: it ran for longer than time_limit_s=0.05"}
+
+
+async def test_the_wait_for_a_blocked_loop_is_no_part_of_the_time_limit(memory):
+    tally = Tally.on(memory)
+    async with consume(tally.jobs, hang, attempts=1, time_limit_s=0.05):
+        tally.add(1)
+        wait_until("it is taken", lambda: not ready(memory))
+        time.sleep(0.2)  # noqa: ASYNC251 - the fault under test
+        assert tally.failed() == []
+        await memory.drain_aio()
+    assert len(tally.failed()) == 1
 
 
 def test_a_long_job_shows_in_the_log(memory, monkeypatch, caplog):

@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path.cwd()))
 from quorate import Queue, Replicated, SyncClient, Table, command, consume, query
 
 USERS: Final = 4_000
-JOBS_PER_S: Final = 5_000
+JOBS_PER_S: Final = 3_000
 """A round works off as many jobs as take its seconds at this rate."""
 FILL_STEP: Final = 4_000
 PATIENCE_S: Final = 60

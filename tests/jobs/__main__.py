@@ -52,7 +52,8 @@ def deploys(fleet, *, rounds, longest, **_):
         replica.process.terminate()
         fleet.until(f"{replica.name} ends", replica.has_ended)
         stops_s.append(time.monotonic() - began)
-        fleet.expect(replica.process.returncode == 0, f"{replica.name} has ended with {replica.process.returncode}")
+        code, right = replica.process.returncode, 128 + SIGTERM if replica.name == "until_exit" else 0
+        fleet.expect(code == right, f"{replica.name} has ended with {code}, not {right}")
         replica.start()
         fleet.wait_ready(replica)
     fleet.settle()

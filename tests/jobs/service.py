@@ -121,6 +121,7 @@ def serve():
 
 
 def in_blocks(**options):
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with hosted() as client, ExitStack() as stack:
         for queue in QUEUES:
             stack.enter_context(consumer(client, queue, function, **options))
@@ -128,6 +129,7 @@ def in_blocks(**options):
 
 
 def until_exit(**options):
+    """It has no handler for SIGTERM."""
     client = hosted().start()
     for queue, handler in zip(QUEUES, (function, coroutine), strict=True):
         consumer(client, queue, handler, **options).start()
@@ -163,6 +165,5 @@ def soaking(**options):
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     style, *limit = sys.argv[1:]
     globals()[style](**({"time_limit_s": float(limit[0])} if limit else {}))

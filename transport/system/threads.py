@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
 from threading import Lock
 from typing import Any, Final
 
@@ -42,3 +46,21 @@ class _PolledLock:
 
 interruptible_lock: Final[Callable[[], Any]] = _PolledLock if IS_WINDOWS else Lock
 """Makes a lock whose `acquire()` Ctrl-C can interrupt."""
+
+
+@cache
+def before_pools_end(function: Callable[[], None]) -> None:
+    """Call this at the exit while concurrent.futures still works, unless the program's threads outlive main."""
+
+    def is_of_program(thread: threading.Thread) -> bool:
+        module = getattr(getattr(thread, "_target", None) or thread, "__module__", None) or ""
+        return not (thread.daemon or thread is threading.main_thread() or module.startswith("concurrent.futures"))
+
+    def call_unless_threads_go_on() -> None:
+        if not any(map(is_of_program, threading.enumerate())):
+            function()
+
+    with suppress(RuntimeError, AttributeError):  # The main thread has ended, or Python has dropped the hook.
+        import_module("concurrent.futures.thread")
+        import_module("concurrent.futures.process")
+        threading._register_atexit(call_unless_threads_go_on)  # type: ignore[attr-defined]

@@ -10,12 +10,9 @@ import asyncio
 import atexit
 import os
 import signal
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from functools import cache
-from importlib import import_module
 from math import inf
 from time import monotonic
 from typing import Final
@@ -27,6 +24,7 @@ from quorate.sync_client import AnyClient, SyncClient
 from transport.client.entered_loop import EnteredLoop
 from transport.client.errors import Unreachable
 from transport.system.grace import grace_left_s
+from transport.system.threads import before_pools_end
 
 STOP_S: Final = 8.0
 """How long jobs go on where no grace is known. `docker stop` kills after 10 s."""
@@ -75,7 +73,7 @@ class Stop:
         delay_sigterm(_terminate)
         ended.add_done_callback(self._forget)
         before_close(self.client, _close_blocking if isinstance(self.client, SyncClient) else _close)
-        _precede_pools()
+        before_pools_end(_exit)  # Jobs need them, if only to resolve a name.
         # The last to register runs first, and jobs need all that was set up before their consumer.
         atexit.unregister(_exit)
         atexit.register(_exit)
@@ -211,21 +209,3 @@ def _terminate() -> bool:
     for future in (futures := _ask_to_exit()):
         future.add_done_callback(send_again)
     return bool(futures)
-
-
-@cache
-def _precede_pools() -> None:
-    """Stop before concurrent.futures does, which is before `atexit`. Jobs need its pools, if only to resolve a name."""
-
-    def is_of_program(thread: threading.Thread) -> bool:
-        module = getattr(getattr(thread, "_target", None) or thread, "__module__", None) or ""
-        return not (thread.daemon or thread is threading.main_thread() or module.startswith("concurrent.futures"))
-
-    def exit_unless_threads_go_on() -> None:
-        if not any(map(is_of_program, threading.enumerate())):
-            _exit()
-
-    with suppress(RuntimeError, AttributeError):  # The main thread has ended, or Python has dropped the hook.
-        import_module("concurrent.futures.thread")
-        import_module("concurrent.futures.process")
-        threading._register_atexit(exit_unless_threads_go_on)  # type: ignore[attr-defined]

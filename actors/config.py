@@ -22,7 +22,7 @@ from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import tags_error
 from storage.backup.location import LocationError, parse_location
 from transport.address import PORT_MAX, Address, parse_address
-from transport.errors import QuorateError
+from transport.errors import ConfigError as ConfigError
 from transport.key_text import KEY_TEXT, NOT_A_NAME, is_key_text
 from transport.system.memory import memory_limit
 from transport.util.paths import expand_home, lacks_home
@@ -54,13 +54,6 @@ BACKUP_EVERY_MAX_S = 366 * 86_400
 BACKUP_KEEP_DEFAULT = 24
 HISTORY_SIZE_MIN = 8 << 20
 """With less, a few large values would end watches that are up to date."""
-
-
-@public
-class ConfigError(QuorateError):
-    """A setting that cannot work; the message names it and says what to try."""
-
-    exit_code = 2
 
 
 @frozen

@@ -158,7 +158,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from actors.server import node
 
         return node
-    if name in ("ConfigError", "NodeConfig"):
+    if name == "NodeConfig":
         from actors import config
 
         return config
@@ -234,7 +234,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from transport import keys
 
         return keys
-    if name in ("AddressError", "KeyFileError", "QuorateError"):
+    if name in ("AddressError", "ConfigError", "KeyFileError", "QuorateError"):
         from transport import errors as transport_errors
 
         return transport_errors

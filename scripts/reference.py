@@ -61,7 +61,7 @@ Every option of `start` can come from the command line, from an environment vari
 `--config FILE` or `QUORATE_CONFIG` names. The command line wins over the environment, and that over the file. An
 unknown key is an error. An option that can be given several times is a list in the file, and tags are a table. In the
 environment, tags have spaces or commas between them, and handlers have one line each. The file may also have `grace`,
-which only `run` uses.
+which only `run` uses. [`QUORATE_CLIENT_ONLY`](run.md#workers-and-tasks) is a variable only.
 
 Write a server's settings above the first table. A server refuses them under `[client]`, unless a client's command has
 the same option. Under `[tag]` it refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to`, and warns of others

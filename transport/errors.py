@@ -30,6 +30,13 @@ class AddressError(QuorateError, ValueError):
 
 
 @public
+class ConfigError(QuorateError):
+    """A setting that cannot work; the message names it and says what to try."""
+
+    exit_code = 2
+
+
+@public
 class KeyFileError(QuorateError):
     """A key file cannot be read, or what it holds is not a key."""
 

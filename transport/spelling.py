@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from transport.address import DEFAULT_PORT, parse_address
-from transport.errors import QuorateError
+from transport.errors import ConfigError
 from transport.key_text import KEY_TEXT, is_key_text, variable_of
 from transport.util.paths import expand_home
 from transport.util.text import shortened
@@ -32,10 +32,8 @@ _TRUE: Final = ("true", "yes", "on", "1", "t", "y")
 _FALSE: Final = ("false", "no", "off", "0", "f", "n")
 
 
-class SpellingError(QuorateError, ValueError):
+class SpellingError(ConfigError, ValueError):
     """A value has no meaning, or two."""
-
-    exit_code = 2
 
 
 def trimmed(text: str) -> str:

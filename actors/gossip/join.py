@@ -552,6 +552,6 @@ class JoinHandshake:
 
 def _other_name(member: str, stored: str, given: str) -> str:
     return (
-        f"{member} belongs to the cluster named {present(stored)}, not {present(given)}: check --peer, or "
-        f"{ways_out(stored, given)}"
+        f"{member} belongs to the cluster named {present(stored)}, not {present(given)}: check --peer. "
+        f"Only if this server should share that data, {ways_out(stored, given)}"
     )

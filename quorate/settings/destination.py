@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from transport import spelling
 from transport.address import DEFAULT_PORT
+from transport.errors import ConfigError
 from transport.key_text import variable_of
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ CLIENT_ONLY: Final = "QUORATE_CLIENT_ONLY"
 
 
 class Destination(NamedTuple):
-    """The servers that a client begins with.  `meant` is set in a process that is a client only."""
+    """The servers that a client begins with.  `meant` is set if the process is a client only, or names a cluster."""
 
     addresses: tuple[str, ...]
     key_file: Path | None
@@ -39,27 +40,32 @@ def given_addresses() -> tuple[str, ...]:
 
 
 def from_environment(*, needs_key: bool) -> Destination:
-    """The destination of `Client()`.  Raises ConfigError or SpellingError."""
+    """The destination of `Client()`.  Raises ConfigError."""
     if is_client_only():
         from quorate.settings.server_options import read_settings
 
         return of_client_only(read_settings(None, warns=False, checks=False))
     key_file = spelling.key_file() if needs_key else None
+    name = spelling.variable("QUORATE_CLUSTER_NAME", spelling.plain)
     return Destination(
-        given_addresses() or (f"127.0.0.1:{DEFAULT_PORT}",), _anchored(Path(key_file) if key_file else None)
+        given_addresses() or (f"127.0.0.1:{DEFAULT_PORT}",),
+        _anchored(Path(key_file) if key_file else None),
+        _meant(name) if name else None,
     )
 
 
 def of_client_only(config: NodeConfig) -> Destination:
-    """The destination of a process with a replica's settings and no server.  Raises ConfigError or SpellingError."""
-    from actors.config import ConfigError
-    from transport.client.meant_cluster import MeantCluster
-
+    """The destination of a process with a replica's settings and no server.  Raises ConfigError."""
     addresses = given_addresses() or config.peers
     if not addresses:
         raise ConfigError(f"{CLIENT_ONLY} starts no server, and none is named: set {ADDRESS} or QUORATE_PEER")
-    names = frozenset(filter(None, (config.cluster_name or "").split(":")))
-    return Destination(addresses, _anchored(config.key_file), MeantCluster(names))
+    return Destination(addresses, _anchored(config.key_file), _meant(config.cluster_name))
+
+
+def _meant(name: str) -> MeantCluster:
+    from transport.client.meant_cluster import MeantCluster
+
+    return MeantCluster(frozenset(filter(None, name.split(":"))))
 
 
 def _anchored(key_file: Path | None) -> Path | None:

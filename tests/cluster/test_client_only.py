@@ -97,6 +97,32 @@ def test_a_client_only_process_without_address_and_peers_is_refused(site, monkey
             connect()
 
 
+def test_a_misspelt_switch_is_a_config_error(site, monkeypatch):
+    monkeypatch.setenv("QUORATE_CLIENT_ONLY", "ture")
+    for connect in (hosted().start, Client, SyncClient):
+        with pytest.raises(ConfigError, match="QUORATE_CLIENT_ONLY"):
+            connect()
+
+
+def test_a_plain_client_of_staging_refuses_the_address_of_production(site, monkeypatch):
+    production = site.start("one", 1, "--cluster-name", "production")
+    monkeypatch.delenv("QUORATE_CLIENT_ONLY")
+    monkeypatch.setenv("QUORATE_ADDRESS", production.address)
+    monkeypatch.setenv("QUORATE_CLUSTER_NAME", "staging")
+    with SyncClient() as client:
+
+        def names_production():
+            with pytest.raises(Unreachable) as caught:
+                client.kv.put("test", "1", timeout_s=0.3)
+            return "production" in str(caught.value)
+
+        wait_until("the error names the cluster", names_production)
+
+    monkeypatch.setenv("QUORATE_CLUSTER_NAME", "production")
+    asyncio.run(put_through(Client(timeout_s=DEADLINE_S), "real"))
+    assert set(production.state()) == {"real"}
+
+
 def test_run_gives_a_task_its_peers_and_key_and_starts_no_server(site):
     server = site.start("one", 1)
     line = ["run", "--peer", server.address, "--key", str(site.key), "--", sys.executable, "-c", TASK]

@@ -34,6 +34,7 @@ def run_by_shell(server: Server, before: str, after: str = "") -> Iterator[subpr
             process.kill()
 
 
+@pytest.mark.slow
 def test_a_server_outlives_a_full_disk_behind_its_stdout_and_ends_with_its_terminal(cluster: Cluster) -> None:
     """It may have as many files open as the system allows; SIGHUP ends it in order."""
     server = cluster.add()

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = pytest.mark.cluster
 
 DEFINITIONS = "replicated/site/default/~index/"
 
@@ -47,6 +47,7 @@ class Site(OldSite, name="site"):
         return [key for key, _ in self.users.by("email").find(email)]
 
 
+@pytest.mark.long
 def test_an_index_is_added_to_a_large_table_and_outlasts_a_restore_and_a_kill(cluster: Cluster, tmp_path: Path) -> None:
     """No commit could validate a scan of so many rows."""
     servers = list(cluster.form().running)
@@ -87,6 +88,7 @@ def test_a_key_that_only_reads_finds_rows_with_and_without_the_definition(cluste
         assert Site.on(reader).ids_of("b") == [2]
 
 
+@pytest.mark.long
 def test_values_are_unique_on_servers_of_0_3_0_and_after_their_upgrade(cluster: Cluster, level_3) -> None:
     """The client scans until the servers can keep the index."""
     cluster.program = level_3

@@ -116,6 +116,7 @@ def test_the_wheel_has_the_messages_of_grpc(installed: Path, tmp_path: Path) -> 
     assert run(installed, "-c", ask, cwd=tmp_path) == "b'k'\n"
 
 
+@pytest.mark.slow
 def test_the_installed_command_runs_a_server(installed: Path, tmp_path: Path) -> None:
     """The wheel alone starts a server, stores a value, gives it back and stops when it is told to."""
     quorate = installed.parent / "quorate"

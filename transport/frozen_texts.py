@@ -186,6 +186,8 @@ SQLITE_BAD_HEADER: Final = "unsupported file format"
 """Older SQLites have only this text for some damaged headers."""
 ASYNCIO_CALLBACK: Final = "in callback"
 """In a line of asyncio's log that goes on with a callback's arguments."""
+PYTHON_EXITS: Final = "shutdown"
+"""In the RuntimeError with which an exiting Python refuses a thread, or work for a pool."""
 
 # These only add advice to an error.  If a library rewords one, the advice is missing and a test says so.
 MSGSPEC_NULL_FOR_FLOAT: Final = "`float`, got `null`"

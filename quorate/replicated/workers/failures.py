@@ -22,6 +22,7 @@ from quorate.replicated.workers.claims import LOOK_S, Claims, log
 from quorate.replicated.workers.handlers import Job, causes_of, drop_frames
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending
+from transport.frozen_texts import PYTHON_EXITS
 
 PAUSE_MAX_S: Final = 3_600.0
 """Pauses between retries grow up to this, or `retry_s` if that is more."""
@@ -138,4 +139,4 @@ def text_of(error: BaseException) -> str:
 
 def _is_from_exit(error: BaseException) -> bool:
     """An ending program cancels its tasks, and Python then refuses new threads and work for pools."""
-    return isinstance(error, asyncio.CancelledError) or (type(error) is RuntimeError and "shutdown" in str(error))
+    return isinstance(error, asyncio.CancelledError) or (isinstance(error, RuntimeError) and PYTHON_EXITS in str(error))

@@ -13,6 +13,7 @@ from zlib import crc32
 import pytest
 from hypothesis import settings
 
+from tests.support.launcher import end_launchers
 from transport.telemetry.logs import Rules
 
 # A test run says the same thing twice: examples are derived from the test itself, and a slow machine is no failure.
@@ -65,6 +66,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(10_000)  # as in cli.py
         gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    """The launchers end after all fixtures, which need them to stop their servers."""
+    end_launchers()
 
 
 @pytest.fixture(autouse=True)

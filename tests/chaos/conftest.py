@@ -5,7 +5,6 @@ from __future__ import annotations
 from tests.support.fixtures import (
     cluster,
     earlier,
-    launchers,
     level_2,
     level_3,
     old,
@@ -17,7 +16,6 @@ from tests.support.fixtures import (
 __all__ = [
     "cluster",
     "earlier",
-    "launchers",
     "level_2",
     "level_3",
     "old",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.launcher import end_launchers, launching
+from tests.support.launcher import launching
 from tests.support.patient import PATIENT
 from tests.support.releases import LEVEL_2, LEVEL_3, PREVIOUS, RELEASE, program_of
 
@@ -20,15 +20,8 @@ MakeCluster = Callable[..., Cluster]
 _alive: list[Cluster] = []
 
 
-@pytest.fixture(scope="session")
-def launchers() -> Iterator[None]:
-    """The launchers serve all tests of a process, and end after the last."""
-    yield
-    end_launchers()
-
-
 @pytest.fixture(scope="module", autouse=True)
-def quick_starts(launchers: None) -> Iterator[None]:
+def quick_starts() -> Iterator[None]:
     """Servers and commands start by launchers, unless QUORATE_COLD_STARTS is set."""
     with launching(sys.platform == "linux" and not os.environ.get("QUORATE_COLD_STARTS")):
         yield

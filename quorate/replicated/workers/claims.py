@@ -48,6 +48,7 @@ _RESERVED_FIRST_S: Final = 0.004
 _RESERVED_MAX_S: Final = 0.25
 _RENEWALS: Final = 6
 """How often in `ttl_s` claims are looked at. Those of short jobs never need a renewal."""
+_TOKEN_BYTES: Final = 10
 _LONGER_MAX_S: Final = 3_600.0
 
 log = logger("quorate.consume", with_error_texts)
@@ -73,11 +74,12 @@ class Claims:
         """The items that it has. Any thread may call this."""
         return [job for job in self.tokens.copy().values() if job]
 
-    def new_token(self) -> str:
-        """A token to take an item with."""
-        token = secrets.token_hex(10)
-        self.tokens[token] = None
-        return token
+    def new_tokens(self, count: int) -> list[str]:
+        """Tokens to take items with."""
+        # One draw for all: each gives the GIL to the handlers' threads.
+        tokens = secrets.token_bytes(_TOKEN_BYTES * max(0, count)).hex(" ", _TOKEN_BYTES).split()
+        self.tokens.update(dict.fromkeys(tokens))
+        return tokens
 
     def forget(self, token: str) -> None:
         """Drop a token whose claim has ended. A task that the handler began may keep the job, but not the item."""

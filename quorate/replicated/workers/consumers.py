@@ -35,6 +35,7 @@ from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
 from quorate.watch import Watch
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
 from transport.client.errors import ClientError
+from transport.util.text import counted
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -262,8 +263,8 @@ class _Consumer:
 
     def _cut(self, jobs: list[Job]) -> None:
         if count := sum(job.began_at < inf and not (job.is_over or job.ending) for job in jobs):
-            text = "a consumer of %s gives back the jobs that did not finish within stop_s or the grace: %d"
-            log.warning(text, self._queue, count)
+            text = "a consumer of %s gives back %s that did not finish within stop_s or the grace of `run --grace`"
+            log.warning(text, self._queue, counted(count, "job"))
         for job in jobs:
             job.cancel()
 
@@ -294,7 +295,7 @@ class _Consumer:
                 claims.empty_at = None
             if not self._may_take():
                 await asyncio.sleep(LOOK_S)
-            elif tokens := [claims.new_token() for _ in range(self._settings.concurrency - len(self._slots))]:
+            elif tokens := claims.new_tokens(self._settings.concurrency - len(self._slots)):
                 self._taking = tokens
                 for job in await claims.exchange([], tokens):
                     self._start_slot(self._work([job]))
@@ -415,7 +416,7 @@ class _Consumer:
     def _new_tokens(self, handled: int = 0, each_s: float = 0) -> list[str]:
         """Tokens for a slot's next items, after it has handled so many in so long a time each."""
         count = min(2 * handled, self._taken_max, int(_AHEAD_S / max(each_s, 1e-6)))
-        return [self._claims.new_token() for _ in range(max(1, count))] if self._may_take() else []
+        return self._claims.new_tokens(max(1, count)) if self._may_take() else []
 
     async def _finish(self, jobs: list[Job], tokens: Sequence[str] = (), unused: Sequence[str] = ()) -> list[Job]:
         """End these claims, and take an item for each token unless the consumer stops."""
@@ -547,7 +548,7 @@ class _Consumer:
     async def _retake(self, suspect: Job) -> Job | None:
         """Count the loss and take the item again, in one request. It keeps its place, so few can be ahead of it."""
         suspect.ending = Ending(suspect.claim, "give_back" if self._retries.is_last(suspect) else "retry")
-        jobs = await self._claims.exchange([suspect], [self._claims.new_token() for _ in range(TAKEN_MAX)])
+        jobs = await self._claims.exchange([suspect], self._claims.new_tokens(TAKEN_MAX))
         same = next((job for job in jobs if job.item_name.place == suspect.item_name.place), None)
         await self._finish([job for job in jobs if job is not same])
         return same

@@ -131,7 +131,7 @@ class Handler:
         if self._is_async:
             return (await workers.on_loop(job, context, partial(await_as_request, call)))[1]
         value, error = await workers.on_thread(job, context, partial(call_as_request, call))
-        if inspect.isawaitable(value):
+        if value is not None and inspect.isawaitable(value):
             _, error = await workers.on_loop(job, context, partial(await_as_request, lambda: value))
         return error
 

@@ -6,7 +6,7 @@ from actors.raft.core.entries import wall_of
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import Put
 from tests.simulation.guarded import GuardedProcess
-from tests.simulation.test_deadlines import HOUR_MS, Cluster, running
+from tests.simulation.timed_cluster import HOUR_MS, Cluster, running
 
 ERRORS = pytest.mark.parametrize("error_ms", [2 * HOUR_MS, -2 * HOUR_MS])
 

@@ -276,6 +276,12 @@ SECTIONS: Final = {
         ),
         Limit("a consumer's concurrency", _count, "quorate.replicated.workers.consumers CONCURRENCY_MAX", "refused"),
         Limit(
+            "a consumer's functions that hang",
+            _count,
+            "quorate.replicated.workers.consumers HUNG_MAX",
+            "it takes no items",
+        ),
+        Limit(
             "quick items taken in one request",
             _count,
             "quorate.replicated.workers.consumers TAKEN_MAX",

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from transport.system import IS_WINDOWS
-from transport.system.processes import is_unhandled_in_container
 
 _actions: list[Callable[[], None]] = []
 _must_wait: list[Callable[[], bool]] = []
@@ -62,6 +61,9 @@ def forget_at_sigterm(action: Callable[[], None]) -> None:
 
 
 def _would_kill_server() -> bool:
+    # That module needs POSIX, and consumers use this one on Windows too.
+    from transport.system.processes import is_unhandled_in_container
+
     if "uwsgi" in sys.modules:  # It sets its handlers after it has loaded the program.
         return False
     if signal.getsignal(signal.SIGTERM) is _on_sigterm:
@@ -95,5 +97,5 @@ def _in_child() -> None:
     end_delay_of_sigterm()
 
 
-if not IS_WINDOWS:
+if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_in_child)

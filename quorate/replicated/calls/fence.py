@@ -16,7 +16,6 @@ from quorate.errors import LeaseLost
 from quorate.lock import Lock
 from quorate.replicated.calls.call import CLAIM_LOST, Guard
 from quorate.replicated.calls.client_loop import make_future, wait_for
-from transport.system import IS_WINDOWS
 from transport.util.text import shortened
 
 _RENEWAL_WAIT_S: Final = 0.05
@@ -125,7 +124,7 @@ class ClaimFence(Fence):
 
 FENCE: Final[ContextVar[Fence | None]] = ContextVar("quorate fence", default=None)
 
-if not IS_WINDOWS:
+if hasattr(os, "register_at_fork"):
     # A pool forks at its first use, and its children then serve other jobs. So a child begins without a fence, as a
     # thread or a spawned process does. Only the context that has forked is changed: copies of other work stay refused.
     os.register_at_fork(after_in_child=lambda: FENCE.set(None))

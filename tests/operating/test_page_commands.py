@@ -140,7 +140,7 @@ def test_a_change_is_compared_with_the_last_commit(terminal):
     """With fewer repeats than the benchmarks make by default."""
     compare, count = commands("docs/performance.md", "Measure a change")
 
-    table = terminal.type(f"cd {ROOT} && {compare} --rounds 1 --seconds 0.1")
+    table = terminal.type(f"cd {ROOT} && {compare} --rounds 1 --seconds 0.5")
     assert "| load | after | before | etcd |" in table
     assert len(re.findall(r"^\| (?:put|get), \d+ in flight \| [\d,]+/s ", table, re.MULTILINE)) == 3
 

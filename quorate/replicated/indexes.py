@@ -8,6 +8,7 @@ checks all.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from heapq import merge
 from itertools import chain, groupby
 from operator import itemgetter
@@ -21,13 +22,20 @@ from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import Range
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
+from transport.telemetry.logs import logger
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 _Claim: TypeAlias = tuple[str, Any, str | None, bool]
 """A row's key, its value and entry in an index, and whether no other row has had that entry."""
+_SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
+
+
+@cache
+def _warn_once(index: str, trouble: str) -> None:
+    logger("quorate.calls").warning("%s %s; index a plain field that holds a copy", index, trouble)
 
 
 class RunIndex:
@@ -114,6 +122,8 @@ class RunIndex:
 
     def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
         """Returns whether no row has had the entry, not even one that has moved away and may come back."""
+        if self.layout.is_scanned and self._is_too_long_to_scan():
+            return False
         rows, run, span = self._rows, self._rows.reader(), self.stored.span(entry)
         is_alone = True
         others = map(itemgetter(1), chain(self._own.between(*span), run.reads_of(self.stored).holders(run, span)))
@@ -167,15 +177,29 @@ class RunIndex:
             self.check({key: self._rows.value(key) for key in written})
 
     def _check_stored_forms(self) -> None:
-        """Refuse a row that no lookup of its value would find, since its duplicates would pass."""
-        writes, layout = self._rows.reader().writes, self.layout
+        """Raise Duplicate for rows that are stored alike, where that form does not follow from the value alone."""
+        run, stored = self._rows.reader(), self.stored
+        firsts: dict[str, str] = {}
         for key, value in self._values.items():
-            entry = self._entry(value) if key in writes else None
-            if entry and layout.counts_as_unique(value) and entry != self.stored.entry(writes[key]):
-                raise TypeError(
-                    f"{layout.label} cannot keep {value!r:.80} unique: its stored form does not follow from that "
-                    "value alone; index a plain field that holds a copy"
-                )
+            entry = stored.entry(run.writes[key]) if key in run.writes else None
+            if entry is None or not self.layout.counts_as_unique(value):
+                continue
+            first = firsts.setdefault(entry, key)
+            if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
+                raise self._duplicate(first, value)
+            if entry != self._entry(value):
+                _warn_once(self.layout.label, "misses rows whose stored form does not follow from their value alone")
+                for _, other, *_ in run.reads_of(stored).holders(run, stored.span(entry)):
+                    if other not in run.writes and not self._has_had(key, entry):
+                        raise self._duplicate(other, value)
+
+    def _is_too_long_to_scan(self) -> bool:
+        """Whether no commit could validate the scan. Such a table takes writes unchecked, as it did in 0.4.0."""
+        table = self.stored.table
+        if self._rows.reader().count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
+            return False
+        _warn_once(self.layout.label, "takes duplicates: servers cannot index its stored form, and the table is large")
+        return True
 
     def _note(self, key: str) -> None:
         """Move one of the run's rows to the place in the index that its present value has."""

@@ -17,6 +17,7 @@ from pydantic import BeforeValidator, PlainSerializer, WrapSerializer
 from quorate import Duplicate, Queue
 from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX
 from storage.kv.messages.index_entries import Definition, Part
 from tests.unit.quorate.replicated.sites import Local, Plan, Site, fill, found, people, put, site_of
 
@@ -133,7 +134,7 @@ async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
     assert bool(client.store.keyspace.indexes.of_table) == servers_keep_it
 
 
-def test_a_unique_value_whose_form_depends_on_another_field_is_refused():
+def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(caplog):
     class Row(pydantic.BaseModel):
         value: int
         as_text: bool
@@ -143,8 +144,24 @@ def test_a_unique_value_whose_form_depends_on_another_field_is_refused():
 
     site = site_of(Row, unique=["value"]).in_memory()
     site.change(put, 1, Row(value=1, as_text=False))
-    with pytest.raises(TypeError, match=r"by\('value'\) cannot keep 2 unique"):
+    for _ in range(2):
         site.change(put, 2, Row(value=2, as_text=True))
+    with pytest.raises(Duplicate):
+        site.change(put, 3, Row(value=2, as_text=True))
+    assert site.ask(missing, "value") == [2]
+    assert "by('value') misses rows" in caplog.text
+
+
+async def test_a_large_table_whose_form_servers_cannot_index_takes_writes_and_warns(caplog):
+    row, client = model(BOXED), Local()
+    for key in range(ROWS_READ_MAX + 1):
+        client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b'{"value":[%d]}' % key))
+    site = site_of(row, unique=["value"]).on(client)
+
+    await site.change.aio(put, 20_000, row(value=-1))
+
+    assert await site.ask.aio(lambda state: state.users[20_000].value) == -1
+    assert "by('value') takes duplicates" in caplog.text
 
 
 @dataclass

@@ -18,7 +18,9 @@ pytestmark = pytest.mark.package
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["project"]["classifiers"]))
 OPTIONAL = PROJECT["project"]["optional-dependencies"]
 TOOLS = [one for one in OPTIONAL["dev"] if one.startswith(("pytest", "hypothesis", "trustme", "pydantic", "freezegun"))]
-REPLICATED = [f"tests/unit/quorate/replicated/test_{name}.py" for name in ("classes", "values", "versions")]
+REPLICATED = [
+    f"tests/unit/quorate/replicated/{name}.py" for name in ("test_classes", "encoding/test_values", "test_versions")
+]
 IMPORT_ALL = """
 import importlib, pkgutil, quorate
 for module in pkgutil.walk_packages(quorate.__path__, "quorate."):

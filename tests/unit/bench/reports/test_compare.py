@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import count
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -126,9 +128,10 @@ def test_no_answer_in_time_is_no_figure() -> None:
         summarise([], 1.0, batch=1, warm_up_calls=0)
 
 
-async def test_a_closed_loop_keeps_so_many_calls_going() -> None:
+async def test_a_closed_loop_keeps_so_many_calls_going(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each caller calls again only when it has its answer."""
     going, most, numbers = 0, 0, set[int]()
+    monkeypatch.setattr("bench.workloads.closed_loop.time", SimpleNamespace(perf_counter=count(0, 0.0001).__next__))
 
     async def call(number: int) -> None:
         nonlocal going, most

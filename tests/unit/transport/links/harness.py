@@ -110,12 +110,14 @@ class RawPeer:
         key: tuple[bytes, bytes, bytes] | None = None,
         frame_bytes_max: int = -1,
         takes_frames: int = 1_000,
+        buffer_bytes: int = -1,
     ) -> None:
         self.ctx = zmq.Context()
         self.socket = self.ctx.socket(zmq.DEALER)
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.setsockopt(zmq.MAXMSGSIZE, frame_bytes_max)
         self.socket.setsockopt(zmq.RCVHWM, takes_frames)
+        self.socket.setsockopt(zmq.RCVBUF, buffer_bytes)
         if key is not None:
             server_public, public, secret = key
             self.socket.setsockopt(zmq.CURVE_SERVERKEY, server_public)

@@ -76,7 +76,9 @@ async def test_the_connections_of_one_key_file_leave_room_for_another() -> None:
         with ExitStack() as crowd:
             answers = []
             for _ in range(16):
-                routing_id = await introduced(server, crowd.enter_context(RawPeer(server.address, takes_frames=1)))
+                # The kernel would let its buffer grow until that holds all twelve.
+                slow = crowd.enter_context(RawPeer(server.address, takes_frames=1, buffer_bytes=MIB // 8))
+                routing_id = await introduced(server, slow)
                 answers.append(not server.links.is_full(routing_id, "greedy"))
                 for _ in range(12 * answers[-1]):
                     server.links.reply(routing_id, Letter("", "client.response", bytes(MIB)))

@@ -11,7 +11,7 @@ import pytest
 from quorate import Client, SyncClient
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.pages import blocks, one_with, programs
+from tests.support.pages import blocks, changed, one_with, programs
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S
 from tests.unit.project.running import said
@@ -31,7 +31,7 @@ def server(cluster: Cluster) -> Server:
 def test_the_script_works_although_one_server_is_missing(server: Server, tmp_path: Path) -> None:
     """It knows several servers, of which one is not there."""
     program = one_with("docs/programs.md", "client.lock")
-    program = program.replace("7946", str(server.port)).replace("7956", str(free_ports(1)))
+    program = changed(program, {"7946": str(server.port), "7956": str(free_ports(1))})
 
     assert said(program, tmp_path).startswith("hello\ntoken ")
     assert server.get("greeting") == b"hello"

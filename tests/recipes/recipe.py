@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.support.command import ROOT, environment
+from tests.support.pages import changed
 from tests.support.waiting import DEADLINE_S, wait_until
 
 PROGRAMS = "frameworks.md"
@@ -94,9 +95,9 @@ class Recipe(Shell):
         text = re.split(r"\n##+ ", (ROOT / "docs" / page).read_text("utf-8").partition(f"## {heading}\n")[2])[0]
         if example := re.search(r"\.\./examples/(\w+\.py)", text):
             text += f"\n```python\n# {example[1]}\n{(ROOT / 'examples' / example[1]).read_text('utf-8')}```\n"
-        for old, new in changes.items():
+        for old in changes:
             assert old in text, f"{heading} has no {old}"
-            text = text.replace(old, new)
+        text = changed(text, changes)
         program, *self.parts = re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         (console,) = re.findall(r"^```console\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         self.lines = re.findall(r"^\$ (.+)\n((?:[^$].*\n)*)", console, re.MULTILINE)

@@ -12,7 +12,7 @@ from tests.bookings.guests import request
 from tests.ports import free_ports
 from tests.recipes.recipe import Shell
 from tests.support.command import ROOT
-from tests.support.pages import programs, section
+from tests.support.pages import changed, programs, section
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.recipes
@@ -35,7 +35,7 @@ class Reader(Shell):
     def lines(self, heading):
         """The command lines of a section, each with the output that the page shows."""
         text = section(ROOT / GUIDE, heading)
-        text = re.sub("|".join(map(re.escape, self.changes)), lambda found: self.changes[found[0]], text)
+        text = changed(text, self.changes)
         return re.findall(r"^\$ (.+)\n([^$`].*)?", text, re.MULTILINE)
 
     def book(self, seat, who):

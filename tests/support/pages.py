@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
 
 from attrs import frozen
@@ -61,3 +62,10 @@ def one_with(page: str, text: str) -> str:
 def section(page: Path, heading: str) -> str:
     """What stands under a heading."""
     return PAGES[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
+def changed(text: str, changes: Mapping[str, str]) -> str:
+    """The text with these replacements, made in one pass: a free port such as 18000 contains a page's own, 8000."""
+    if not changes:
+        return text
+    return re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], text)

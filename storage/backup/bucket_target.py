@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import cached_property
@@ -30,6 +30,7 @@ from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
+    from obstore import ObjectMeta
     from obstore.store import S3Store
 
 PART_BYTES: Final = 8 << 20
@@ -66,6 +67,10 @@ class BucketTarget(Target):
     def __init__(self, bucket: Bucket) -> None:
         super().__init__(str(bucket))
         self._bucket = bucket
+
+    def below(self, folder: str) -> Target:
+        """The objects under a longer prefix."""
+        return _Below(self, folder)
 
     def why_no_first_start(self) -> str:
         """The backups may be at another prefix or service.  That service is not asked: it may be a stranger's."""
@@ -126,15 +131,19 @@ class BucketTarget(Target):
             **{name: value for name, value in given.items() if value},
         )
 
-    def _read(self, name: str) -> Stored | None:
+    def _store_for(self, size: int) -> S3Store:
+        return self._transfers if size > SMALL_BYTES_MAX else self._store
+
+    def _read(self, name: str, bytes_max: int) -> Stored | None:
+        store = self._store_for(bytes_max)
         try:
-            found = self._store.get(name)
+            found = store.get(name)
         except FileNotFoundError:
             # A missing bucket and a wrong endpoint answer 404 too, but cannot be listed.
-            if all(entry.name != name for entry in self._entries()):
+            if all(entry.name != name for entry in self._entries(name[:-1])):
                 return None
-            found = self._store.get(name)
-        if found.meta["size"] > SMALL_BYTES_MAX:
+            found = store.get(name)
+        if found.meta["size"] > bytes_max:
             raise OSError("it is too large to be Quorate's")
         version = _version(found.meta["e_tag"])
         return Stored(bytes(found.bytes()), version)
@@ -142,8 +151,11 @@ class BucketTarget(Target):
     def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
+        store = self._store_for(len(data))
         try:
-            done = self._store.put(name, data, mode="create" if replaces is None else {"e_tag": replaces})
+            done = store.put(
+                name, data, mode="create" if replaces is None else {"e_tag": replaces}, use_multipart=False
+            )
         except (AlreadyExistsError, PreconditionError):
             raise LostRaceError(f"another process has written {name} at {self}") from None
         return _version(done["e_tag"])
@@ -162,13 +174,22 @@ class BucketTarget(Target):
         for start in range(0, size, PART_BYTES):
             yield bytes(self._transfers.get_range(name, start=start, end=min(size, start + PART_BYTES)))
 
-    def _entries(self) -> list[Entry]:
-        found = self._store.list_with_delimiter()["objects"]
+    def _list(self, after: str) -> Sequence[ObjectMeta]:
+        # obstore takes a delimiter or an offset, not both. Here the folders below are what is large.
+        return self._store.list_with_delimiter()["objects"]
+
+    def _entries(self, after: str) -> list[Entry]:
+        found = [one for one in self._list(after) if one["path"] > after and "/" not in one["path"]]
         return [Entry(one["path"], one["size"], one["last_modified"].timestamp()) for one in found]
 
-    def _delete(self, name: str) -> None:
-        with suppress(FileNotFoundError):
-            self._store.delete(name)
+    def _delete(self, names: Sequence[str]) -> None:
+        try:
+            self._store.delete(list(names))
+        except FileNotFoundError:
+            # Some services refuse a missing name, and the rest may not have been tried.
+            for name in names:
+                with suppress(FileNotFoundError):
+                    self._store.delete(name)
 
     def _explain(self, error: BaseException) -> str:
         """The service's own words, or the root cause of a failed connection, or the library's first line."""
@@ -183,6 +204,21 @@ class BucketTarget(Target):
             if _SECRET_VARIABLE.fullmatch(variable) and (secret := spelling.free_text(value)):
                 reason = reason.replace(secret, f"${variable}")
         return escaped(_SECRET_IN_URL.sub("", reason)[:_REASON_CHARS_MAX])
+
+
+class _Below(BucketTarget):
+    """A folder in a target. It may have many objects, so a listing asks only for those that are wanted."""
+
+    def __init__(self, above: BucketTarget, folder: str) -> None:
+        super().__init__(above._bucket)
+        self._above, self._folder, self._shown = above, folder, f"{above}/{folder}"
+
+    @cached_property
+    def _prefix(self) -> str:
+        return f"{self._above._prefix}/{self._folder}".lstrip("/")
+
+    def _list(self, after: str) -> Sequence[ObjectMeta]:
+        return self._store.list(offset=after or None).collect()
 
 
 def _endpoint_of_variables() -> str:

@@ -3,7 +3,8 @@
 A file is written under a hidden name, synced and renamed. A conditional put compares and renames under a lock on a
 file, so it is right wherever `flock` is: on a local disk, and on NFS unless it is mounted with local locks.
 
-The folder is never made, and a missing one never counts as empty: it may be on a volume that is not mounted.
+The folder is never made, and a missing one never counts as empty: it may be on a volume that is not mounted. A folder
+below it is made by its first write.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import os
 import secrets
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -31,33 +32,44 @@ _SYNC_BYTES: Final = 16 << 20
 class FolderTarget(Target):
     """The files of one folder."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, top: Path | None = None) -> None:
         self._folder = folder.absolute()
+        self._top = top or self._folder
         super().__init__(str(self._folder))
 
-    def _read(self, name: str) -> Stored | None:
+    def below(self, folder: str) -> Target:
+        """A folder in this one."""
+        return FolderTarget(self._folder / folder, self._top)
+
+    def _read(self, name: str, bytes_max: int) -> Stored | None:
         # Opening the folder also makes NFS check what it has cached of absent names.
-        self._check_folder()
+        if not self._is_made():
+            return None
         try:
             with (self._folder / name).open("rb") as file:
-                data = file.read(SMALL_BYTES_MAX + 1)
+                data = file.read(min(bytes_max, os.fstat(file.fileno()).st_size) + 1)
         except FileNotFoundError:
             if name in os.listdir(self._folder):
                 raise
             return None
-        if len(data) > SMALL_BYTES_MAX:
+        if len(data) > bytes_max:
             raise OSError("it is too large to be Quorate's")
         return Stored(data, _version(data))
 
     def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
         with self._draft([data]) as draft, self._locked(call):
-            found = self._read(name)
-            if (found and found.version) != replaces:
+            if not self._has_version(name, replaces):
                 raise LostRaceError(f"another process has written {name} at {self}")
             call.check()
             draft.replace(self._folder / name)
             sync(self._folder)
         return _version(data)
+
+    def _has_version(self, name: str, version: str | None) -> bool:
+        if version is None:
+            return name not in os.listdir(self._folder)
+        found = self._read(name, SMALL_BYTES_MAX)
+        return found is not None and found.version == version
 
     def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
         with self._draft(call.pieces(file)) as draft:
@@ -65,7 +77,7 @@ class FolderTarget(Target):
             now = draft.stat().st_mtime  # by the clock that has dated the others
             draft.replace(self._folder / name)
         sync(self._folder)
-        for other in self._folder.glob(_DRAFT.format("*")):
+        for other in (*self._folder.glob(_DRAFT.format("*")), *self._folder.glob(f"*/{_DRAFT.format('*')}")):
             with suppress(OSError):
                 if other.stat().st_mtime < now - _LEFT_OVER_S:
                     other.unlink()
@@ -74,11 +86,12 @@ class FolderTarget(Target):
         with (self._folder / name).open("rb") as file:
             yield from call.pieces(file)
 
-    def _entries(self) -> list[Entry]:
-        self._check_folder()
+    def _entries(self, after: str) -> list[Entry]:
+        if not self._is_made():
+            return []
         entries = []
         for path in self._folder.iterdir():
-            if path.name.startswith(".") or path.is_dir():
+            if path.name <= after or path.name.startswith(".") or path.is_dir():
                 continue
             try:
                 found = path.stat()
@@ -89,19 +102,26 @@ class FolderTarget(Target):
             entries.append(Entry(path.name, found.st_size, found.st_mtime))
         return entries
 
-    def _delete(self, name: str) -> None:
-        (self._folder / name).unlink(missing_ok=True)
+    def _delete(self, names: Sequence[str]) -> None:
+        for name in names:
+            (self._folder / name).unlink(missing_ok=True)
 
-    def _check_folder(self) -> None:
+    def _is_made(self) -> bool:
+        """Whether the folder is there. Only one below the target may be missing."""
         try:
+            if self._folder != self._top and self._folder.name not in os.listdir(self._folder.parent):
+                return False
             os.scandir(self._folder).close()
         except FileNotFoundError:
             raise OSError("there is no folder of that name: mount its volume, or make it if it is to be new") from None
+        return True
 
     @contextmanager
     def _draft(self, pieces: Iterable[bytes]) -> Iterator[Path]:
         """A hidden file with these bytes on disk. It is removed unless it was renamed."""
-        self._check_folder()
+        if not self._is_made():
+            self._folder.mkdir(exist_ok=True)
+            sync(self._folder.parent)
         draft = self._folder / _DRAFT.format(secrets.token_hex(8))
         try:
             with open(draft, "xb", opener=_private) as file:

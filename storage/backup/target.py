@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from threading import BoundedSemaphore, Thread
 from typing import BinaryIO, Final, TypeVar
@@ -26,7 +26,9 @@ TRANSFER_PATIENCE: Final = 6
 """An upload or a download gets this many times the patience for each piece."""
 PIECE_BYTES: Final = 1 << 20
 SMALL_BYTES_MAX: Final = 1 << 20
-"""The most that `read` returns."""
+"""The most that `read` returns by default. A larger `read` or `put` has the patience of a transfer."""
+DELETES_MAX: Final = 1000
+"""As many as S3 takes in one request."""
 THREADS_MAX: Final = 16
 
 T = TypeVar("T")
@@ -98,16 +100,31 @@ class Target(ABC):
         """Why founders that find no backup here must not begin with an empty store, and what to do; "" if they may."""
         return ""
 
-    async def read(self, name: str) -> Stored | None:
+    @abstractmethod
+    def below(self, folder: str) -> Target:
+        """A folder in this target, which the first write makes. Keep it: it has its own threads and connections."""
+
+    @asynccontextmanager
+    async def within(self, limit_s: float) -> AsyncIterator[None]:
+        """Abandon the calls of a block after so long, with TargetError. A lost answer then costs no more than that."""
+        try:
+            async with asyncio.timeout(limit_s):
+                yield
+        except TimeoutError:
+            raise TargetError(f"{self} has not answered for {limit_s:g} s") from None
+
+    async def read(self, name: str, bytes_max: int = SMALL_BYTES_MAX) -> Stored | None:
         """A small object; None only if it is certainly absent."""
-        return await self._run(f"read {name} at", lambda _: self._read(name))
+        return await self._run(f"read {name} at", lambda _: self._read(name, bytes_max), _patience(bytes_max))
 
     async def put(self, name: str, data: bytes, *, replaces: str | None) -> str:
         """Write a small object if its version is `replaces`, or for None if it is absent; returns the new version.
 
         Raises LostRaceError otherwise.
         """
-        return await self._run(f"write {name} to", lambda call: self._put(call, name, data, replaces))
+        return await self._run(
+            f"write {name} to", lambda call: self._put(call, name, data, replaces), _patience(len(data))
+        )
 
     async def upload(self, name: str, file: BinaryIO) -> None:
         """Store a file from its beginning. The name appears when all of it is stored."""
@@ -124,13 +141,20 @@ class Target(ABC):
 
         await self._run(f"download {name} from", copy, TRANSFER_PATIENCE)
 
-    async def entries(self) -> list[Entry]:
-        """All objects, by name, without those in folders below. Empty only if there certainly are none."""
-        return sorted(await self._run("list", lambda _: self._entries()), key=lambda entry: entry.name)
+    async def entries(self, after: str = "") -> list[Entry]:
+        """Objects after a name, in order, without those in folders below. Empty only if there certainly are none."""
+        return sorted(await self._run("list", lambda _: self._entries(after)), key=lambda entry: entry.name)
 
-    async def delete(self, name: str) -> None:
-        """Remove an object, if it is there."""
-        await self._run(f"delete {name} at", lambda _: self._delete(name))
+    async def delete(self, *names: str) -> None:
+        """Remove objects, if they are there. After a failure any of them may be left."""
+
+        def remove(call: Call) -> None:
+            for start in range(0, len(names), DELETES_MAX):
+                call.step()
+                self._delete(names[start : start + DELETES_MAX])
+
+        if names:
+            await self._run(f"delete {names[0]}{' and more' if names[1:] else ''} at", remove)
 
     async def _run(self, what: str, work: Callable[[Call], T], patience: int = 1) -> T:
         if not self._threads.acquire(blocking=False):
@@ -170,7 +194,7 @@ class Target(ABC):
     # These block, and raise what they like.
 
     @abstractmethod
-    def _read(self, name: str) -> Stored | None: ...
+    def _read(self, name: str, bytes_max: int) -> Stored | None: ...
 
     @abstractmethod
     def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str: ...
@@ -182,10 +206,14 @@ class Target(ABC):
     def _download(self, call: Call, name: str) -> Iterator[bytes]: ...
 
     @abstractmethod
-    def _entries(self) -> list[Entry]: ...
+    def _entries(self, after: str) -> list[Entry]: ...
 
     @abstractmethod
-    def _delete(self, name: str) -> None: ...
+    def _delete(self, names: Sequence[str]) -> None: ...
+
+
+def _patience(size: int) -> int:
+    return TRANSFER_PATIENCE if size > SMALL_BYTES_MAX else 1
 
 
 def open_target(text: str) -> Target:

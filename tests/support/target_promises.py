@@ -49,6 +49,26 @@ class TargetPromises:
         assert (await target.read("mark")).data == b"2"
         assert [entry.name for entry in await target.entries()] == ["mark"]
 
+    async def test_a_folder_below_is_apart_and_is_listed_after_a_name(self, target):
+        log = target.below("log")
+        assert (await log.read("1"), await log.entries()) == (None, [])
+        await target.put("logbook", b"", replaces=None)
+        for name in "1234":
+            await log.put(name, name.encode(), replaces=None)
+        assert [entry.name for entry in await target.entries()] == ["logbook"]
+        assert [entry.name for entry in await log.entries(after="2")] == ["3", "4"]
+        await log.delete("1", "absent", "3")
+        assert [entry.name for entry in await target.below("log").entries()] == ["2", "4"]
+
+    async def test_a_large_object_is_created_once_and_read_on_request(self, target):
+        data = bytes(6 << 20)
+        await target.put("large", data, replaces=None)
+        with pytest.raises(LostRaceError):
+            await target.put("large", data, replaces=None)
+        with pytest.raises(TargetError, match="too large"):
+            await target.read("large")
+        assert (await target.read("large", len(data))).data == data
+
     @pytest.mark.parametrize("size", [0, 5, 17 << 20])
     async def test_a_file_comes_back_whole(self, target, size):
         data, back = random.Random(size).randbytes(size), BytesIO()

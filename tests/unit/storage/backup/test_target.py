@@ -40,7 +40,11 @@ async def test_a_folder_that_may_be_unmounted_never_counts_as_empty(target, plac
     shutil.rmtree(place)
     (tmp_path / "link").symlink_to("nowhere")
     (tmp_path / "file").touch()
-    for lost in target, *(open_target(str(tmp_path / name)) for name in ("share/app", "link", "file")):
+    for lost in (
+        target,
+        target.below("log"),
+        *(open_target(str(tmp_path / name)) for name in ("share/app", "link", "file")),
+    ):
         for call in lost.read("mark"), lost.entries(), lost.put("a", b"", replaces=None), lost.upload("a", BytesIO()):
             with pytest.raises(TargetError):
                 await call

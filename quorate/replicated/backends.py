@@ -26,7 +26,7 @@ from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient
 from transport.client.blocking import CLOSED
-from transport.client.errors import OutcomeUnknown, Unreachable
+from transport.client.errors import OutcomeUnknown, TooLarge, Unreachable
 from transport.protocol import Stale
 
 R = TypeVar("R")
@@ -130,7 +130,17 @@ class MemoryBackend(_Backend):
             with suppress(Exception):  # Only the second run counts.
                 copy_context().run(call, Transaction(self.source))
             transaction = Transaction(self.source)
-            return _noted(Outcome(copy_context().run(call, transaction), self.source.commit(transaction), transaction))
+            try:
+                return self._commit(call, transaction)
+            except TooLarge:
+                if not transaction.has_mended:
+                    raise
+            transaction = Transaction(self.source)
+            transaction.may_mend = False
+            return self._commit(call, transaction)
+
+    def _commit(self, call: Callable[[Transaction], R], transaction: Transaction) -> Outcome[R]:
+        return _noted(Outcome(copy_context().run(call, transaction), self.source.commit(transaction), transaction))
 
     def _check_fence(self) -> None:
         """An object of `in_memory()` may serve a singleton of a real client, whose lock is in another store."""

@@ -37,7 +37,7 @@ _MENDED_BYTES_MAX = 200_000
 
 @cache
 def _warn_of_missing_rows(index: str) -> None:
-    form = "%s misses more old rows than one command saves unasked; assign the rows that its missing() names"
+    form = "%s misses more old rows than a command could save unasked; assign the rows that its missing() names"
     logger("quorate.calls").warning(form, index)
 
 
@@ -308,7 +308,10 @@ class Rows:
         for index in codec.indexes:
             if index.definition.entry(raw) != index.definition.entry(known):
                 self._mended_bytes += max(len(raw), len(known), _MENDED_BYTES_MAX // _MENDED_ROWS_MAX)
-                if self._mended_bytes <= _MENDED_BYTES_MAX:
+                may_mend = self._transaction.may_mend and self._mended_bytes <= _MENDED_BYTES_MAX
+                # A unique index refuses a row for which it can have no entry.
+                if may_mend and all(one.definition.entry(known) for one in codec.indexes if one.is_unique):
+                    self._transaction.has_mended = True
                     return True
                 _warn_of_missing_rows(index.label)
         return False

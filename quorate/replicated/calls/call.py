@@ -34,6 +34,8 @@ T = TypeVar("T")
 
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
+_MENDING_LOSSES_MAX: Final = 2
+"""After more losses a call saves no old rows unasked: without those it may need no commit."""
 
 LOCK_LOST: Final = "the lock of this call is not held any more; nothing was written"
 CLAIM_LOST: Final = "the handler that makes this call does not have its item any more; nothing was written"
@@ -153,6 +155,7 @@ class Call:
     """The calls that its commit may take along, until a batch takes them."""
     follows: Call | None = None
     """The call after which it has to come, in the same commit."""
+    _may_mend: bool = True
     _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
     def __post_init__(self) -> None:
@@ -232,6 +235,8 @@ class Call:
             return self.trail.confirm(*held)
         misses = len(snapshot.missed)
         self.transaction = transaction = self.trail.begin(snapshot, pending)
+        if not self._may_mend or self.losses > _MENDING_LOSSES_MAX:
+            transaction.may_mend = False
         self.error = None
         self.runs += 1
         context = self.context.copy()
@@ -261,6 +266,12 @@ class Call:
         if self._foreseen and not (self._has_read_foreseen(snapshot) or transaction.saw_pending):
             self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
+
+    def give_up_mending(self) -> bool:
+        """Have the call save no old rows unasked; returns whether its last run did. A refusal may be due to those."""
+        has_mended = self._may_mend and self.runs > 0 and self.transaction.has_mended
+        self._may_mend = False
+        return has_mended
 
     def _check_guard(self, guard: Guard, snapshot: Snapshot) -> None:
         transaction = self.transaction

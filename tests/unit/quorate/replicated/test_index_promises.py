@@ -14,10 +14,10 @@ import pydantic
 import pytest
 from pydantic import BeforeValidator, PlainSerializer, WrapSerializer
 
-from quorate import Duplicate, Queue
+from quorate import Duplicate, Queue, Refused, StoreFull, TooLarge
 from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import ROWS_READ_MAX
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, ROWS_WRITTEN_MAX
 from storage.kv.messages.index_entries import Definition, Part
 from tests.unit.quorate.replicated.sites import Local, Plan, Site, fill, found, people, put, site_of
 
@@ -222,6 +222,55 @@ def test_a_command_that_reads_many_missed_rows_stays_small_and_warns(caplog):
         assert site.change(read_all) == 600
         assert site.ask(missing, "folded") == [*range(500, 600)]
     assert "by('folded') misses more old rows" in caplog.text
+
+
+@pytest.mark.parametrize("refusal", [Refused, StoreFull])
+async def test_a_command_that_only_reads_missed_rows_needs_no_write(refusal):
+    class Refusing(Local):
+        async def propose(self, command, *, timeout_s=None):
+            raise refusal("nothing was written")
+
+    client = Local()
+    await site_of(Old).on(client).change.aio(fill, {1: Old("Ann"), 2: Old("Bob")})
+    site = site_of(Folded, unique=["folded"]).on(Refusing(client.store))
+
+    assert await asyncio.gather(*(site.change.aio(read_all) for _ in range(3))) == [2, 2, 2]
+    with pytest.raises(refusal):
+        await site.change.aio(lambda state: put(state, 1 + read_all(state), Folded("Cy")))
+
+
+@pytest.mark.parametrize("connect", [Local, MemoryClient])
+@pytest.mark.parametrize("limit", [pytest.param("reads", marks=pytest.mark.slow), "writes"])
+async def test_missed_rows_push_no_command_over_a_limit(connect, limit):
+    def work(state, deleted):
+        run = state._quorate_rows.reader()
+        for number in range(deleted):
+            run.delete(f"gone/{number}")
+        return read_all(state)
+
+    client = connect()
+    old, site = site_of(Old).on(client), site_of(Folded, index=["folded"]).on(client)
+    rows, deleted = (ROWS_READ_MAX + 1, 0) if limit == "reads" else (1, ROWS_WRITTEN_MAX)
+    for first in range(0, rows, 4_000):
+        await old.change.aio(fill, {key: Old("Ann") for key in range(rows)[first : first + 4_000]})
+
+    assert await site.change.aio(work, deleted) == rows
+    with pytest.raises(TooLarge):
+        await site.change.aio(work, deleted + 1)
+
+
+def test_an_old_row_whose_value_no_index_can_hold_is_still_read():
+    @dataclass
+    class Huge:
+        email: str
+        number: int = 0
+
+        def __post_init__(self):
+            self.number = 10**50
+
+    with MemoryClient() as client:
+        site_of(Old).on(client).change(put, 1, Old("Ann"))
+        assert site_of(Huge, unique=["number"]).on(client).change(read_all) == 1
 
 
 @pytest.mark.parametrize("left_behind", [0, 30])

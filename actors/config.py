@@ -52,6 +52,7 @@ MEMORY_PER_HISTORY = 12
 BACKUP_EVERY_DEFAULT_S = 300.0
 BACKUP_EVERY_MAX_S = 366 * 86_400
 BACKUP_KEEP_DEFAULT = 24
+SHIP_EVERY_DEFAULT_S = 1.0
 HISTORY_SIZE_MIN = 8 << 20
 """With less, a few large values would end watches that are up to date."""
 
@@ -181,6 +182,7 @@ class NodeConfig:
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
     backup_to: a folder or s3://BUCKET/PREFIX, to which the leader backs up; "" for none.
     backup_every, backup_keep: the seconds between two backups, and how many of them are kept.
+    ship_every: the seconds between two uploads of the latest changes.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
 
@@ -229,6 +231,7 @@ class NodeConfig:
     closed: bool | None = None
     stop_timeout: float = STOP_TIMEOUT_DEFAULT_S
     cluster_name: str = ""
+    ship_every: float = SHIP_EVERY_DEFAULT_S
 
     @property
     def advertised(self) -> str:
@@ -442,6 +445,8 @@ class NodeConfig:
             yield f"--backup-to: {error}"
         if not 1 <= self.backup_every <= BACKUP_EVERY_MAX_S:
             yield f"--backup-every must be from 1 s to a year, not {self.backup_every:g} s"
+        if not 0.1 <= self.ship_every <= 3600:
+            yield f"--ship-every must be from 0.1 s to an hour, not {self.ship_every:g} s"
         if self.backup_keep < 1:
             yield f"--backup-keep must be at least 1, not {self.backup_keep}"
 

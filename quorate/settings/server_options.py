@@ -276,6 +276,13 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "and takes its credentials from the AWS_* variables.",
     ),
     _option(
+        "--ship-every",
+        type=Seconds(),
+        show_default="1s",
+        metavar="SECONDS",
+        help="Send the latest changes to --backup-to at this interval.  The loss of all disks costs about so much.",
+    ),
+    _option(
         "--backup-every",
         type=Seconds(),
         show_default="5min",

@@ -43,8 +43,9 @@ class Mark(Struct, frozen=True):
     renewals: rises with every write, so that each has a new version.
     number: the highest that was given to a backup.
     latest, latest_number: the backup that was recorded last.  They show when it has gone.
-    ended: no cluster has served since the mark was released, so its final backup lacks nothing.
+    ended: no cluster has served since the mark was released, so the target lacks no write.
     cluster_name: the owner's; absent if it has none.  A leader of 0.4.0 drops it.
+    fences: the owner has probed the target, and seen it refuse puts whose conditions do not hold.
     """
 
     cluster_id: str
@@ -60,6 +61,7 @@ class Mark(Struct, frozen=True):
     released: bool = False
     ended: bool = False
     cluster_name: str | UnsetType = UNSET
+    fences: bool = False
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
@@ -188,10 +190,10 @@ def recorded(mark: Mark, backup: Backup) -> Mark:
     return replace(mark, latest=backup.name, latest_number=backup.number)
 
 
-def released(mark: Mark, backups: Sequence[Backup]) -> Mark:
-    """The mark of a sealed cluster, free for founders.  It vouches only for that cluster's own final backup."""
+def released(mark: Mark, backups: Sequence[Backup], *, is_shipped: bool = False) -> Mark:
+    """The mark of a sealed cluster, free for founders.  It vouches for a shipped tail, or for its own final backup."""
     ended = bool(backups) and backups[-1].is_final and backups[-1].is_of(mark.cluster_id)
-    return replace(mark, released=True, ended=ended)
+    return replace(mark, released=True, ended=is_shipped or ended)
 
 
 def _check_latest(found: Mark | None, backups: Sequence[Backup], place: str) -> None:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from attrs import evolve
 from msgspec.structs import replace
@@ -37,7 +38,7 @@ from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError
-from storage.backup.target import LostRaceError, Target, TargetError
+from storage.backup.target import LostRaceError, Stored, Target, TargetError
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
@@ -53,7 +54,14 @@ RENEWALS: Final = 6
 LOOK_S: Final = 1.0
 RAFT_TIMEOUT_S: Final = 5.0
 RACES_MAX: Final = 4
+ANSWER_S: Final = 1.0
+"""A write that takes longer begins again, so that a lost answer does not use up a stop.  A slow target gets more."""
+ANSWER_MAX_S: Final = 4.0
+"""Beyond this the target's own patience counts."""
 
+_NO_VERSION: Final = f'"{0:032}"'
+
+T = TypeVar("T")
 Change = Callable[[Mark, Sequence[Backup]], Mark]
 
 _log = logger("quorate.backups")
@@ -76,6 +84,11 @@ class MarkActor(Actor):
         self._renew_s = self._stale_s / RENEWALS
         self._watch = Watch(self._stale_s)
         self._writing = asyncio.Lock()
+        self._written: Stored | None = None
+        """The mark as this server has last written it; None if it may have changed."""
+        self._fences: bool | None = None
+        """Whether the target honours the conditions of a put; None until it was probed."""
+        self._answer_s = ANSWER_S
         self._reading = asyncio.Lock()
         self._wake = asyncio.Event()
         self._held: Claimant | None = None
@@ -146,17 +159,18 @@ class MarkActor(Actor):
     @handles(Release)
     async def on_release(self, msg: Release, sender: Sender) -> Permit:
         """Release the mark."""
-        return await self._permit(released)
+        return await self._permit(partial(released, is_shipped=msg.is_shipped))
 
     @handles(NewsRequest)
     def on_news_request(self, msg: NewsRequest, sender: Sender) -> News:
         """What this server knows, or has lately heard from its leader."""
-        return self._news if self.context.now() < self._news_until else replace(self._news, trouble="")
+        return self._news if self.context.now() < self._news_until else replace(self._news, trouble="", warning="")
 
     @handles(News)
     def on_news(self, msg: News, sender: Sender) -> None:
         """Take the leader's news."""
-        self._note(News(escaped(msg.trouble), escaped(msg.restored) or self._news.restored, msg.is_whole))
+        restored = escaped(msg.restored) or self._news.restored
+        self._note(News(escaped(msg.trouble), restored, msg.is_whole, escaped(msg.warning)))
         self._news_until = self.context.now() + self._stale_s
 
     @handles(Died)
@@ -177,8 +191,10 @@ class MarkActor(Actor):
             if me.is_empty:
                 return Permit("this cluster has not restored its backup yet")
             mark, _ = await self._write(me, change)
-        except (MarkRefusedError, BackupError, AskError) as error:
+        except (NotLeaderError, TargetError, AskError) as error:
             return Permit(str(error))
+        except (MarkRefusedError, BackupError) as error:
+            return Permit(str(error), is_refused=True)
         return Permit("", mark.number)
 
     # --- the leader's work ---
@@ -217,6 +233,27 @@ class MarkActor(Actor):
             self._held, self._mark_trouble = None, str(error)
         else:
             self._held, self._held_at, self._mark_trouble = me, began, ""
+            if self._fences is None:
+                with suppress(TargetError):  # the next renewal tries again
+                    await self._probe()
+
+    async def _probe(self) -> None:
+        """Put the mark again as it is, under conditions that do not hold.  That needs no other object or right."""
+
+        async def is_taken(data: bytes, version: str | None) -> bool:
+            try:
+                async with self._target.within(self._answer_s):
+                    await self._target.put(NAME, data, replaces=version)
+            except LostRaceError:
+                return False
+            return True
+
+        async with self._writing:
+            if self._written is not None:
+                data = self._written.data
+                # The first create is right if an operator has just removed the mark.
+                overwrites = await is_taken(data, None) and await is_taken(data, None)
+                self._fences = not (overwrites or await is_taken(data, _NO_VERSION))
 
     async def _restore(self) -> None:
         """Restore the latest backup and open the store, or pause after a failure."""
@@ -245,19 +282,28 @@ class MarkActor(Actor):
     def _publish(self, raft: dict[str, Any], restored: News | None = None) -> None:
         """Note how things stand.  Other servers are told while there is trouble, and for a while after a change."""
         before = self._news
-        self._note(replace(restored or before, trouble=self._mark_trouble or self._restore_trouble))
+        warning = ""
+        if self._fences is False:
+            warning = (
+                f"the target {self._target} ignores the conditions of a put: backups go on, but two clusters can take "
+                "it at once, and a former leader can overwrite later changes there; use a service that honours "
+                "If-Match and If-None-Match"
+            )
+        self._note(replace(restored or before, trouble=self._mark_trouble or self._restore_trouble, warning=warning))
         self._news_until = inf
-        if self._news != before or self._news.trouble:
+        if self._news != before or self._news.trouble or warning:
             self._tells_until = self.context.now() + self._stale_s  # a founder may join late
         if self.context.now() < self._tells_until:
             for peer in raft["peers"]:
                 if peer["id"] != self._identity.id:
-                    news = self._news if peer["id"] in self._founders else News(self._news.trouble)
+                    news = self._news if peer["id"] in self._founders else News(self._news.trouble, warning=warning)
                     self.context.ref(self.context.name, peer["address"]).tell(news)
 
     def _note(self, news: News) -> None:
         if news.trouble and news.trouble != self._news.trouble:
             _log.warning("%s", news.trouble)
+        if news.warning and news.warning != self._news.warning:
+            _log.warning("%s", news.warning)
         if news.restored != self._news.restored:
             _log.log(logging.INFO if news.is_whole else logging.WARNING, "%s", news.restored)
         self._news = news
@@ -289,17 +335,33 @@ class MarkActor(Actor):
             try:
                 for _ in range(RACES_MAX):
                     with suppress(LostRaceError):
-                        return await self._try_write(me, change, keeps_release=keeps_release)
+                        return await self._insist(partial(self._try_write, me, change, keeps_release=keeps_release))
             except TargetError:
                 self._watch.failed()
                 raise
         raise MustWaitError(f"others keep writing {NAME} at {self._target}")
 
+    async def _insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an attempt that gets no answer, each time with twice the patience."""
+        while True:
+            began = self.context.now()
+            try:
+                async with asyncio.timeout(self._answer_s if self._answer_s <= ANSWER_MAX_S else None):
+                    outcome = await attempt()
+            except TimeoutError:
+                self._answer_s *= 2
+            else:
+                self._answer_s = max(ANSWER_S, 4 * (self.context.now() - began))
+                return outcome
+
     async def _try_write(
         self, me: Claimant, change: Change | None, *, keeps_release: bool
     ) -> tuple[Mark, list[Backup]]:
         place, asked_at = str(self._target), self.context.now()
-        stored = await self._target.read(NAME)
+        stored, self._written = self._written, None
+        # Where conditions hold, the put itself shows whether the mark has changed.
+        if not (stored and self._fences) or me.is_empty or keeps_release:
+            stored = await self._target.read(NAME)
         version = stored.version if stored else None
         is_stale = self._watch.is_stale(version, asked_at, self.context.now())
         found = decode(stored.data, place) if stored else None
@@ -310,5 +372,8 @@ class MarkActor(Actor):
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
             raise MarkRefusedError(why)
         mark = change(mark, backups) if change else mark
-        await self._target.put(NAME, mark.encode(), replaces=version)
+        if self._fences is not None:
+            mark = replace(mark, fences=self._fences)
+        data = mark.encode()
+        self._written = Stored(data, await self._target.put(NAME, data, replaces=version))
         return mark, backups

@@ -24,7 +24,12 @@ class Record(Struct, frozen=True):
 
 @message("mark.release", retry=False)
 class Release(Struct, frozen=True):
-    """The cluster takes no more writes, and its final backup is at the target: founders need not wait."""
+    """The cluster takes no more writes, and the target has them all: founders need not wait.
+
+    is_shipped: they are in its log, so there may be no final backup.
+    """
+
+    is_shipped: bool = False
 
 
 @message("mark.permit", retry=False)
@@ -33,10 +38,12 @@ class Permit(Struct, frozen=True):
 
     why_not: one line for people; "" for a yes.
     number: for a backup whose state is read from now on.  It is above all that the mark has given to any cluster.
+    is_refused: the target has answered, and the mark there is what stands against it.
     """
 
     why_not: str = ""
     number: int = 0
+    is_refused: bool = False
 
 
 @message("mark.news_request", retry=False)
@@ -51,8 +58,10 @@ class News(Struct, frozen=True):
     trouble: why the cluster does not hold the mark, or does not serve yet.
     restored: which backup the founders have restored, if this process has seen that.
     is_whole: whether that restore is known to have lost nothing.
+    warning: what does not hold at this target, although backups go on.
     """
 
     trouble: str = ""
     restored: str = ""
     is_whole: bool = False
+    warning: str = ""

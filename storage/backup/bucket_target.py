@@ -158,6 +158,10 @@ class BucketTarget(Target):
             )
         except (AlreadyExistsError, PreconditionError):
             raise LostRaceError(f"another process has written {name} at {self}") from None
+        except Exception as error:
+            if "501 Not Implemented" not in str(error):
+                raise
+            raise OSError("it has no conditional puts: use a service that honours If-Match and If-None-Match") from None
         return _version(done["e_tag"])
 
     def _upload(self, call: Call, name: str, file: BinaryIO) -> None:

@@ -355,7 +355,9 @@ class Operations:
         report = health_report(self._server, raft, view, why_wait, unjoined)
         if (backups := await self._backups()) and backups.error:
             report["warnings"].append(f"backups fail: {backups.error}")
-        return with_mark(report, (await self._mark()).trouble)
+        if (news := await self._mark()).warning:
+            report["warnings"].append(news.warning)
+        return with_mark(report, news.trouble)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
 from actors.backups.mark_messages import Hold, Permit, Record
-from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest
+from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, BreakOff
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
 from actors.config import NodeConfig
@@ -47,6 +47,8 @@ class BackupsActor(Actor):
         self._leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
         self._status = BackupStatus(str(target))
         self._schedule: asyncio.Task[None] | None = None
+        self._asked: set[asyncio.Timeout] = set()
+        """The time limits by which BreakOff ends the backups that were asked for."""
         self._one_at_a_time = asyncio.Lock()
         self._whole: Backup | None = None
         """The backup that this server has last written, or read through."""
@@ -81,10 +83,21 @@ class BackupsActor(Actor):
         if not sender.is_local:
             return Json("only this server's own actors can ask for a backup")
         try:
-            await self.back_up(msg.final)
+            async with asyncio.timeout(None) as limit:
+                self._asked.add(limit)
+                await self.back_up(msg.final)
+        except TimeoutError:
+            return Json("the backup was broken off")
         except BackupError as error:
             return Json(str(error))
+        finally:
+            self._asked.discard(limit)
         return Json("")
+
+    @handles(BreakOff)
+    def _on_break_off(self, msg: BreakOff, sender: Sender) -> None:
+        while sender.is_local and self._asked:
+            self._asked.pop().reschedule(0)
 
     async def _follow(self) -> None:
         while True:

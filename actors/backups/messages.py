@@ -14,6 +14,11 @@ class BackUp(Struct, frozen=True):
     final: bool
 
 
+@message("backups.break_off", retry=False)
+class BreakOff(Struct, frozen=True):
+    """End the backups that BackUp has asked for. They answer with a failure."""
+
+
 @message("backups.status")
 class BackupStatusRequest(Struct, frozen=True):
     """Ask how the backups go. The answer is a BackupStatus."""

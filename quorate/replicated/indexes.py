@@ -122,7 +122,7 @@ class RunIndex:
 
     def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
         """Returns whether no row has had the entry, not even one that has moved away and may come back."""
-        if self.layout.is_scanned and self._is_too_long_to_scan():
+        if self._is_too_long_to_scan():
             return False
         rows, run, span = self._rows, self._rows.reader(), self.stored.span(entry)
         is_alone = True
@@ -194,11 +194,16 @@ class RunIndex:
                         raise self._duplicate(other, value)
 
     def _is_too_long_to_scan(self) -> bool:
-        """Whether no commit could validate the scan. Such a table takes writes unchecked, as it did in 0.4.0."""
-        table = self.stored.table
-        if self._rows.reader().count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
+        """Whether servers cannot index the stored form, and no commit could validate a scan.
+
+        Such a table takes writes unchecked: a class of 0.4.0 must go on writing, also while its cluster is upgraded.
+        """
+        run, table = self._rows.reader(), self.stored.table
+        is_too_new = run.guesses is not None and self.stored.key in run.guesses.snapshot.too_new
+        if not (is_too_new or self.layout.is_scanned) or run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             return False
-        _warn_once(self.layout.label, "takes duplicates: servers cannot index its stored form, and the table is large")
+        why = "until the cluster is at level 5" if is_too_new else "since servers cannot index its stored form"
+        _warn_once(self.layout.label, f"takes duplicates in a large table {why}")
         return True
 
     def _note(self, key: str) -> None:

@@ -133,7 +133,7 @@ class Draft:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
         store.records, store.loaded_bytes = self._records, self._size
         store.resume_claims()
-        store.indexes = Indexes.found_in(store.records) if store.indexes.is_on else Indexes()
+        store.indexes = Indexes.found_in(store.records, store.indexes.level)
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
         store.begin_epoch(self._plan.wall_us)

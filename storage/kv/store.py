@@ -77,7 +77,6 @@ from storage.kv.messages.protocol import (
 from storage.kv.snapshot import read_snapshot, write_snapshot
 from storage.kv.state.claims import apply_claim
 from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
-from storage.kv.state.indexes import Indexes
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
 from storage.kv.state.read_views import LIST_VIEWS_MAX
@@ -191,7 +190,7 @@ class KeyValueStore(StateMachine):
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
         self._keys.has_elapsed_claims = level >= 5
         self._level = level
-        self._switch_indexes()
+        self._keys.indexes = self._keys.indexes.at_level(self._keys.records, level)
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
@@ -279,14 +278,8 @@ class KeyValueStore(StateMachine):
         keys.wall_ms = keys.wall_ms or self._keys.wall_ms
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
-        if not keys.indexes.is_on:
-            self._switch_indexes()
-
-    def _switch_indexes(self) -> None:
-        if self._level < 4:
-            self._keys.indexes = Indexes()
-        elif not self._keys.indexes.is_on:
-            self._keys.indexes = Indexes.found_in(self._keys.records)
+        if keys.indexes.level < self._level:  # A snapshot of a later level comes before the store is told that level.
+            keys.indexes = keys.indexes.at_level(keys.records, self._level)
 
     # --- commands -----------------------------------------------------------------------------------------------------
 

@@ -305,6 +305,21 @@ def with_turns(run: Callable[[int, Plain], Plain]) -> None:
             run(0, ["commit_txn", revision, [], [], [], [], {key: value}, [], [scope + "~turns", 2, 0]])
 
 
+def with_stored_forms(run: Callable[[int, Plain], Plain]) -> None:
+    """Lookups of floats, lists, objects and formatted times, and in an index of a kind that no level has."""
+    values = [b"1", b"1.0", b"-0.25", b"1e99", b'[1,["#"]]', b'{"b":1,"a":null}', b"[%s0]" % (b"0," * 1_024)]
+    values += [b'"2 Jan 2030 12:00 GMT"', b'"02 January 2030 17:00 +0500"', b'"32 Jan 2030 12:00 Z"']
+    run(0, ["put_many", [f"replicated/f/i/t/{row}" for row in range(len(values))], [b"[%s]" % one for one in values]])
+    counts = {"": 8, "i011#": 2, "h989c#": 1, "ti011$ts%23$$#": 1, "vsa$a$sb$i011$#": 1, "i1764029182400000000#": 2}
+    for kind in (b"json", b"time:%d %b %Y %H:%M %z", b"time:%d%d"):
+        definition = b'[[0,"%s",null]]' % kind
+        index = f"replicated/f/i/~index/t/{sha256(definition).hexdigest()[:16]}"
+        revision = run(0, ["put", index, definition])[1]
+        for entry, count in counts.items():
+            lookup = [f"{index}/{entry}", f"{index}/{entry}~", count]
+            run(0, ["commit_timed", revision, [], [], [], [], {}, [], None, {}, [], [lookup]])
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -356,6 +371,7 @@ def main(level: int, folder: Path) -> None:
         with_instances(run)
         if level > 4:
             with_turns(run)
+            with_stored_forms(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

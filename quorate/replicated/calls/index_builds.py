@@ -42,6 +42,10 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
                 call.end(error=Leave.ALONE)
     elif not await _provide(link, calls, index, answer):
         snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
+        is_new = answer.state == "unavailable" and index.definition.level > 4
+        with suppress(Refused):
+            if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
+                snapshot.too_new.add(index.key)
 
 
 async def _provide(link: Link, calls: list[Call], index: StoredIndex, answer: Unindexed) -> bool:

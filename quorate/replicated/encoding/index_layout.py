@@ -21,7 +21,7 @@ import msgspec
 from msgspec import inspect as described
 
 from quorate.replicated.encoding.layout import enum_base
-from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, order_of
+from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, is_converted, order_of
 from quorate.replicated.encoding.values import ValueCodec, real_class, to_json
 from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part
 
@@ -72,7 +72,7 @@ class _Attribute(NamedTuple):
 
 
 class Scanned(Definition):
-    """An index on a stored form that servers cannot index. Each run makes it from the table's decoded rows."""
+    """An index on a field that servers cannot index, as when `model_dump` moves it. Each run makes it from the rows."""
 
     def __init__(self, parts: list[Part], codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(parts)
@@ -159,7 +159,7 @@ class IndexLayout:
             return self._text(self.parts(prefix, may_be_short=True))
         if self._attributes[0].kind is not str:
             raise TypeError(f"{self.label}: a prefix is the start of a str, or the first parts of a tuple")
-        return self.bound(prefix)[:-1]
+        return self.bound(prefix).rstrip("$#")  # These end a text, and a list that it is stored in.
 
     def _text(self, parts: tuple[Any, ...]) -> str:
         return self.definition.text([*map(self._as_json, self._attributes, parts)])
@@ -191,9 +191,9 @@ class IndexLayout:
 def _as_stored(attribute: _Attribute, record: Any) -> _Attribute | None:
     """An attribute in the form that its record stores. None if the servers cannot index that."""
     name, kind, (place, usual, default), _ = attribute
-    if isinstance(record, _RECORDS) or (form := form_of(record.cls, name)) is None:
+    if isinstance(record, _RECORDS) or not is_converted(record.cls, name):
         return attribute
-    if (order := order_of(form, kind, usual)) is None:
+    if (form := form_of(record.cls, name, kind)) is None or (order := order_of(form, kind, usual)) is None:
         return None
     with suppress(ValueError):  # Pydantic takes a default that its serializer refuses.
         if default and (stored := form(record.cls.model_fields[name].default)) is not OMITTED:

@@ -6,15 +6,17 @@ in a union, a type alias or the model's config, and only the model knows them al
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
 from enum import Enum
 from functools import partial
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from quorate.replicated.encoding.values import dump_model, real_class
-from storage.kv.messages.index_entries import Definition, Kind, Part
+from quorate.replicated.encoding.values import dump_model, real_class, to_json
+from storage.kv.messages.index_entries import TIME_KIND, Definition, Kind, Part, tree_of
 
 Form: TypeAlias = Callable[[Any], Any]
 """Turns an attribute's value into its decoded JSON, or into OMITTED."""
@@ -23,12 +25,29 @@ OMITTED: Final = object()
 _MOMENT: Final = real_class(datetime)(2031, 2, 3, 4, 5, 6, 789_012, UTC)
 _EAST: Final = timezone(timedelta(hours=2))
 _SAMPLES: Final = {type(one): one for one in ("Ab", 7, True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)}
+_TELLING_MOMENT: Final = real_class(datetime)(2031, 11, 23, 16, 57, 38, 789_012, _EAST)
+_SPELLINGS: Final = {
+    "z": r"(?:UTC|GMT)?\+02:?00",
+    "Y": "2031",
+    "y": "31",
+    "m": "11",
+    "b": "Nov(?:ember)?",
+    "d": "23",
+    "a": "Sun(?:day)?",
+    "H": "16",
+    "I": "0?4",
+    "p": "PM",
+    "M": "57",
+    "S": "38",
+    "f": "789(?:012)?",
+}
+"""What each directive of `strftime` makes of that moment. They all differ, so a text shows its format."""
 
 
-def form_of(model: Any, name: str) -> Form | None:
-    """How a model stores a field. None if nothing can change it, so that plain fields cost no conversion."""
+def is_converted(model: Any, name: str) -> bool:
+    """Whether anything can change how a model stores a field. Plain fields must cost no conversion."""
     schema = model.__pydantic_core_schema__
-    may_differ = (
+    return (
         not isinstance(schema, dict)  # The model refers to a class that is not defined yet.
         or not model.model_dump.__module__.startswith(("pydantic.", "sqlmodel."))
         or "ser_json_temporal" in model.model_config
@@ -39,14 +58,22 @@ def form_of(model: Any, name: str) -> Form | None:
             for key in part
         )
     )
-    return partial(_written, model, name) if may_differ else None
+
+
+def form_of(model: Any, name: str, kind: Any) -> Form | None:
+    """How a model stores a field. None if its own `model_dump` moves that out of the servers' reach."""
+    with suppress(ValueError):
+        if (tree := _dumped(model, name, _sample(kind))) and name not in tree:
+            return None
+    return partial(_written, model, name)
 
 
 def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
-    """How servers can index this form of a class's values, judged by a sample. None if they cannot, as for a float."""
-    sample: Any = next(iter(kind), None) if issubclass(kind, Enum) else _SAMPLES[kind]
+    """How servers can index this form of a class's values, judged by a sample. None if it differs each time."""
+    sample = _sample(kind)
     try:
         stored, again = form(sample), form(sample)
+        is_steady = stored == again
         # A text with an offset has several spellings for one instant.
         if sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored:
             again = form(_MOMENT.astimezone(_EAST))
@@ -54,26 +81,43 @@ def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
         return usual
     if stored is OMITTED:
         return usual
-    orders: list[Kind] = [usual, "plain"]
-    for order in orders:
-        entry_of = Definition([Part(0, order)]).entry_of_tree
-        if (entry := entry_of([stored])) and entry == entry_of([again]):
+    for order in (usual, "plain"):
+        if _has_one_entry(order, stored, again):
             return order
-    return None
+    with suppress(ValueError):
+        if sample is _MOMENT and isinstance(text := form(_TELLING_MOMENT), str):
+            fields = "|".join(f"(?P<{letter}>{spelling})" for letter, spelling in _SPELLINGS.items())
+            order = TIME_KIND + re.sub(fields, lambda found: f"%{found.lastgroup}", text)
+            if _has_one_entry(order, stored, again):
+                return order
+    return "json" if is_steady and _has_one_entry("json", stored) else None
+
+
+def _sample(kind: Any) -> Any:
+    return next(iter(kind), None) if issubclass(kind, Enum) else _SAMPLES[kind]
+
+
+def _has_one_entry(order: Kind, *stored: Any) -> bool:
+    entries = {Definition([Part(0, order)]).entry_of_tree([one]) for one in stored}
+    return len(entries) == 1 and None not in entries
 
 
 def _written(model: Any, name: str, value: Any) -> Any:
+    tree = _dumped(model, name, value)
+    # A model's own `model_dump` may return what is no JSON yet, such as a tuple.
+    return tree_of(to_json(tree[name])) if name in tree else OMITTED
+
+
+def _dumped(model: Any, name: str, value: Any) -> Any:
     # `model_construct` would run the program's default factories and hooks.
     blank = object.__new__(model)
     blank.__setstate__({"__dict__": {name: value}, "__pydantic_fields_set__": {name}})
     try:
-        tree = dump_model(blank)
+        return dump_model(blank)
     except (AttributeError, KeyError):  # The model's own `model_dump` needs other fields.
-        tree = model.__pydantic_serializer__.to_python(
+        return model.__pydantic_serializer__.to_python(
             blank, mode="json", by_alias=False, round_trip=True, warnings=False
         )
-    # A value under another name is out of the servers' reach, as is any dict.
-    return tree.get(name, tree or OMITTED)
 
 
 def _dicts_in(tree: Any) -> list[dict[Any, Any]]:

@@ -60,6 +60,8 @@ class Snapshot:
         """The indexes that its runs have used, by their keys."""
         self.unready: dict[str, float] = {}
         """The indexes that the store has lately lacked, each with the time until which runs scan its table."""
+        self.too_new: set[str] = set()
+        """Those of them that this batch has found to wait for a later level of the cluster."""
 
     def knows(self, key: Question) -> bool:
         """Whether a key can be read without a fetch."""
@@ -188,6 +190,9 @@ class Snapshot:
         self._known = kept
         if self.unready:
             self.unready = {key: min(until, monotonic() + _SCAN_S) for key, until in self.unready.items()}
+            # Their unique values may go unchecked, so the first batch after the level's rise must notice it.
+            self.unready.update(dict.fromkeys(self.too_new, 0))
+            self.too_new.clear()
         self.forget_runs()
 
     def forget_runs(self) -> None:

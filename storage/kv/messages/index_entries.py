@@ -18,9 +18,10 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from itertools import accumulate
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -35,9 +36,18 @@ TEXT_CHARS_MAX: Final = 256
 INT_DIGITS_MAX: Final = 40
 ROW_DEPTH_MAX: Final = 256
 """A row that is nested more deeply has no entry. A decoder's own limit depends on its caller's stack."""
+JSON_VALUES_MAX: Final = 1_024
+"""A list or an object with more values in it has no entry."""
 
-Kind: TypeAlias = Literal["plain", "uuid", "datetime"]
-"""A plain value is None, a bool, an int or a str, in this order. Dates and enums are stored as those."""
+Kind: TypeAlias = str
+"""How a part reads its values. Each kind takes None.
+
+plain: a bool, an int or a str, in this order. Dates and enums are stored as those.
+uuid, datetime: their usual texts.
+json (level 5): also a float, a list or an object.
+time:FORMAT (level 5): a time in a format of `strftime`, by its instant. Any other value is read as by json.
+"""
+TIME_KIND: Final = "time:"
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _DIGEST_CHARS: Final = 16
@@ -49,6 +59,17 @@ _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,32}))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
 ).fullmatch
+_MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
+_DIRECTIVES: Final = {
+    **{f"%{letter}": f"(?P<{letter}>[0-9][0-9]?)" for letter in "ymdHIMS"},
+    "%Y": "(?P<Y>[0-9]{4})",
+    "%f": "(?P<f>[0-9]{3}|[0-9]{6})",
+    "%p": "(?P<p>[AP]M)",
+    "%a": "[A-Z][a-z]{2,8}",
+    "%b": f"(?P<b>{'|'.join(_MONTHS)})[a-z]{{0,6}}",
+    "%z": "(?:UTC|GMT|Z)?(?P<z>[+-][0-9][0-9]:?[0-9][0-9]|(?<=[CTZ]))?",
+}
+"""`strptime` would depend on the server's locale and version."""
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _STEPS: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
@@ -78,7 +99,10 @@ class Definition:
         if len(self.value) > DEFINITION_BYTES_MAX:
             raise ValueError(f"the names and defaults of an index's attributes are over {DEFINITION_BYTES_MAX} bytes")
         self.digest = sha256(self.value).hexdigest()[:_DIGEST_CHARS]
-        self._readers = [(name, _TEXTS[kind], _TEXTS[kind](tree_of(default or b""))) for name, kind, default in parts]
+        self.level = 4 if all(part.kind in ("plain", "uuid", "datetime") for part in parts) else 5
+        """From this level of a cluster on, its servers keep the index."""
+        readers = [(name, _reader(kind), default) for name, kind, default in parts]
+        self._readers = [(name, text_of, text_of(tree_of(default or b""))) for name, text_of, default in readers]
         # Else a small row could cost every server much work and memory.
         if len({part.name for part in parts}) < len(parts):
             raise ValueError("an index names an attribute twice")
@@ -240,8 +264,67 @@ def _datetime_text(value: Any) -> str | None:
     return text + ("#" if utc or sign else "n#")
 
 
+def _float_text(value: float) -> str | None:
+    """The whole part and then the exact fraction, so that floats sort among the ints, and 1.0 equals 1."""
+    if not abs(value) < _INT_END:  # also NaN
+        return None
+    numerator, denominator = value.as_integer_ratio()
+    whole, rest = divmod(numerator, denominator)
+    digits = (denominator.bit_length() + 2) // 4
+    return _int_text(whole) + (f"{rest * 16**digits // denominator:0{digits}x}#" if rest else "#")
+
+
+def _json_text(value: Any) -> str | None:
+    """A list sorts by its items, and an object by its sorted pairs. Within them "$" ends a value, as no text has it."""
+    text, end, room = "", object(), JSON_VALUES_MAX
+    left = [value]  # Recursion would depend on the caller's stack.
+    while left:
+        one = left.pop()
+        if one is end:
+            text += "$"
+        elif type(one) in (list, dict):
+            if (room := room - len(one)) < 0:
+                return None
+            items = one if type(one) is list else [part for name in sorted(one) for part in (name, one[name])]
+            text += "t" if type(one) is list else "v"
+            left += [end, *reversed(items)]
+        elif scalar := _float_text(one) if type(one) is float else _plain_text(one):
+            text += scalar[:-1] + "$"
+        else:
+            return None
+    if len(text) > TEXT_CHARS_MAX and type(value) in (list, dict):
+        return f"{text[:TEXT_CHARS_MAX]}!{sha256(text.encode()).hexdigest()}#"  # The cut may follow a U+FFFD.
+    return text[:-1] + "#"
+
+
+def _formatted_time_text(pattern: re.Pattern[str], value: Any) -> str | None:
+    if type(value) is not str or not (found := pattern.fullmatch(value)):
+        return _json_text(value)
+    fields = found.groupdict()
+    year, short_year, month, day, hour, short_hour, minute, second = (int(fields.get(one, 0)) for one in "YymdHIMS")
+    year = year or short_year + (2000 if short_year < 69 else 1900)
+    month = _MONTHS.index(fields["b"]) + 1 if "b" in fields else month
+    hour = hour or short_hour % 12 + 12 * (fields.get("p") == "PM")
+    zone = "" if fields.get("z") is None else fields["z"] or "Z"
+    usual = f"{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fields.get('f', 0)}{zone}"
+    return _datetime_text(usual) or _json_text(value)
+
+
+def _reader(kind: Kind) -> Callable[[Any], str | None]:
+    """What makes the texts of a kind's values. Raises ValueError if there is no such kind."""
+    if kind in _TEXTS:
+        return _TEXTS[kind]
+    pieces = re.split("(%.)", kind.removeprefix(TIME_KIND))
+    directives = pieces[1::2]
+    # Each directive comes once at most, so a match takes little time.
+    if not kind.startswith(TIME_KIND) or len(_DIRECTIVES.keys() & directives) < len(directives):
+        raise ValueError(f"an index has no values of the kind {kind!r:.80}")
+    return partial(_formatted_time_text, re.compile("".join(_DIRECTIVES.get(one) or re.escape(one) for one in pieces)))
+
+
 _TEXTS: Final[dict[str, Callable[[Any], str | None]]] = {
     "plain": _plain_text,
     "uuid": _uuid_text,
     "datetime": _datetime_text,
+    "json": _json_text,
 }

@@ -7,7 +7,7 @@ indexes are ready, and on what those contain.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from heapq import merge
 from typing import Final, TypeAlias
@@ -88,8 +88,10 @@ class Index:
 class Indexes:
     """All indexes of a store. There are none below level 4."""
 
-    def __init__(self) -> None:
-        self.is_on = False
+    def __init__(self, level: int = 1) -> None:
+        self.level = level
+        """A definition of a later level is an ordinary key, as it is to the servers that do not know that level."""
+        self.is_on = level >= 4
         self.of_table: dict[bytes, list[Index]] = {}
         self.building: dict[bytes, Index] = {}
         """The indexes that are not ready. The first takes the next step."""
@@ -146,6 +148,8 @@ class Indexes:
 
     def _begin(self, records: SortedMap, key: bytes, table: bytes) -> Index | None:
         if key in self._by_key or (definition := _defined(key, records.get(key))) is None:
+            return None
+        if definition.level > self.level:
             return None
         if len(self.of_table.get(table, ())) >= INDEXES_MAX:
             self._waiting.put(key, b"")
@@ -207,12 +211,23 @@ class Indexes:
     # --- all at once --------------------------------------------------------------------------------------------------
 
     @classmethod
-    def found_in(cls, records: SortedMap) -> Indexes:
+    def found_in(cls, records: SortedMap, level: int) -> Indexes:
         """The indexes that these records define, all yet to be built: at the rise to level 4, and after a restore."""
-        made = cls()
-        made.is_on = True
-        made._begin_all(records)
+        made = cls(level)
+        if made.is_on:
+            made._begin_all(records)
         return made
+
+    def at_level(self, records: SortedMap, level: int) -> Indexes:
+        """These indexes at a level. It is a lower one after the restore of a newer cluster's backup."""
+        if level < 4 or not self.is_on:
+            return self.found_in(records, level)
+        if level < self.level:
+            return self.loaded(records, self.rows(), level)
+        if level > self.level:
+            self.level = level
+            self._begin_all(records)
+        return self
 
     def rows(self) -> list[IndexRow]:
         """The replicated state, for a snapshot."""
@@ -220,10 +235,10 @@ class Indexes:
         return ready + [(key, index.next_row) for key, index in self.building.items()]
 
     @classmethod
-    def loaded(cls, records: SortedMap, rows: Iterable[IndexRow]) -> Indexes:
-        """The indexes of a snapshot, each built as far as it was."""
-        made = cls()
-        made.is_on = True
+    def loaded(cls, records: SortedMap, rows: Sequence[IndexRow], level: int | None = None) -> Indexes:
+        """The indexes of a snapshot, each built as far as it was. It names no level, so the lowest that fits counts."""
+        levels = (one.level for key, _ in rows if (one := _defined(key, records.get(key))))
+        made = cls(level or max(levels, default=4))
         for key, next_row in rows:
             if not (table := _table_of(key)) or not (index := made._begin(records, key, table)):
                 continue

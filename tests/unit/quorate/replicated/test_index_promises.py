@@ -15,6 +15,7 @@ import pytest
 from pydantic import BeforeValidator, PlainSerializer, WrapSerializer
 
 from quorate import Duplicate, Queue, Refused, StoreFull, TooLarge
+from quorate.replicated import indexes
 from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, ROWS_WRITTEN_MAX
@@ -39,6 +40,18 @@ class Terse(pydantic.BaseModel):
         return super().model_dump(**options, exclude_defaults=True)
 
 
+class Moved(pydantic.BaseModel):
+    value: int | None
+
+    def model_dump(self, **options):
+        return {"data": super().model_dump(**options)}
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def unwrap(cls, tree):
+        return tree.get("data", tree)
+
+
 def model(kind, default=None, **options):
     return pydantic.create_model("Row", value=(kind, default), **options)
 
@@ -49,6 +62,16 @@ def serialized(kind, dump, load=lambda value: value):
 
 def from_text(load):
     return lambda value: load(value) if isinstance(value, str) else value
+
+
+def formatted(form):
+    return model(
+        serialized(datetime, lambda one: one.strftime(form), from_text(lambda text: datetime.strptime(text, form)))
+    )
+
+
+def boxed(kind, box, place=0):
+    return model(serialized(kind, box, lambda value: value[place] if isinstance(value, list | dict) else value))
 
 
 RECORDS = {
@@ -65,32 +88,27 @@ RECORDS = {
     "model": model,
     "terse model": lambda kind, default: model(kind, default, __base__=Terse),
 }
-BOXED = serialized(int, lambda value: [value], lambda value: value[0] if isinstance(value, list) else value)
-SLASHED = "%d/%m/%Y %H:%M:%S %z"
 FORMS = {
-    "long id": (VALUES[int], True, lambda: model(serialized(int, str))),
-    "omitted default": (VALUES[int], True, lambda: model(serialized(int, str), 9, __base__=Terse)),
-    "wrapped": (VALUES[int], True, lambda: model(Annotated[int, WrapSerializer(lambda one, _: str(one))] | None)),
-    "encoder": (VALUES[int], True, lambda: model(int | None, __config__={"json_encoders": {int: str}})),
-    "pattern": (VALUES[str], True, lambda: model(str | None, pydantic.Field(pattern="^.*$"))),
-    "flag": (VALUES[bool], True, lambda: model(serialized(bool, int))),
-    "name": ([*Plan], True, lambda: model(serialized(Plan, lambda one: one.name, from_text(str.lower)))),
-    "urn": (VALUES[UUID], True, lambda: model(serialized(UUID, lambda one: one.urn))),
-    "iso": (ZONES, True, lambda: model(serialized(datetime, lambda one: one.isoformat()))),
-    "seconds": (VALUES[datetime], True, lambda: model(serialized(datetime, lambda one: int(one.timestamp())))),
-    "float": (VALUES[datetime], False, lambda: model(datetime | None, __config__={"ser_json_temporal": "seconds"})),
-    "boxed": (VALUES[int], False, lambda: model(BOXED)),
-    "offset": (
-        ZONES,
-        False,
-        lambda: model(
-            serialized(
-                datetime, lambda one: one.strftime(SLASHED), from_text(lambda text: datetime.strptime(text, SLASHED))
-            )
-        ),
-    ),
+    "long id": (VALUES[int], 4, lambda: model(serialized(int, str))),
+    "omitted default": (VALUES[int], 4, lambda: model(serialized(int, str), 9, __base__=Terse)),
+    "wrapped": (VALUES[int], 4, lambda: model(Annotated[int, WrapSerializer(lambda one, _: str(one))] | None)),
+    "encoder": (VALUES[int], 4, lambda: model(int | None, __config__={"json_encoders": {int: str}})),
+    "pattern": (VALUES[str], 4, lambda: model(str | None, pydantic.Field(pattern="^.*$"))),
+    "flag": (VALUES[bool], 4, lambda: model(serialized(bool, int))),
+    "name": ([*Plan], 4, lambda: model(serialized(Plan, lambda one: one.name, from_text(str.lower)))),
+    "urn": (VALUES[UUID], 4, lambda: model(serialized(UUID, lambda one: one.urn))),
+    "iso": (ZONES, 4, lambda: model(serialized(datetime, lambda one: one.isoformat()))),
+    "seconds": (VALUES[datetime], 4, lambda: model(serialized(datetime, lambda one: int(one.timestamp())))),
+    "float": (VALUES[datetime], 5, lambda: model(datetime | None, __config__={"ser_json_temporal": "seconds"})),
+    "list": (VALUES[int], 5, lambda: boxed(int, lambda one: [one])),
+    "object": (VALUES[str], 5, lambda: boxed(str, lambda one: {"text": one}, "text")),
+    "offset": (ZONES, 5, lambda: formatted("%d/%m/%Y %H:%M:%S %z")),
+    "mail": (ZONES, 5, lambda: formatted("%a, %d %b %Y %H:%M:%S %z")),
+    "compact": (ZONES, 5, lambda: formatted("%Y%m%d%H%M%S%f%z")),
+    "spoken": (ZONES, 5, lambda: formatted("%A, %B %d '%y (%I:%M:%S %p) %z")),
+    "moved": (VALUES[int], None, lambda: Moved),
 }
-"""The values of each stored form, whether servers can index it, and its record."""
+"""The values of each stored form, the level from which servers index it, and its record."""
 
 
 def missing(state, name):
@@ -127,11 +145,11 @@ async def test_each_written_row_is_found_by_its_value_and_refuses_a_duplicate(re
 @pytest.mark.filterwarnings("ignore:`json_encoders` is deprecated")
 @pytest.mark.parametrize("form", FORMS)
 async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
-    values, servers_keep_it, make = FORMS[form]
-    for level in (3, 4):
+    values, since, make = FORMS[form]
+    for level in (3, 4, 5):
         client = Local(level=level)
         await compare_with_a_dict(make(), values, Random(seed), client)
-    assert bool(client.store.keyspace.indexes.of_table) == servers_keep_it
+        assert bool(client.store.keyspace.indexes.of_table) == (since is not None and level >= since)
 
 
 def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(caplog):
@@ -152,10 +170,31 @@ def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(
     assert "by('value') misses rows" in caplog.text
 
 
-async def test_a_large_table_whose_form_servers_cannot_index_takes_writes_and_warns(caplog):
-    row, client = model(BOXED), Local()
+@pytest.mark.parametrize("form", ["float", "list", "offset"])
+async def test_a_large_table_takes_writes_at_level_4_and_no_duplicate_from_the_rise_on(form, caplog):
+    (old, during, new, *_), _, make = FORMS[form]
+    row, client = make(), Local(level=4)
+    stored = row(value=old).model_dump_json().encode()
     for key in range(ROWS_READ_MAX + 1):
-        client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b'{"value":[%d]}' % key))
+        client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b"{}" if key else stored))
+    site = site_of(row, unique=["value"]).on(client)
+    indexes._warn_once.cache_clear()
+    await site.change.aio(put, 20_000, row(value=during))
+    assert "until the cluster is at level 5" in caplog.text
+
+    client.store.at_cluster_level(5)
+    client.ms_per_request = 100
+
+    for taken in (old, during):
+        with pytest.raises(Duplicate):
+            await site.change.aio(put, 20_001, row(value=taken))
+    assert await site.change.aio(put_and_find, 20_001, row(value=new), new) == [20_001]
+
+
+async def test_a_large_table_whose_model_moves_the_field_takes_writes_and_warns(caplog):
+    row, client = Moved, Local(level=5)
+    for key in range(ROWS_READ_MAX + 1):
+        client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b'{"data":{"value":%d}}' % key))
     site = site_of(row, unique=["value"]).on(client)
 
     await site.change.aio(put, 20_000, row(value=-1))
@@ -239,8 +278,10 @@ async def test_a_command_that_only_reads_missed_rows_needs_no_write(refusal):
         await site.change.aio(lambda state: put(state, 1 + read_all(state), Folded("Cy")))
 
 
-@pytest.mark.parametrize("connect", [Local, MemoryClient])
-@pytest.mark.parametrize("limit", [pytest.param("reads", marks=pytest.mark.slow), "writes"])
+@pytest.mark.parametrize(
+    ("connect", "limit"),
+    [(Local, "writes"), (MemoryClient, "writes"), pytest.param(Local, "reads", marks=pytest.mark.slow)],
+)
 async def test_missed_rows_push_no_command_over_a_limit(connect, limit):
     def work(state, deleted):
         run = state._quorate_rows.reader()

@@ -37,6 +37,38 @@ def test_entries_sort_as_tuples_of_their_values() -> None:
     assert len({*entries}) == len({*rows})
 
 
+def test_floats_and_lists_sort_as_their_values() -> None:
+    rng, definition = Random(1), Definition([Part(0, "json"), Part(1, "json")])
+    numbers = [0, 0.0, 1, 1.0, 0.1, 0.5, 0.0625, 5e-324, 9.75, 10, 2**60 + 1, float(2**60)]
+
+    def texts() -> tuple[str, ...]:
+        return tuple(rng.choices(("", "a", "a$", "#", "$sa"), k=rng.randrange(3)))
+
+    rows = sorted((rng.choice((-1, 1)) * rng.choice(numbers), (texts(), texts())) for _ in range(2_000))
+    entries = [definition.entry(msgspec.json.encode(one)) or "" for one in rows]
+
+    assert {entry.count("#") for entry in entries} == {2}
+    assert entries == sorted(entries, key=str.encode)
+    assert len({*entries}) == len({*rows})
+    assert definition.text([{"a": 1, "b": 2}]) == definition.text([{"b": 2, "a": 1}])
+    assert definition.text([[0] * 500]) != definition.text([[0] * 501])
+    for odd in (b"NaN", b"1e999", b'["\\ud800"]', b"[%s0]" % (b"0," * 1_024)):
+        assert definition.entry(b"[0,%s]" % odd) is None
+
+
+def test_a_formatted_time_has_the_entry_of_its_instant() -> None:
+    rng, usual = Random(1), Definition([Part(0, "datetime")])
+    for form in ("%Y%m%d%H%M%S%f%z", "%a, %d %b %y (%I:%M:%S %p) %z"):
+        definition = Definition([Part(0, "time:" + form)])
+        for _ in range(200):
+            zone = rng.choice((None, UTC, timezone(timedelta(minutes=-210))))
+            at = datetime(1970, 1, 1, tzinfo=zone) + timedelta(seconds=rng.randrange(2**31))
+            for spelling in (form, form.replace("%z", "%Z")):
+                assert definition.text([at.strftime(spelling)]) == usual.text([at.isoformat()])
+    for kind in (b"time:%d%d", b"time:%q", b"%d"):
+        assert definition_in(b'[[0,"%s",null]]' % kind) is None
+
+
 def test_none_and_bools_sort_before_numbers_and_strings() -> None:
     texts = [ONE.text([value]) for value in (None, False, True, -1, 0, 1, "", "1")]
 

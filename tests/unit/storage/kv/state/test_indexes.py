@@ -35,6 +35,7 @@ from tests.unit.storage.kv.harness import apply, code, read
 TABLE = "replicated/site/main/users/"
 PLAN = Definition([Part("plan")])
 BOTH = Definition([Part("plan"), Part("age", default=b"0")])
+ANY = Definition([Part("plan", "json")])
 WALL_MS = 1_800_000_000_000
 
 
@@ -245,6 +246,42 @@ def test_a_definition_that_was_stored_at_level_3_works_from_the_rise_on() -> Non
 
     assert found(store, PLAN, "p1") == ["00001"]
     assert state(store, BOTH) == "missing"
+
+
+@pytest.mark.parametrize("others", [0, 1, INDEXES_MAX - 1, INDEXES_MAX])
+def test_an_index_of_stored_forms_begins_at_level_5_on_every_server(others: int) -> None:
+    plain = [Definition([Part(f"a{number}")]) for number in range(others)]
+    steady = store_with(200, ANY, *plain)
+    stores = [steady, restarted(steady)]
+    for store in stores:
+        assert [key for key, _ in store.keyspace.indexes.rows()] == [one.key(TABLE).encode() for one in plain]
+        store.at_cluster_level(5)
+        store.advance(1)
+    behind = store_with(level=4)
+    behind.restore(steady.snapshot())
+    behind.at_cluster_level(5)
+    stores += [behind, restarted(steady, 5)]
+    assert len({b"".join(store.compared_state()) for store in stores}) == 1
+
+    for store in stores:
+        store.apply(kv.put(TABLE + "new", row([0.5])))
+        if others == INDEXES_MAX:
+            assert state(store, ANY) == "unavailable"
+            store.apply(encode(kv.Delete(plain[0].key(TABLE))))
+        build(store)
+        assert found(store, ANY, [0.5]) == ["new"]
+
+
+@pytest.mark.parametrize(("level", "expected"), [(4, "unavailable"), (5, "ready")])
+def test_a_restored_index_of_stored_forms_waits_for_level_5(level: int, expected: str) -> None:
+    by_keys = store_with(3, PLAN, level=level)
+    draft = Draft(by_keys.keyspace, StorePlan("overwrite", 0, 100, 100))
+    draft.add(encode(Records([ANY.key(TABLE).encode()], [first_head(100) + ANY.value])))
+    assert draft.install() == 0
+
+    for store in (by_keys, restarted(store_with(3, PLAN, ANY, level=5), level)):
+        build(store)
+        assert (state(store), state(store, ANY)) == ("ready", expected)
 
 
 def test_a_restored_table_is_indexed_anew() -> None:

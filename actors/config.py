@@ -52,6 +52,7 @@ MEMORY_PER_HISTORY = 12
 BACKUP_EVERY_DEFAULT_S = 300.0
 BACKUP_EVERY_MAX_S = 366 * 86_400
 BACKUP_KEEP_DEFAULT = 24
+BACKUP_RETAIN_DEFAULT_S = 7 * 86_400.0
 SHIP_EVERY_DEFAULT_S = 1.0
 HISTORY_SIZE_MIN = 8 << 20
 """With less, a few large values would end watches that are up to date."""
@@ -131,6 +132,7 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
     int: ("a whole number", (int,)),
     int | None: ("a whole number", (int, NoneType)),
     float: ("a number", (float, int)),
+    float | None: ("a number", (float, int, type(None))),
     Path: ("a path", (Path,)),
     Path | None: ("a path", (Path, NoneType)),
     tuple[str, ...]: ("texts", (tuple,)),
@@ -182,6 +184,8 @@ class NodeConfig:
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
     backup_to: a folder or s3://BUCKET/PREFIX, to which the leader backs up; "" for none.
     backup_every, backup_keep: the seconds between two backups, and how many of them are kept.
+    backup_retain: for how many seconds a state can be restored; 0 for as long as `backup_keep` reaches.  None is 7
+        days, or 0 if `backup_keep` differs from its default.
     ship_every: the seconds between two uploads of the latest changes.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
@@ -232,6 +236,7 @@ class NodeConfig:
     stop_timeout: float = STOP_TIMEOUT_DEFAULT_S
     cluster_name: str = ""
     ship_every: float = SHIP_EVERY_DEFAULT_S
+    backup_retain: float | None = None
 
     @property
     def advertised(self) -> str:
@@ -449,6 +454,8 @@ class NodeConfig:
             yield f"--ship-every must be from 0.1 s to an hour, not {self.ship_every:g} s"
         if self.backup_keep < 1:
             yield f"--backup-keep must be at least 1, not {self.backup_keep}"
+        if self.backup_retain is not None and not self.backup_retain >= 0:
+            yield f"--backup-retain must be 0 or more, not {self.backup_retain:g} s"
 
     def _errors_of_voters(self) -> Iterator[str]:
         if self.max_voters < 1:

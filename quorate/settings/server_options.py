@@ -292,9 +292,15 @@ _OPTIONS: Final[list[click.Parameter]] = [
     _option(
         "--backup-keep",
         type=click.IntRange(min=1),
-        show_default=True,
         metavar="N",
-        help="Keep the N latest backups at --backup-to.",
+        help=f"Keep the N latest backups at --backup-to, whatever their age.  [default: {DEFAULTS.backup_keep}]",
+    ),
+    _option(
+        "--backup-retain",
+        type=Seconds(),
+        metavar="SECONDS",
+        help="Keep the changes of this time at --backup-to, and a backup of each day.  With 0, keep only what "
+        "--backup-keep reaches.  [default: 7d, or 0 if --backup-keep is given]",
     ),
     _option(
         "--event-handler",
@@ -359,6 +365,8 @@ def read_settings(
 
 def config_of(tags: tuple[dict[str, str], ...], **options: Any) -> NodeConfig:
     """The settings that the parsed options of `SERVER` give.  Raises ConfigError."""
+    if options.get("backup_keep") is not None and options.get("backup_retain") is None:
+        options["backup_retain"] = 0.0
     config = NodeConfig(tags=joined(tags), **{name: value for name, value in options.items() if value is not None})
     config.check()
     return config

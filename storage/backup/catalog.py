@@ -6,6 +6,9 @@
 A writer takes a number above all that were given, and only then reads the store. So a higher number has a later
 state, whatever the clocks say, and from one cluster to its successor. The digest is of the content without locks: it
 tells any server whether the store has changed since. Files with other names are never touched.
+
+In a cluster that ships its changes, twelve digits follow the digest: the segment with which the log goes on from this
+backup (segments.py). Release 0.4.0 takes them for more of the digest, and so still knows the file.
 """
 
 from __future__ import annotations
@@ -44,6 +47,8 @@ class Backup:
     is_final: bool
     is_stale: bool
     is_in_doubt: bool
+    log_from: int = 0
+    """It has the changes of all segments below this number; 0 if its cluster shipped none."""
 
     @property
     def name(self) -> str:
@@ -77,10 +82,11 @@ def next_number(backups: Sequence[Backup]) -> int:
     return backups[-1].number + 1 if backups else 1
 
 
-def name_of(head: Head, number: int = 0, digest: str = "") -> str:
+def name_of(head: Head, number: int = 0, digest: str = "", log_from: int = 0) -> str:
     """The name of a backup; with a number, in the series."""
     when, cluster = time.strftime(_TIME, time.gmtime(head.made_at)), head.cluster_id[:CLUSTER_CHARS]
-    parts = [f"{number:08d}", when, cluster, digest[:DIGEST_CHARS]] if number else [when, cluster]
+    digest = f"{digest[:DIGEST_CHARS]:0<{DIGEST_CHARS}}{log_from:012d}" if log_from else digest[:DIGEST_CHARS]
+    parts = [f"{number:08d}", when, cluster, digest] if number else [when, cluster]
     marks = [mark for mark, has in (("final", head.final), ("stale", head.stale), ("doubt", head.doubt)) if has]
     return f"quorate-{'-'.join(parts + marks)}.backup"
 
@@ -106,5 +112,8 @@ def _parse(entry: Entry) -> Backup | None:
         made_at = datetime.strptime(name["time"], _TIME).replace(tzinfo=UTC).timestamp()
     except ValueError:
         return None
-    marks = (bool(name[mark]) for mark in ("final", "stale", "doubt"))
-    return Backup(entry, int(name["number"] or 0), made_at, name["cluster"], name["digest"] or "", *marks)
+    digits = name["digest"] or ""
+    digest, rest = digits[:DIGEST_CHARS], digits[DIGEST_CHARS:]
+    log_from = int(rest) if rest.isdigit() else 0
+    final, stale, doubt = (bool(name[mark]) for mark in ("final", "stale", "doubt"))
+    return Backup(entry, int(name["number"] or 0), made_at, name["cluster"], digest, final, stale, doubt, log_from)

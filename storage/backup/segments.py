@@ -1,0 +1,182 @@
+"""The log at a target: its segments, and the names and bytes of the objects that hold them.
+
+    log/NUMBER              one segment. The name is the number alone, so only one writer can create it.
+    log/LAST.from-FIRST     merged segments. It sorts by the last, so a listing after a number misses no later one.
+
+    QUORATE LOG 1\n                         the format and its version
+    blocks, each: length, CRC-32, payload   as in a backup; each payload is one `Segment`
+
+Numbers begin at 1. Each segment has its own, so one that is missing, repeated or moved does not match the name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from struct import Struct
+from typing import Final, Literal
+from zlib import crc32
+
+import msgspec
+from attrs import frozen
+
+from storage.backup.file_format import BackupError
+from storage.backup.target import Entry
+from storage.kv.state.keyspace import Sweep
+from storage.kv.state.records import is_whole
+from transport.util.decoding import decoder
+
+FOLDER: Final = "log"
+MAGIC: Final = b"QUORATE LOG 1\n"
+
+_NAME: Final = re.compile(r"(\d{12})(?:\.from-(\d{12}))?", re.ASCII)
+_PREFIX: Final = Struct(">II")
+
+
+class LogError(BackupError):
+    """A part of the log is missing or damaged."""
+
+
+class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+    """A step of the store from the revision `after` to `revision`. A restore takes all of it or nothing.
+
+    at: in seconds since 1970, and no earlier than any of its changes.
+    changes: the last record of each key that changed, as the store has it, or None if the key was removed. So a frame
+        fits on the state of any revision in its range, and frames may overlap.
+    ttls_ms: by id, of the leases that these records name.
+    sweeps: the large deletes that are in progress at `revision`.
+    time_ms: the time of Raft's log, by which claims end.
+    kind: a "break" says that the changes are unknown, so only a base at or after `revision` leads on. A "takeover"
+        says that founders restored revision `after` of the cluster `parent`, beginning with the backup `base`, and so
+        got to `revision`. Without a parent they began with an empty store.
+    """
+
+    at: float
+    after: int
+    revision: int
+    changes: dict[bytes, bytes | None] = {}
+    ttls_ms: dict[int, int] = {}
+    sweeps: list[Sweep] = []
+    time_ms: int = 0
+    kind: Literal["changes", "break", "takeover"] = "changes"
+    parent: str = ""
+    base: str = ""
+
+
+class Segment(msgspec.Struct, array_like=True, frozen=True):
+    """What one put adds to the log. One without frames only takes its number from other writers."""
+
+    number: int
+    cluster_id: str
+    term: int
+    frames: list[Frame]
+
+    def encode(self) -> bytes:
+        """The content of its object."""
+        payload = msgspec.msgpack.encode(self)
+        return MAGIC + _PREFIX.pack(len(payload), crc32(payload)) + payload
+
+
+_decode = decoder(Segment)
+
+
+@frozen
+class Part:
+    """An object of the log, with the numbers of its first and last segment."""
+
+    entry: Entry
+    first: int
+    last: int
+
+    @property
+    def name(self) -> str:
+        """Its name in the log's folder."""
+        return self.entry.name
+
+
+def part_name(first: int, last: int = 0) -> str:
+    """The name of a segment, or of a range of them."""
+    return f"{last:012d}.from-{first:012d}" if last > first else f"{first:012d}"
+
+
+def parts_in(entries: Iterable[Entry]) -> list[Part]:
+    """The parts in a listing of the log, by their last numbers. They may overlap."""
+    found = (Part(entry, numbers[0], numbers[-1]) for entry in entries if (numbers := _numbers(entry.name)))
+    return sorted(found, key=lambda part: (part.last, -part.first))
+
+
+def cover(parts: Iterable[Part], first: int = 1) -> list[Part]:
+    """The parts to read for all segments from a number on, in order. There may be gaps between them.
+
+    A merged part wins over those within it: a paused writer may have created a number again that merging had freed.
+    """
+    chosen = []
+    for part in sorted(parts, key=lambda part: (part.first, -part.last)):
+        if part.last >= first:
+            chosen.append(part)
+            first = part.last + 1
+    return chosen
+
+
+def segments_in(name: str, data: bytes) -> Iterator[Segment]:
+    """The segments of an object. It is whole if this ends without LogError."""
+    return (segment for segment, _ in _blocks(name, data))
+
+
+def merge(objects: Sequence[tuple[str, bytes]]) -> tuple[str, bytes]:
+    """The name and content of one object for these, which are in order and may overlap. Raises LogError."""
+    first = _numbers(objects[0][0])[0]
+    blocks: list[memoryview] = []
+    for name, data in objects:
+        for segment, block in _blocks(name, data):
+            wanted = first + len(blocks)
+            if segment.number > wanted:
+                raise missing(wanted, segment.number - 1)
+            if segment.number == wanted:
+                blocks.append(block)
+    return part_name(first, first + len(blocks) - 1), b"".join([MAGIC, *blocks])
+
+
+def missing(first: int, last: int) -> LogError:
+    """The error for a gap."""
+    return LogError(f"{FOLDER}/{part_name(first)} {f'to {part_name(last)} are' if last > first else 'is'} missing")
+
+
+def _numbers(name: str) -> range:
+    found = _NAME.fullmatch(name)
+    return range(int(found[2] or found[1]), int(found[1]) + 1) if found else range(0)
+
+
+def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
+    if re.match(rb"QUORATE LOG \d+\n", data) and not data.startswith(MAGIC):
+        raise LogError(f"{FOLDER}/{name} has the format of a later release")
+    view, start = memoryview(data), len(MAGIC)
+    try:
+        if not data.startswith(MAGIC):
+            raise ValueError("it does not begin as a segment does")
+        for number in _numbers(name):
+            segment, end = _block_at(data, start)
+            if segment.number != number:
+                raise ValueError(f"it has segment {segment.number} in place of {number}")
+            yield segment, view[start:end]
+            start = end
+        if start != len(data):
+            raise ValueError("something follows its end")
+    except ValueError as error:
+        raise LogError(f"{FOLDER}/{name} is damaged ({error})") from None
+
+
+def _block_at(data: bytes, start: int) -> tuple[Segment, int]:
+    """A segment, and where its block ends. Raises ValueError."""
+    body = start + _PREFIX.size
+    length, crc = _PREFIX.unpack_from(data, start) if body <= len(data) else (0, 0)
+    if body + length > len(data):
+        raise ValueError("it was cut off")
+    payload = data[body : body + length]
+    if crc32(payload) != crc:
+        raise ValueError("a block does not match its checksum")
+    segment = _decode(payload)
+    for frame in segment.frames:
+        if not all(map(is_whole, filter(None, frame.changes.values()))):
+            raise ValueError("a record is cut off")
+    return segment, body + length

@@ -113,6 +113,7 @@ ROWS: Final = {
         _plot("Certificate expires in", "s", f"quorate_tls_expiry_timestamp_seconds{_CHOSEN} - time()"),
         _plot("Last backup", "dateTimeFromNow", _LAST_BACKUP_MS, "cluster"),
         _graph("Backups fail", "short", "backup_failing"),
+        _graph("Oldest unshipped write", "s", "backup_unshipped_seconds"),
         _graph("Operators' changes", "ops", "audit_changes"),
     ],
 }

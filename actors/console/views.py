@@ -142,7 +142,14 @@ def status_view(status: Row) -> str:
 
 def _backups(backups: Row) -> str:
     latest = f"the latest is {backups['latest']}" if backups["latest"] else "none is known"
-    return f"FAILING: {backups['error']}; {latest}" if backups["error"] else f"to {backups['target']}; {latest}"
+    error = backups["error"] or backups.get("ship_error")
+    shipping = f"; {_shipping(backups['unshipped_s'])}" if backups.get("ships") else ""
+    return f"FAILING: {error}; {latest}{shipping}" if error else f"to {backups['target']}; {latest}{shipping}"
+
+
+def _shipping(unshipped_s: float) -> str:
+    age = _duration(max(unshipped_s, 1))
+    return f"the oldest write that is not shipped is {age} old" if unshipped_s else "every write is shipped"
 
 
 def _store(status: Row) -> str:
@@ -185,6 +192,7 @@ def health_view(health: Row) -> str:
     is_healthy = health["healthy"] and not health.get("differences") and not health.get("other_clusters")
     head = f"{health['node']} is {'healthy' if is_healthy else 'UNHEALTHY'}"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
+    lines += [f"[i]backups: {_shipping(health['unshipped_s'])}"] if "unshipped_s" in health else []
     lines += [f"[-]replicas: {line}" for line in health.get("differences", ())]
     lines += [f"[-]cluster: {line}" for line in health.get("other_clusters", ())]
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]

@@ -188,6 +188,7 @@ SCHEMAS: Final[Json] = {
             "differences": _list(_STRING),
             "other_clusters": _list(_STRING),
             "warnings": _list(_STRING),
+            "unshipped_s": {"type": "number"},
         },
     ),
     "Names": _page(_object({"name": _STRING, "prefix": _STRING, "keys": _COUNT}, is_open=True)),

@@ -181,7 +181,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} cannot back up"
-          description: "`quorate health` says why. Writes go on, but would be lost with the servers' disks."
+          description: "`quorate health` says why. Writes go on, but may be lost with the servers' disks."
+
+      # Keep the limit above --ship-every.
+      - alert: QuorateWritesNotShipped
+        expr: max by (job) (quorate_backup_unshipped_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has not shipped the writes of the last {{ $value | humanizeDuration }}"
+          description: "`quorate health` says why. These writes would be lost with the servers' disks."
 
       - alert: QuorateRequestsSlow
         expr: histogram_quantile(0.99, rate(quorate_gateway_request_seconds_bucket[5m])) > 1

@@ -63,6 +63,7 @@ HEALTHY = {
     'quorate_queue_oldest_seconds class="",queue=""': "0x30",
     "quorate_backup_timestamp_seconds": "0x30",
     "quorate_backup_failing": "0x30",
+    "quorate_backup_unshipped_seconds": "1x30",
     "quorate_rate_limited_total": "7x30",
     "quorate_loop_lag_seconds": "0.01x30",
     'quorate_actor_restarts_total actor="raft"': "1x20 0x9",
@@ -98,6 +99,7 @@ FAULTS = [
     ("QueueBacklog", "a", 'quorate_queue_oldest_seconds class="",queue=""', "0+60x30"),  # the other has restarted
     ("QueueItemsFailed", "ab", 'quorate_queue_items class="site",queue="outbox",state="failed"', "0x28 1 1"),
     ("BackupMissing", "ab", "quorate_backup_timestamp_seconds", "-90000+0x30"),  # the clock begins at 0
+    ("WritesNotShipped", "ab", "quorate_backup_unshipped_seconds", "0x26 60+60x3"),
     ("BackupFailing", "ab", "quorate_backup_failing", "1x30"),
     ("RequestsSlow", "a", 'quorate_gateway_request_seconds_bucket le="0.1"', "0+90x30"),
     ("RequestsFailing", "a", "quorate_gateway_unknown_outcomes_total", "0+9x30"),
@@ -112,6 +114,7 @@ FAULTS = [
     ("", "", "", ""),
     ("", "a", "quorate_backup_timestamp_seconds", "-90000+0x30"),  # backups come from the other server
     ("", "ab", "quorate_backup_timestamp_seconds", "0 -90000+0x29"),  # restarts after a backup
+    ("", "ab", "quorate_backup_unshipped_seconds", "0x28 10 70"),  # a short outage of the target
     ("", "a", "up", "1x29 0"),  # a restart
     ("", "ab", "quorate_raft_quorum", "1x29 0"),  # an election
 ]

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from attrs import asdict
 from msgspec import Struct
 
+from actors.backups.messages import BackupStatus
 from actors.gateway.data.histogram import BOUNDS_S, Histogram
 from actors.gateway.data.requests import GatewayCore
 
@@ -142,6 +143,7 @@ DEFINITIONS: Final = (
         "When a backup from this server was last stored, or that at --backup-to was last up to date; 0 after a start.",
     ),
     Metric("backup_failing", "gauge", "1 while the backups to --backup-to fail."),
+    Metric("backup_unshipped_seconds", "gauge", "The age of the oldest write that is not shipped to --backup-to."),
     Metric("tls_expiry_timestamp_seconds", "gauge", "The earliest expiry of the certificate, chain, CAs and CRLs."),
     Metric("tls_failing", "gauge", "1 while the TLS files are invalid, or a certificate or CRL is out of date."),
 )
@@ -207,6 +209,18 @@ def storage_samples(storage: Json) -> Samples:
         "storage_commit_seconds": [([file], times) for file, times in sorted(storage["commits"].items())],
         "storage_bytes": [([file], size) for file, size in sorted(storage["bytes"].items())],
         "storage_errors": _one(storage["errors"]),
+    }
+
+
+def backup_samples(backups: BackupStatus, supplied_at: float, now: float) -> Samples:
+    """How the backups go.  supplied_at: when this server last gave a backup to a client."""
+    is_failing = bool(backups.error or backups.ship_error)
+    # Shipping keeps the target up to date, however long ago the last whole backup was made.
+    shipped_at = now - backups.unshipped_s if backups.ships and not is_failing else 0.0
+    return {
+        "backup_timestamp_seconds": [([], max(supplied_at, backups.current_at, shipped_at))],
+        "backup_failing": [([], int(is_failing))],
+        "backup_unshipped_seconds": [([], backups.unshipped_s)],
     }
 
 

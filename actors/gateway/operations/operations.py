@@ -28,6 +28,7 @@ from actors.gateway.operations.log_tap import Level
 from actors.gateway.operations.metrics import (
     Samples,
     actor_samples,
+    backup_samples,
     gossip_samples,
     raft_samples,
     storage_samples,
@@ -45,6 +46,7 @@ from actors.gateway.operations.reports import (
     status_report,
     version_report,
     why_report,
+    with_backups,
     with_mark,
 )
 from actors.gossip.messages import (
@@ -353,8 +355,8 @@ class Operations:
         gossip = await _or_none(self._gossip_status()) if view and not identity.cluster_id else None
         unjoined = why_unjoined(identity.name, gossip) if gossip and gossip["mustering"] else ""
         report = health_report(self._server, raft, view, why_wait, unjoined)
-        if (backups := await self._backups()) and backups.error:
-            report["warnings"].append(f"backups fail: {backups.error}")
+        if backups := await self._backups():
+            report = with_backups(report, backups, self._server.config.ship_every)
         if (news := await self._mark()).warning:
             report["warnings"].append(news.warning)
         return with_mark(report, news.trouble)
@@ -367,9 +369,7 @@ class Operations:
         )
         if self._server.tls:
             samples |= tls_samples(self._server.tls)
-        backups = await self._backups()
-        samples["backup_timestamp_seconds"] = [([], max(self._backed_up_at, backups.current_at if backups else 0.0))]
-        samples["backup_failing"] = [([], int(bool(backups and backups.error)))]
+        samples |= backup_samples(await self._backups() or BackupStatus(""), self._backed_up_at, time.time())
         samples["audit_changes"] = [([outcome], count) for outcome, count in audit.counts.items()]
         for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
             samples |= await _or_none(part()) or {}

@@ -23,6 +23,7 @@ from transport.system.memory import resident_bytes
 from transport.version import __version__
 
 if TYPE_CHECKING:
+    from actors.backups.messages import BackupStatus
     from actors.gateway.data.requests import GatewayCore
     from actors.gateway.operations.server_interface import Server
     from actors.gossip.member import Member
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from actors.identity import Identity
 
 Json = dict[str, Any]
+
+UNSHIPPED_GRACE_S: Final = 10.0
+"""How long beyond --ship-every a write may wait without a warning: an election and a retry fit into it."""
 
 SERF_NAMES: Final = {
     "lamport": "member_time",
@@ -256,6 +260,20 @@ def health_report(
         # Problems that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.container_warnings(), *server.system.loop_warnings(), *of_raft],
     }
+
+
+def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Json:
+    """The answer to `health` with the warnings about --backup-to, and the age of the oldest unshipped write."""
+    warnings = list(health["warnings"])
+    if error := backups.error or backups.ship_error:
+        warnings.append(f"backups fail: {error}")
+    if backups.unshipped_s > ship_every_s + UNSHIPPED_GRACE_S:
+        warnings.append(
+            f"the writes of the last {backups.unshipped_s:.0f} s are not shipped, and would be lost with all disks"
+        )
+    if backups.prune_error:
+        warnings.append(f"old backups pile up: {backups.prune_error}")
+    return health | {"warnings": warnings} | ({"unshipped_s": backups.unshipped_s} if backups.ships else {})
 
 
 def with_mark(health: Json, trouble: str) -> Json:

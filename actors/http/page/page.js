@@ -171,7 +171,9 @@ function showStatus(status, requests) {
     uptime: duration(status.uptime_s),
     version: status.version,
     cluster: status.cluster_id || "none yet",
+    unshipped: status.backups?.unshipped_s ? `${duration(Math.max(status.backups.unshipped_s, 1))} old` : "none",
   };
+  byId("shipping").hidden = !status.backups?.ships;
   for (const [name, text] of Object.entries(facts)) say(document.querySelector(`[data-of="${name}"]`), text);
 }
 

@@ -17,6 +17,7 @@ With `--scenario deposing`, leaders are replaced without their knowledge while c
 With `--scenario stalling`, nothing commits for longer than a lease lasts, and its holder must keep it.
 With `--scenario replicas`, identical replicas found one cluster by a DNS name that lags, fails and differs.
 With `--scenario neighbours`, production and staging have one key and reuse each other's addresses.
+With `--scenario life`, whole servers with a bucket meet one fault, and a second during the recovery (life/).
 
 A judge looks after every step:
 
@@ -122,7 +123,8 @@ def _line(outcome: Outcome) -> str:
 
 def _print(counts: Counter[str]) -> None:
     width = max(map(len, counts), default=0)
-    injected = [kind for kind in counts if kind in set(Fault) or kind.startswith(("message:", "crash:", "clock:"))]
+    prefixes = ("message:", "crash:", "clock:", "fault:")
+    injected = [kind for kind in counts if kind in set(Fault) or kind.startswith(prefixes)]
     for title, kinds in (("faults injected:", injected), ("what came of it:", counts.keys() - set(injected))):
         print(title)
         for kind in sorted(kinds):

@@ -67,6 +67,8 @@ class Invariant(StrEnum):
     """Founders that a living cluster can reach join it. Those that were cut off and have founded are reported."""
     OWN_CLUSTER = "neighbours stay apart"
     """A replica is only ever in its own service's cluster, and does not report the cluster of another service."""
+    ONE_HISTORY = "one history continues at the target"
+    """It restores to what the cluster serves."""
     GOOD_COPY = "no good copy is overwritten"
     """A damaged store and its descendants never put a sound one into quarantine, or replace it."""
     CONVERGENCE = "convergence"

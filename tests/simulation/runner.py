@@ -17,6 +17,7 @@ from functools import partial
 from attrs import field, frozen
 
 from tests.simulation.deposing import DeposingRun
+from tests.simulation.life.run import LifeRun
 from tests.simulation.neighbours import NeighboursRun
 from tests.simulation.refounding import RefoundingRun
 from tests.simulation.replicas import ReplicasRun
@@ -26,13 +27,14 @@ from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
 STORM = "storm"
-SCENARIOS: dict[str, type[Simulation | ReplicasRun | NeighboursRun]] = {
+SCENARIOS: dict[str, type[Simulation | ReplicasRun | NeighboursRun | LifeRun]] = {
     STORM: Simulation,
     "deposing": DeposingRun,
     "stalling": StallingRun,
     "platform": RefoundingRun,
     "replicas": ReplicasRun,
     "neighbours": NeighboursRun,
+    "life": LifeRun,
 }
 
 

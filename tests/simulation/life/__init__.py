@@ -2,4 +2,10 @@
 
 - loops.py: event loops in virtual time
 - bucket.py: a bucket that fails, delays and loses answers
+- stand_ins.py: what replaces sockets, files and threads
+- world.py: hosts, their processes, DNS
+- service.py: the platform, the application and the operator
+- faults.py: what may happen
+- judge.py: what must hold
+- run.py: one seed
 """

@@ -1,0 +1,211 @@
+"""What may happen to a service.  Each fault is a coroutine, which returns when the fault has ended."""
+
+import asyncio
+from math import inf
+
+from tests.simulation.invariants import Invariant, violated
+from tests.simulation.life.bucket import Fate
+from tests.simulation.life.judge import STAGING
+from tests.simulation.life.service import has_data, is_ready, leads, until
+
+ROLLOUT_S = 40.0
+"""A rollout waits so long for a new replica to be ready, and then goes back."""
+DESPITE_OUTAGE_S = 30.0
+WATCH_S = 10.0
+
+FAULTS = []
+
+
+def _fault(steps):
+    """steps: how many the recovery from it takes, and a few to spare."""
+
+    def add(fault):
+        fault.steps = steps
+        FAULTS.append(fault)
+        return fault
+
+    return add
+
+
+# --- disks are lost ---
+
+
+def _lose(life, hosts):
+    for host in [*hosts]:
+        life.app.destroy(host)
+    life.app.fill()
+
+
+@_fault(steps=24)
+async def all_are_lost(life):
+    _lose(life, life.app.replicas)
+
+
+@_fault(steps=24)
+async def a_majority_is_lost(life):
+    _lose(life, life.rng.sample(life.app.replicas, len(life.app.replicas) - 1))
+
+
+@_fault(steps=12)
+async def the_leader_is_lost(life):
+    """Or else a server with data, such as the last survivor."""
+    _lose(life, [max(life.app.replicas, key=lambda host: (leads(host), has_data(host)))])
+
+
+# --- the platform's ordinary work ---
+
+
+@_fault(steps=28)
+async def all_stop_and_are_replaced(life):
+    await life.app.retire([*life.app.replicas])
+
+
+@_fault(steps=20)
+async def all_stop_and_return(life):
+    hosts = [*life.app.replicas]
+    life.app.held_down.update(hosts)
+    await life.app.stop(hosts)
+    await _return(life, hosts)
+
+
+@_fault(steps=10)
+async def all_crash_and_return(life):
+    hosts = [*life.app.replicas]
+    life.app.held_down.update(hosts)
+    for host in hosts:
+        if host.process:
+            host.process.kill()
+    await _return(life, hosts)
+
+
+async def _return(life, hosts):
+    await asyncio.sleep(life.rng.choice((1.0, 8.0, 16.0)))
+    for host in hosts:
+        life.app.held_down.discard(host)
+        life.app.restart(host)
+        await asyncio.sleep(life.rng.uniform(0.0, 0.5))
+
+
+@_fault(steps=36)
+async def a_rollout(life):
+    app = life.app
+    for old in [*app.replicas]:
+        if old in app.replicas:
+            new, end = app.add(), life.now + ROLLOUT_S
+            while new in app.replicas and not await is_ready(new):
+                if life.now > end:
+                    await app.retire([new])
+                    return
+                await asyncio.sleep(1.0)
+            if new in app.replicas:
+                await app.retire([old])
+
+
+# --- hosts fall silent, are replaced, and return late ---
+
+
+async def _replace_for_a_while(life, hosts):
+    before = life.judge.latest
+    for host in hosts:
+        life.judge.falls_silent(host)
+        life.app.give_up(host)
+    life.app.fill()
+    if life.rng.random() < 0.5:
+        await life.after_steps(life.rng.randrange(all_are_lost.steps), limit_s=25.0)
+    else:
+        await until(lambda: life.judge.latest != before, 25.0)
+    if life.rng.random() < 0.7:
+        for host in hosts:
+            host.listed_until = inf
+
+
+@_fault(steps=30)
+async def hosts_lose_power(life):
+    hosts = [*life.app.replicas]
+    for host in hosts:
+        host.switch_off()
+    await _replace_for_a_while(life, hosts)
+    for host in hosts:
+        host.is_off = host not in life.app.hosts
+        life.app.restart(host)
+
+
+@_fault(steps=30)
+async def hosts_freeze(life):
+    hosts = [*life.app.replicas]
+    for host in hosts:
+        host.is_off = True
+        if host.process:
+            host.process.loop.pause()
+    await _replace_for_a_while(life, hosts)
+    for host in hosts:
+        host.is_off = host not in life.app.hosts
+        if host.process:
+            host.process.loop.resume()
+        life.app.restart(host)
+
+
+@_fault(steps=30)
+async def hosts_are_cut_off(life):
+    """They reach each other and their clients, but neither the bucket nor new hosts."""
+    hosts = [*life.app.replicas]
+    for host in hosts:
+        host.island, host.reaches_bucket = len(life.hosts), False
+    await _replace_for_a_while(life, hosts)
+    for host in hosts:
+        host.island, host.reaches_bucket = 0, True
+
+
+# --- the bucket and DNS ---
+
+
+@_fault(steps=3)
+async def the_bucket_is_away(life):
+    life.bucket.outage = life.rng.choice((Fate.REFUSED, Fate.LOST))
+    await asyncio.sleep(life.rng.uniform(8.0, 16.0))
+    if life.first is the_bucket_is_away and life.second in _NEED_NO_BUCKET:
+        await until(lambda: life.second in life.ended)
+        since = life.now
+        if not await until(lambda: life.serves_since(since), DESPITE_OUTAGE_S):
+            violated(Invariant.AVAILABILITY, f"nobody serves while the bucket is away: {await life.why_not_ready()}")
+    life.bucket.outage = None
+
+
+_NEED_NO_BUCKET = (the_leader_is_lost, all_stop_and_return, all_crash_and_return, a_rollout)
+
+
+@_fault(steps=3)
+async def the_bucket_is_unreliable(life):
+    life.bucket.failing_share = life.rng.choice((0.1, 0.3))
+    await asyncio.sleep(life.rng.uniform(10.0, 25.0))
+    life.bucket.failing_share = 0.0
+
+
+@_fault(steps=2)
+async def dns_is_stale_or_hangs(life):
+    life.dns_as_of, life.dns_hangs = life.now, life.rng.random() < 0.5
+    await asyncio.sleep(life.rng.uniform(6.0, 20.0))
+    life.dns_as_of, life.dns_hangs = None, False
+
+
+@_fault(steps=1)
+async def dns_keeps_a_dead_address(life):
+    """For good, as for a pod on a lost node."""
+    life.add_host(life.app.name).switch_off()
+
+
+@_fault(steps=1)
+async def staging_copies_the_settings(life):
+    """Without a cluster name, only a staging that has watched production live can be told from its return."""
+    if STAGING in life.services:
+        return
+    if life.habits.has_cluster_name:
+        life.deploy(STAGING)
+    elif life.first is staging_copies_the_settings:
+        life.deploy(STAGING)
+        await life.without_steps(WATCH_S)
+    else:
+        await until(lambda: life.first in life.ended)
+        await life.settle()
+        life.deploy(STAGING)
+        await asyncio.sleep(WATCH_S)

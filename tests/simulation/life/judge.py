@@ -1,0 +1,128 @@
+"""What must hold in a service's life.  The judge sees only clients' answers, exit codes and the bucket.
+
+1. No cluster takes a write after its successor has, unless it could not ask the bucket.
+2. Staging takes no write on production's target.
+3. A write that has reached the target's log is never lost.
+4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
+5. In the end the target restores to exactly what the cluster serves.
+"""
+
+import io
+import re
+from collections import defaultdict
+from itertools import count
+
+from attrs import frozen
+
+from storage.backup.catalog import backups_in
+from storage.backup.file_format import BackupError, BackupReader
+from storage.kv.messages.protocol import decode_result, list_keys, put
+from tests.simulation.invariants import Invariant, violated
+
+PRODUCTION, STAGING = "app", "staging"
+NOTICE_S = 25.0
+"""A cluster may take this long after a failed request to ask the bucket again: it waits for a lost answer."""
+_KEY = re.compile(rb"write-\d{4}")
+
+
+@frozen
+class Write:
+    """An acknowledged write."""
+
+    cluster: str
+    at: float
+
+
+class Judge:
+    """The writes of one run."""
+
+    def __init__(self, world):
+        self._world = world
+        self._numbers = count(1)
+        self.writes = {}
+        self.served_from, self.served_at = {}, {}
+        """By cluster, in the order of succession: when it has acknowledged its first write, and its last."""
+        self._shipped = set()
+        self._processes = defaultdict(list)
+        self._may_lose = set()
+        """Clusters whose unshipped writes may be lost."""
+
+    @property
+    def latest(self):
+        """The last cluster that has begun to serve."""
+        return next(reversed(self.served_from), "")
+
+    def may_have_latest_data(self, cluster):
+        return cluster == self.latest or cluster not in self.served_from
+
+    # --- what happens ---
+
+    async def write(self, process, timeout_s):
+        """Write a new key through this server; returns whether that was acknowledged."""
+        key, sent_at = f"write-{next(self._numbers):04d}", self._world.now
+
+        async def propose(node):
+            await node.propose(put(key, b""), timeout_s=timeout_s)
+            self._acknowledged(key, process, sent_at)
+            return True
+
+        return bool(await process.call(propose, timeout_s + 1.0))
+
+    def _acknowledged(self, key, process, sent_at):
+        cluster, now, name = process.node.identity.cluster_id, self._world.now, process.host.name
+        process.note(f"acknowledges {key}")
+        if process.host.service == STAGING:
+            violated(Invariant.OWN_CLUSTER, f"{name} serves on production's target")
+        self.writes[key] = Write(cluster, now)
+        self.served_from.setdefault(cluster, now)
+        self.served_at[cluster] = now
+        if cluster != self.latest and sent_at > self.served_from[self.latest]:
+            if all(now - one.troubled_at > NOTICE_S for one in self._of(cluster)):
+                violated(Invariant.ONE_CLUSTER, f"{name} takes a write for {cluster}, which {self.latest} has replaced")
+            self._world.count("a replaced cluster that cannot ask the bucket takes a write")
+
+    def _of(self, cluster):
+        return [one for runs in self._processes.values() for one in runs if one.node.identity.cluster_id == cluster]
+
+    def started(self, process):
+        self._processes[process.host].append(process)
+
+    def stored(self, name, data):
+        if name.startswith("log/"):
+            self._shipped.update(key.decode() for key in _KEY.findall(data))
+
+    def loses_disk(self, host):
+        """A server that has ended with exit code 0 promises that nothing depends on its disk."""
+        for process in self._processes[host][-1:]:
+            if process.exit_code != 0:
+                self.falls_silent(host)
+
+    def falls_silent(self, host):
+        self._may_lose.update(process.node.identity.cluster_id for process in self._processes[host])
+
+    # --- the end ---
+
+    async def check(self, process):
+        """Judge what this server serves.  Returns why the target does not have the same yet, or ""."""
+        writes, shipped = {**self.writes}, {*self._shipped}
+        answer = await process.call(lambda node: node.read(list_keys()))
+        if answer is None:
+            return "the leader does not answer"
+        keys = {item.key for item in decode_result(answer).items}
+        if lost := shipped - keys:
+            violated(Invariant.NO_WRITE_LOST, f"{min(lost)} was shipped, and is lost")
+        for key, write in writes.items():
+            if key not in keys and (write.cluster == self.latest or write.cluster not in self._may_lose):
+                violated(Invariant.NO_WRITE_LOST, f"{key} of {write.cluster} is lost without a cause")
+        self._world.counts["a write that was never shipped is lost"] = len(writes.keys() - keys)
+        return await self._why_target_differs(keys)
+
+    async def _why_target_differs(self, keys):
+        """How a restore from the target would differ from these keys, or ""."""
+        target, file = self._world.bucket.sound_target(), io.BytesIO()
+        try:
+            await target.download(backups_in(await target.entries())[-1].name, file)
+            restored = {key for pairs in BackupReader(file, "the target").pairs() for key, _ in pairs}
+        except BackupError as error:
+            return str(error)
+        return f"it lacks {sorted(keys - restored)}, and adds {sorted(restored - keys)}" if restored != keys else ""

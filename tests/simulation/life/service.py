@@ -1,0 +1,190 @@
+"""Three identical replicas on a platform, with their application and their operator.
+
+- The platform restarts what ends.  Some replace a replica that is not ready for long.
+- The application writes from its first moment.  Some crash if that call fails.
+- The operator acts only if a majority is lost for good, and runs `recover` only where `health` names it.
+"""
+
+import asyncio
+from math import inf
+
+from attrs import frozen
+
+REPLICAS = 3
+GRACE_S = 10.0
+RESTART_S = 1.0
+FIRST_CALL_S = 10.0
+UNREADY_S = 50.0
+LOOK_S = 0.25
+
+
+@frozen
+class Habits:
+    """How a team runs its service."""
+
+    has_volumes: bool = False
+    needs_first_call: bool = False
+    replaces_unready: bool = False
+    has_cluster_name: bool = False
+    backup_every: float = 86_400.0
+
+
+async def until(holds, limit_s=inf):
+    """Wait for a condition; returns whether it came in time."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + limit_s
+    while not holds():
+        if loop.time() >= end:
+            return False
+        await asyncio.sleep(LOOK_S)
+    return True
+
+
+def cluster_of(host):
+    """The cluster of a running server, or ""."""
+    return host.process.node.identity.cluster_id if host.process and host.process.has_started else ""
+
+
+def leads(host):
+    return bool(host.process and host.process.raft and host.process.raft.leader.is_established)
+
+
+def has_data(host):
+    return bool(host.process and host.process.raft and host.process.raft.state.configuration.servers)
+
+
+async def is_ready(host):
+    """What the platform's probe finds."""
+    health = has_data(host) and host.process.raft.state.leader and await host.process.ask("health")
+    return bool(health and health["ready"])
+
+
+class Service:
+    """`replicas` are those that the platform counts.  `strays` are hosts that it has given up, and that may return."""
+
+    def __init__(self, world, name, habits):
+        self.world, self.name, self.habits = world, name, habits
+        self.replicas, self.strays = [], []
+        self.held_down = set()
+        """Hosts whose process is not restarted at present."""
+        self.is_written = True
+        self._ids = {}
+        self._unready_since = {}
+
+    @property
+    def hosts(self):
+        return [*self.replicas, *self.strays]
+
+    # --- the platform ---
+
+    def add(self):
+        habits = self.habits
+        host = self.world.add_host(
+            self.name,
+            bootstrap_expect=REPLICAS,
+            leave_on_stop=not habits.has_volumes,
+            cluster_name=self.name if habits.has_cluster_name else "",
+            backup_every=habits.backup_every,
+        )
+        self.replicas.append(host)
+        self.world.time.loop.call_later(self.world.rng.uniform(0.0, 0.5), self.restart, host)
+        return host
+
+    def fill(self):
+        while len(self.replicas) < REPLICAS:
+            self.add()
+
+    def restart(self, host):
+        if host in self.hosts and not (host.process or host.is_off or host in self.held_down):
+            host.start()
+
+    def give_up(self, host):
+        """Count a host no more, and take it out of DNS."""
+        if host in self.replicas:
+            self.replicas.remove(host)
+            self.strays.append(host)
+            host.listed_until = self.world.now
+
+    def destroy(self, host):
+        """Kill a replica, with its disk."""
+        self.give_up(host)
+        if host in self.strays:
+            self.strays.remove(host)
+            host.listed_until = min(host.listed_until, self.world.now)
+            self.world.judge.loses_disk(host)
+            host.switch_off()
+
+    async def stop(self, hosts):
+        """SIGTERM, and SIGKILL after the grace."""
+        processes = [host.process for host in hosts if host.process]
+        for process in processes:
+            process.stop()
+        await until(lambda: all(one.host.process is not one for one in processes), GRACE_S)
+        for process in processes:
+            process.kill()
+
+    async def retire(self, hosts):
+        """Stop replicas in order, and delete their disks."""
+        self.held_down.update(hosts)
+        await self.stop(hosts)
+        for host in hosts:
+            self.destroy(host)
+        self.fill()
+
+    def on_exit(self, process):
+        self.world.time.loop.call_later(RESTART_S, self.restart, process.host)
+
+    async def replace_unready(self):
+        while True:
+            await asyncio.sleep(UNREADY_S / 10)
+            for host in [*self.replicas]:
+                if await is_ready(host):
+                    self._unready_since.pop(host, None)
+                elif self.world.now - self._unready_since.setdefault(host, self.world.now) >= UNREADY_S:
+                    self.world.count("the platform replaces a replica that is not ready")
+                    self.world.time.spawn(self.retire([host]))
+
+    # --- the application ---
+
+    def on_start(self, process):
+        self._ids[process.host] = process.node.identity.id
+        self.world.time.spawn(self._make_first_call(process))
+
+    async def _make_first_call(self, process):
+        is_done = await self.world.judge.write(process, FIRST_CALL_S)
+        if self.habits.needs_first_call and not is_done and process.host.process is process:
+            self.world.count("the application crashes at its start")
+            await self.stop([process.host])
+
+    async def write_on(self):
+        """Each leader gets a write at once, and then about every other second."""
+        due = {}
+        while self.is_written:
+            await asyncio.sleep(LOOK_S)
+            for host in filter(leads, self.hosts):
+                if self.world.now >= due.get(host.process, 0.0):
+                    due[host.process] = self.world.now + self.world.rng.uniform(0.5, 3.5)
+                    self.world.time.spawn(self.world.judge.write(host.process, 2.0))
+
+    # --- the operator ---
+
+    async def operate(self):
+        while True:
+            await asyncio.sleep(self.world.rng.uniform(4.0, 10.0))
+            for host in filter(self._is_survivor, self.hosts):
+                await self._recover(host.process)
+
+    def _is_survivor(self, host):
+        if not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):
+            return False
+        voters = host.process.raft.state.configuration.voters
+        left = [one for one in self.hosts if self._ids.get(one) in voters]
+        return 2 * len(left) <= len(voters)
+
+    async def _recover(self, process):
+        if "`recover --address" in str(await process.ask("health")) and (plan := await process.ask("recover.plan")):
+            self.world.count("the operator runs recover")
+            own = plan["own"]
+            await process.ask("recover.begin", cluster_id=own["cluster_id"], last_index=own["last_index"])
+            # The command names the servers that keep the old log, and have to start with empty disks.
+            await self.retire([host for host in self.replicas if host.name in plan["left_behind"]])

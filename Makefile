@@ -148,6 +148,7 @@ simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999
 	@$(RUN) -m tests.simulation --scenario replicas --seeds 0-59
 	@$(RUN) -m tests.simulation --scenario neighbours --seeds 0-199
 	@$(RUN) -m tests.simulation --scenario platform --seeds $(PLATFORM_SEEDS)
+	@$(RUN) -m tests.simulation --scenario life --seeds $(SEEDS)
 
 mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes)
 	@$(RUN) -m tests.simulation.mutate

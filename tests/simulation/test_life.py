@@ -33,6 +33,12 @@ def test_empty_replicas_begin_anew_when_the_survivor_that_they_met_is_lost():
 
 @known_fault
 @pytest.mark.slow
+def test_founders_wait_for_a_survivor_that_reaches_only_the_bucket():
+    live(faults.a_survivor_is_hidden, faults.dns_keeps_a_dead_address, step=1000)
+
+
+@known_fault
+@pytest.mark.slow
 def test_founders_pass_a_dead_address():
     live(faults.dns_keeps_a_dead_address, faults.all_stop_and_are_replaced)
 

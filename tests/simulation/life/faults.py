@@ -52,6 +52,20 @@ async def the_leader_is_lost(life):
     _lose(life, [max(life.app.replicas, key=lambda host: (leads(host), has_data(host)))])
 
 
+@_fault(steps=30)
+async def a_survivor_is_hidden(life):
+    """It reaches only the bucket, and may have missed the last writes.  The platform replaces all three."""
+    survivor, *others = life.rng.sample(life.app.replicas, len(life.app.replicas))
+    survivor.island = len(life.hosts)
+    await asyncio.sleep(life.rng.choice((0.0, 3.0)))
+    life.app.give_up(survivor)
+    _lose(life, others)
+    await asyncio.sleep(life.rng.uniform(10.0, 25.0))
+    survivor.island = 0
+    if survivor in life.app.strays:
+        survivor.listed_until = inf
+
+
 # --- the platform's ordinary work ---
 
 
@@ -141,7 +155,7 @@ async def hosts_freeze(life):
     for host in hosts:
         host.is_off = host not in life.app.hosts
         if host.process:
-            host.process.loop.resume()
+            host.process.resume()
         life.app.restart(host)
 
 

@@ -4,7 +4,8 @@
 2. Staging takes no write on production's target.
 3. A write that has reached the target's log is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
-5. In the end the target restores to exactly what the cluster serves.
+5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order.
+6. In the end the target restores to exactly what the cluster serves.
 """
 
 import io
@@ -14,6 +15,7 @@ from itertools import count
 
 from attrs import frozen
 
+from actors.backups import mark
 from storage.backup.catalog import backups_in
 from storage.backup.file_format import BackupError, BackupReader
 from storage.kv.messages.protocol import decode_result, list_keys, put
@@ -22,6 +24,7 @@ from tests.simulation.invariants import Invariant, violated
 PRODUCTION, STAGING = "app", "staging"
 NOTICE_S = 25.0
 """A cluster may take this long after a failed request to ask the bucket again: it waits for a lost answer."""
+SHOWS_LIFE_S = 10.0
 _KEY = re.compile(rb"write-\d{4}")
 
 
@@ -42,7 +45,7 @@ class Judge:
         self.writes = {}
         self.served_from, self.served_at = {}, {}
         """By cluster, in the order of succession: when it has acknowledged its first write, and its last."""
-        self._shipped = set()
+        self._shipped, self._clusters, self._released = set(), set(), ""
         self._processes = defaultdict(list)
         self._may_lose = set()
         """Clusters whose unshipped writes may be lost."""
@@ -87,7 +90,20 @@ class Judge:
     def started(self, process):
         self._processes[process.host].append(process)
 
+    def written(self, process, write):
+        """A server writes to its raft.db.  The first write of a recovered cluster does not set its id."""
+        cluster = process.node.identity.cluster_id
+        if cluster in self._clusters:
+            return
+        self._clusters.add(cluster)
+        for one in self._of(self.latest) if write.cluster_id and self.latest != self._released else ():
+            well_since = max(one.runs_since, one.troubled_at + NOTICE_S)
+            if one.raft and one.raft.state.is_voter and self._world.now - well_since > SHOWS_LIFE_S:
+                violated(Invariant.ONE_CLUSTER, f"{process.host.name} founds a cluster, and {one.host.name} lives")
+
     def stored(self, name, data):
+        if name == mark.NAME and (found := mark.decode(data, name)).cluster_id == self.latest:
+            self._released = self.latest if found.released else ""
         if name.startswith("log/"):
             self._shipped.update(key.decode() for key in _KEY.findall(data))
 

@@ -189,6 +189,7 @@ class LifeRun(World):
 
     def on_raft_write(self, process, write):
         cluster = process.node.identity.cluster_id
+        self.judge.written(process, write)
         if write.cluster_id:
             self._take_step(cluster, process.host)
         if write.hard_state and write.hard_state.term:

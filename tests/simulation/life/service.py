@@ -175,7 +175,7 @@ class Service:
                 await self._recover(host.process)
 
     def _is_survivor(self, host):
-        if not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):
+        if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):
             return False
         voters = host.process.raft.state.configuration.voters
         left = [one for one in self.hosts if self._ids.get(one) in voters]

@@ -146,6 +146,7 @@ class Process:
         self.has_started = self.is_stopping = False
         self.exit_code = None
         """None after a kill."""
+        self.runs_since = self.world.now
         self.troubled_at = -inf
         """When a request of it to the bucket has last met a fault."""
         self.world.time.spawn(self._run(), self.loop)
@@ -167,6 +168,10 @@ class Process:
         self.is_stopping = True
         if self.has_started:
             self.node.request_stop()
+
+    def resume(self):
+        self.loop.resume()
+        self.runs_since = self.world.now
 
     def kill(self):
         if self.host.process is self and not self.world.time.is_over:

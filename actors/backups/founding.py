@@ -1,4 +1,4 @@
-"""The restore by founders: their leader sends the latest backup through the log, while Raft refuses all clients.
+"""The restore by founders: their leader sends the target's state through the log, while Raft refuses all clients.
 
 The first configuration of such a cluster says `restoring`, and only a later one ends that.  So it outlasts leaders and
 restarts, and reaches every server that joins.  A leader that finds it set restores from the beginning, over whatever
@@ -15,17 +15,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
+from attrs import frozen
+
 from actors.app import STORE
-from actors.backups.mark import Claimant, how_to_skip
+from actors.backups.mark import NAME, Claimant, how_to_skip
 from actors.backups.mark_messages import News
 from actors.config import ConfigError
 from actors.raft.core.messages import EndRestore, FoundingStep, StoreRequest
 from actors.runtime.actor import AskError
 from storage.backup.catalog import backups_in
 from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, replayed
+from storage.backup.segments import FOLDER, Frame, Segment, part_name
 from storage.backup.staging import Begin, Commit, Part, Step, StorePlan
 from storage.backup.target import TargetError, in_thread, open_target
-from storage.backup.upload import Survey, next_epoch, upload_of_keys, upload_of_state
+from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
 from transport.protocol import encode_payload
 from transport.util.text import amount, counted, shortened
 
@@ -45,6 +49,14 @@ class InterruptedRestoreError(AskError):
     """Raft has not taken a step, as after a change of leader.  The restore has to begin again."""
 
 
+@frozen
+class Restored:
+    """takeover: the segment that must be created before the cluster serves; None for a program's own state machine."""
+
+    news: News
+    takeover: Segment | None
+
+
 async def check_first_start(place: str) -> None:
     """Refuse the first start of a lone server if its target is empty and may be the wrong one.  Raises ConfigError.
 
@@ -58,28 +70,43 @@ async def check_first_start(place: str) -> None:
 
 
 async def restore_latest(
-    raft: Ref, me: Claimant, target: Target, backups: Sequence[Backup], folder: Path, *, has_ended: bool
-) -> News:
-    """Make the last of these backups the state; returns the news of it.  Raises BackupError and AskError.
+    raft: Ref,
+    me: Claimant,
+    target: Target,
+    backups: Sequence[Backup],
+    folder: Path,
+    *,
+    has_ended: bool,
+    reaches: int = 0,
+) -> Restored:
+    """Make the latest state at the target this cluster's.  Raises BackupError and AskError.
 
-    folder: where the download is kept meanwhile.  has_ended: whether the mark says that nobody has served since.
+    folder: where downloads are kept meanwhile.  has_ended: whether the mark says that the target lacks no write.
+    reaches: the last segment that the mark names.
     """
-    if not backups:
-        return News(restored=f"{target} has no backup: the cluster begins with an empty store", is_whole=True)
-    name = backups[-1].name
     try:
-        with tempfile.TemporaryFile(dir=folder) as file:
-            await target.download(name, file)
-            checked, survey = await in_thread(lambda: _check(file, me.app, f"{name} at {target}", backups))
+        async with replayed(target, lambda: tempfile.TemporaryFile(dir=folder), reaches=reaches) as found:
+            if found.file is None:
+                line = f"{target} has no backup: the cluster begins with an empty store"
+                news = News(restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks)
+                return Restored(news, _takeover(me, found, 0))
+            file, shown = found.file, f"{found.source} at {target}"
+            checked, survey = await in_thread(lambda: _check(file, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
-            if why := await _send(raft, me.term, *_upload(file, checked, survey, store)):
-                raise BackupError(
-                    f"{name} at {target} cannot be restored ({why}): mend that, or {how_to_skip(backups)}"
-                )
+            begin, parts = _upload(file, checked, survey, store)
+            if why := await _send(raft, me.term, begin, parts):
+                raise BackupError(f"{shown} cannot be restored ({why}): mend that, or {how_to_skip(backups)}")
+    except DamagedBaseError as error:
+        raise BackupError(f"{error}; {how_to_skip(backups)}") from None
+    except BrokenLogError as error:
+        raise BackupError(
+            f"{error}: put a good copy there; or give up the changes from there on: move away all files of {FOLDER}/ "
+            f"from {part_name(error.number)} on, and remove {NAME}"
+        ) from None
     except OSError as error:
-        raise BackupError(f"cannot keep a copy of {name} in {folder}: {error.strerror or error}") from None
-    line = _summary(checked, f"{name} at {target}", has_ended=has_ended)
-    return News(restored=line, is_whole=checked.head.final and has_ended)
+        raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
+    takeover = _takeover(me, found, revision_after(begin.plan)) if begin.plan else None
+    return Restored(_news(found, checked, shown, has_ended=has_ended), takeover)
 
 
 async def end_restore(raft: Ref, term: int) -> None:
@@ -144,17 +171,34 @@ async def _ask(raft: Ref, message: FoundingStep | EndRestore) -> dict[str, Any]:
     return answer
 
 
-def _summary(checked: BackupReader, shown: str, *, has_ended: bool) -> str:
+def _takeover(me: Claimant, found: Found, revision: int) -> Segment | None:
+    if me.app != STORE:
+        return None
+    head, base = found.head, found.base.name if found.base else ""
+    frame = Frame(time.time(), head.revision, revision, kind="takeover", parent=head.cluster_id, base=base)
+    return Segment(found.last_number + 1, me.cluster_id, me.term, [frame])
+
+
+def _news(found: Found, checked: BackupReader, shown: str, *, has_ended: bool) -> News:
     head = checked.head
     content = f"the state of {head.app}" if head.app else counted(checked.keys, "key")
-    made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
-    worth = "it was not final, so any later writes are lost"
-    if head.final and has_ended:
+    was_shipped = found.is_replayed or bool(found.base and found.base.log_from)
+    is_whole = has_ended and (head.final or was_shipped) and not found.lacks
+    if found.lacks:
+        worth = f"later writes are lost: {found.lacks}"
+    elif is_whole:
         # Servers that lift their seal without the target leave no trace in the mark.
         worth = "it was final, so no write is lost, unless its servers ran again without this target"
     elif head.final:
         worth = "it was final, but a cluster may have served since"
-    return f"restored {content}, {amount(checked.bytes)}, from {shown}, made {_age(head.made_at)} ({made}); {worth}"
+    elif was_shipped:
+        worth = "it was not final, so any writes that had not been shipped are lost"
+    else:
+        worth = "it was not final, so any later writes are lost"
+    made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
+    when = f"{'last changed' if found.is_replayed else 'made'} {_age(head.made_at)} ({made})"
+    line = f"restored {content}, {amount(checked.bytes)}, from {shown}, {when}; {worth}"
+    return News(restored=line, is_whole=is_whole)
 
 
 def _age(made_at: float) -> str:

@@ -265,13 +265,13 @@ class MarkActor(Actor):
             mark, backups = await self._write(me)
             if backups and not self._restore_trouble:
                 _log.info("restoring %s from %s", backups[-1].name, self._target)
-            news = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
+            done = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
             await self._write(evolve(me, restored=backups[-1].name if backups else ""))
             await end_restore(raft, me.term)
             self._restore_trouble = ""
             status = await self._raft_status()
             self._founders = {peer["id"] for peer in status["peers"]}
-            self._publish(status, news)
+            self._publish(status, done.news)
         except (NotLeaderError, AskError):
             return  # the next look begins again, if this server still leads
         except (MarkRefusedError, BackupError) as error:

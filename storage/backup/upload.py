@@ -72,6 +72,13 @@ def next_epoch(head: Head, revision: int) -> tuple[int, int]:
     return now_us, trial.revision
 
 
+def revision_after(plan: StorePlan) -> int:
+    """The revision of a store right after the commit of this restore."""
+    trial = Keyspace(plan.last_revision)
+    trial.begin_epoch(plan.wall_us)
+    return trial.revision
+
+
 def upload_of_keys(
     file: BinaryIO, survey: Survey, app: str, plan: StorePlan, *, alive: Collection[int] = (), parts_min: int = 0
 ) -> tuple[Begin, Iterator[bytes]]:

@@ -127,6 +127,11 @@ def record_of(kv: KeyValue, deadline: int = 0) -> bytes:
     return _SHORT.pack(_IS_SHORT, *numbers) + kv.value
 
 
+def lease_of(record: bytes) -> int:
+    """The lease that a record names; 0 for none."""
+    return _FULL.unpack_from(record)[-1] if record[0] in (_IS_FULL, IS_TIMED) else 0
+
+
 def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, int]:
     """The lease of each key whose record names one. Raises ValueError unless each key has a record."""
     pairs = zip(keys, records, strict=True)

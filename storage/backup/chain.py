@@ -1,0 +1,106 @@
+"""What a target can restore: which base to begin with, and how far the log (segments.py) leads on from it.
+
+This is a pure core. A state is known by its cluster and revision. Rules:
+
+1. A frame is taken if its range has the revision that was reached. One that the state has already is passed over.
+2. Nothing is taken after a break or a gap in the revisions: only a later base leads on from there.
+3. A takeover leads from the state that founders restored to theirs, also past a break whose base never came. If they
+   restored another state, this one is off the chain, as the late backup of a paused owner is. They name their base.
+4. Numbers give the order, and times only say where to stop: before the first frame that is dated too late. So a wrong
+   clock never leaves out a change in the middle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from math import ceil, inf
+from typing import Final
+
+from storage.backup.catalog import Backup
+from storage.backup.file_format import Head
+from storage.backup.segments import Frame, Part
+
+NOTHING: Final = Head(0, "", 0.0, "")
+"""The state before the first takeover. A log that begins with an empty store needs no base."""
+
+
+class Walk:
+    """A way through the log from one base, up to a time."""
+
+    def __init__(self, base: Backup | None, head: Head, until: float = inf) -> None:
+        self.cluster_id, self.revision = head.cluster_id, head.revision
+        self.moment = head.made_at
+        """When the store was as it is here."""
+        self.has_moved = False
+        self.next_at: float | None = None
+        """The time of the first frame that is too late. The walk has ended if it is set."""
+        self.broken_at: float | None = None
+        """The time of the first frame that does not lead on from here."""
+        self.other_base: str | None = None
+        """The base of a takeover from another state than this; "" if it had none."""
+        self._head, self._until = head, until
+        self._is_placed = base is None or base.log_from > 0
+        self._is_cut = False
+
+    def takes(self, cluster_id: str, frame: Frame) -> bool:
+        """Look at the next frame, which this cluster wrote; returns whether it must be applied."""
+        is_own = cluster_id == self.cluster_id and not self._is_cut
+        if is_own and self._has(frame):
+            if not self.has_moved:  # all that came before is older than the base too
+                self.broken_at = self.other_base = None
+            return False
+        is_heir = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
+        if not (self._is_placed or self.has_moved or is_own or is_heir) and frame.at < self._head.made_at:
+            return False  # the log of an earlier cluster than this one, which shipped nothing
+        if frame.at > self._until:
+            self.next_at = frame.at
+            return False
+        if is_heir or (is_own and frame.kind == "changes" and frame.after <= self.revision):
+            self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)
+            self.has_moved, self._is_cut = True, False
+            self.broken_at = self.other_base = None
+            return True
+        self._is_cut |= is_own and frame.kind == "break"
+        self.broken_at = frame.at if self.broken_at is None else self.broken_at
+        self.other_base = frame.base if frame.kind == "takeover" else self.other_base
+        return False
+
+    def _has(self, frame: Frame) -> bool:
+        if frame.kind == "changes":
+            # A large delete can begin without a revision of its own.
+            return frame.revision < self.revision or (frame.revision == self.revision and not frame.sweeps)
+        # Revisions go back if the disks were put back. The same numbers then mean other states.
+        return not self.has_moved and frame.after <= frame.revision <= self.revision
+
+
+def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:
+    """The good backups that were made by a time, as their names tell; the latest last.
+
+    One of the series is no older than those before it, whatever its leader's clock said. The target's own clock keeps
+    one that is dated in the future from hiding all later ones.
+    """
+    chosen, reached = [], -inf
+    for backup in backups:
+        if backup.is_good and max(backup.made_at, reached) <= until:
+            chosen.append(backup)
+        if backup.number:
+            reached = max(reached, min(backup.made_at, backup.entry.modified_at))
+    return chosen
+
+
+def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
+    """The first segment that may have changes which a base lacks."""
+    if base is None:
+        return 1
+    return base.log_from or max([1, *(one.log_from for one in backups if one.number < base.number)])
+
+
+def last_number(parts: Sequence[Part], backups: Sequence[Backup], reaches: int = 0) -> int:
+    """The last segment that is known to have been written. reaches: as the mark says."""
+    return max([reaches, *(part.last for part in parts), *(one.log_from - 1 for one in backups)])
+
+
+def moment_text(at: float) -> str:
+    """A time as `restore --at` takes it. It is rounded up, so that it includes the change that it dates."""
+    return datetime.fromtimestamp(ceil(at * 1000) / 1000, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"

@@ -1,0 +1,241 @@
+"""Turning a target into an ordinary backup file: a base, with the log's changes up to the end or to a time.
+
+chain.py has the rules, and overlay.py makes the file. A leader may merge and prune meanwhile, so nothing counts as
+missing before a new listing shows the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, aclosing, asynccontextmanager, contextmanager
+from functools import partial
+from math import inf
+from typing import BinaryIO, Final, TypeAlias
+
+from attrs import frozen
+
+from storage.backup.catalog import Backup, backups_in
+from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text
+from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
+from storage.backup.overlay import Overlay
+from storage.backup.segments import FOLDER, LogError, Part, cover, missing, parts_in, segments_in
+from storage.backup.target import SMALL_BYTES_MAX, Stored, Target, TargetError, in_thread
+from transport.version import __version__
+
+READS_MAX: Final = 12
+AHEAD_BYTES_MAX: Final = 32 << 20
+TRIES: Final = 3
+_RETRY_S: Final = 0.25
+_SAME_MOMENT_S: Final = 0.002
+"""Moments are shown rounded up to a millisecond."""
+
+Scratch: TypeAlias = Callable[[], AbstractContextManager[BinaryIO]]
+"""Opens an empty temporary file."""
+
+
+class DamagedBaseError(BackupError):
+    """The base cannot be read."""
+
+
+class BrokenLogError(BackupError):
+    """A part that the restore needs is missing or damaged.
+
+    number: the first segment that cannot be read. moment: the last one that can be restored; 0 if there is none.
+    """
+
+    def __init__(self, text: str, number: int, moment: float) -> None:
+        super().__init__(text)
+        self.number, self.moment = number, moment
+
+
+@frozen
+class Found:
+    """A state that a cluster once had.
+
+    file: a backup of it, which has yet to be checked; None if the target has none.
+    head: that of the file. Its time is the moment that was found.
+    is_replayed: whether the log has added to the base.
+    lacks: which changes up to the wanted time could not be restored, and why; "" if none are known.
+    next_at: the time of the first change that was left out as too late.
+    last_number: of the log's last segment.
+    """
+
+    file: BinaryIO | None
+    head: Head
+    base: Backup | None
+    is_replayed: bool
+    lacks: str
+    next_at: float | None
+    last_number: int
+
+    @property
+    def source(self) -> str:
+        """What it was made of, for people."""
+        if self.base is None:
+            return "the log"
+        return f"{self.base.name} and the log" if self.is_replayed else self.base.name
+
+
+@asynccontextmanager
+async def replayed(target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0) -> AsyncIterator[Found]:
+    """The latest state at a target, or the last one up to a time. Raises BackupError, and the files' OSError.
+
+    reaches: the last segment that the mark names. Without it, a missing end of the log cannot be told.
+    """
+    log, backups = LogReader(target), backups_in(await target.entries())
+    for attempt in range(1, TRIES + 1):
+        with ExitStack() as files:
+            try:
+                await log.list()
+                found = await _Replay(target, log, backups, scratch, at, reaches).find(files)
+            except (BrokenLogError, TargetError):
+                before, backups = backups, backups_in(await target.entries())
+                if backups == before or attempt == TRIES:
+                    raise
+                continue  # pruning may have taken the base or its log
+            yield found
+            return
+
+
+class LogReader:
+    """Reads the parts of a target's log in order, several at a time."""
+
+    def __init__(self, target: Target) -> None:
+        self.parts: Sequence[Part] = ()
+        self._folder = target.below(FOLDER)
+
+    async def list(self) -> None:
+        """Learn which parts there are."""
+        self.parts = parts_in(await self._folder.entries())
+
+    async def read(self, first: int, last: int) -> AsyncGenerator[tuple[Part, bytes]]:
+        """The parts with these segments. They may have others too. Raises LogError at a gap."""
+        misses = 0
+        while first <= last:
+            async with aclosing(self._fetch([one for one in cover(self.parts, first) if one.first <= last])) as fetched:
+                async for part, stored in fetched:
+                    if stored is None or part.first > first:
+                        break
+                    yield part, stored.data
+                    first, misses = part.last + 1, 0
+            if first <= last:
+                if (misses := misses + 1) == TRIES:
+                    raise missing(first, self.next_after(first, last) - 1)
+                await self.list()
+
+    def next_after(self, number: int, last: int) -> int:
+        """Where the log goes on after a segment that cannot be read."""
+        return min((part.first for part in self.parts if part.first > number), default=last + 1)
+
+    async def _fetch(self, parts: Sequence[Part]) -> AsyncGenerator[tuple[Part, Stored | None]]:
+        reads: deque[asyncio.Task[Stored | None]] = deque()
+        begun = ahead_bytes = 0
+        try:
+            for part in parts:
+                while begun < len(parts) and len(reads) < READS_MAX and ahead_bytes < AHEAD_BYTES_MAX:
+                    reads.append(asyncio.create_task(self._read(parts[begun])))
+                    begun, ahead_bytes = begun + 1, ahead_bytes + parts[begun].entry.size
+                yield part, await reads.popleft()
+                ahead_bytes -= part.entry.size
+        finally:
+            for read in reads:
+                read.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
+
+    async def _read(self, part: Part) -> Stored | None:
+        """One failure among hundreds of reads must not cost the whole restore."""
+        read = partial(self._folder.read, part.name, max(part.entry.size, SMALL_BYTES_MAX))
+        for attempt in range(1, TRIES):
+            try:
+                return await read()
+            except TargetError:
+                await asyncio.sleep(_RETRY_S * attempt)
+        return await read()
+
+
+class _Replay:
+    """One attempt, with one listing of the bases."""
+
+    def __init__(
+        self, target: Target, log: LogReader, backups: list[Backup], scratch: Scratch, at: float | None, reaches: int
+    ) -> None:
+        self._target, self._log, self._backups, self._scratch = target, log, backups, scratch
+        self._until = inf if at is None else at
+        self._last = last_number(log.parts, backups, reaches)
+        self._bases: dict[str, Backup | None] = {"": None}
+        """Those that have not been tried, the latest last."""
+        self._bases |= {one.name: one for one in (backups if at is None else bases_until(backups, at))}
+
+    async def find(self, files: ExitStack) -> Found:
+        """The state. Its file is closed with `files`."""
+        outcome: Found | str = next(reversed(self._bases))
+        while isinstance(outcome, str):
+            files.close()
+            outcome = await self._from(self._bases.pop(outcome), files)
+        return outcome
+
+    async def _from(self, base: Backup | None, files: ExitStack) -> Found | str:
+        """The state that a base leads to, or the name of the base to try instead."""
+        file = reader = None
+        if base is not None:
+            file = files.enter_context(self._scratch())
+            await self._target.download(base.name, file)
+            with _reading_base():
+                reader = BackupReader(file, f"{base.name} at {self._target}")
+        head = reader.head if reader else NOTHING
+        if base and head.made_at > self._until:  # its name has whole seconds
+            self._bases.setdefault("", None)
+            return next(reversed(self._bases))
+        walk = Walk(base, head, self._until)
+        with self._scratch() as spill:
+            overlay = Overlay(spill)
+            is_alone = head.app or head.doubt or head.stale
+            lacks = "" if is_alone else await self._follow(walk, overlay, first_number(base, self._backups))
+            if walk.other_base is not None and walk.other_base in self._bases:
+                return walk.other_base
+            if walk.has_moved:
+                head = Head(walk.revision, walk.cluster_id, walk.moment, __version__)
+                with files.pop_all(), _reading_base():
+                    file = files.enter_context(self._scratch())
+                    await in_thread(partial(overlay.write, reader, BackupWriter(file, head)))
+        if file:
+            file.seek(0)
+        return Found(file, head, base, walk.has_moved, lacks, walk.next_at, self._last)
+
+    async def _follow(self, walk: Walk, overlay: Overlay, number: int) -> str:
+        """Take the frames from a segment on; returns what the state lacks."""
+
+        def take(part: Part, data: bytes) -> None:
+            nonlocal number
+            for segment in segments_in(part.name, data):
+                if segment.number == number <= self._last:
+                    for frame in segment.frames:
+                        if walk.takes(segment.cluster_id, frame):
+                            overlay.add(frame)
+                        elif walk.next_at is not None:
+                            return
+                    number += 1
+
+        try:
+            async with aclosing(self._log.read(number, self._last)) as parts:
+                async for part, data in parts:
+                    await in_thread(partial(take, part, data))
+                    if walk.next_at is not None:
+                        break
+        except LogError as error:
+            if self._until > walk.moment + _SAME_MOMENT_S:
+                raise BrokenLogError(f"at {self._target}, {error}", number, walk.moment) from None
+            return f"later changes cannot be restored: {error}"
+        if walk.broken_at is None:
+            return ""
+        return f"the log breaks off at {moment_text(walk.broken_at)}, and the changes from then on need a later base"
+
+
+@contextmanager
+def _reading_base() -> Iterator[None]:
+    try:
+        yield
+    except BackupError as error:
+        raise DamagedBaseError(str(error)) from None

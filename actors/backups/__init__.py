@@ -1,6 +1,7 @@
 """The backups that a cluster makes by itself, with --backup-to.
 
 - actor.py: the actor, which is at work on the leader
+- shipping.py, shipper.py: the rules by which changes get into the target's log, and their actor
 - final.py: the seal and the final backup when the last quorum stops, and lifting the seal
 - schedule.py: when a backup is due
 - spool.py: writing this server's state into a file

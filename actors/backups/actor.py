@@ -13,9 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from actors.app import STORE
 from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
 from actors.backups.mark_messages import Hold, Permit, Record
-from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, BreakOff
+from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, ShipTail, Tail
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
 from actors.config import NodeConfig
@@ -24,6 +25,7 @@ from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in, name_of, surplus
 from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.backup.target import Target, TargetError, in_thread
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
@@ -54,6 +56,10 @@ class BackupsActor(Actor):
         """The backup that this server has last written, or read through."""
         self._saved: tuple[Position, str] | None = None
         """Where the state was when it was last read, and its digest."""
+        self._awaited_base = 0
+        self._is_due = asyncio.Event()
+        """Set by a break in the log."""
+        self._is_storing = False
 
     async def on_start(self) -> None:
         """Ask who leads."""
@@ -70,9 +76,33 @@ class BackupsActor(Actor):
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
         self._leader = msg
         if not msg.ready:
-            self._end_schedule()
+            # The log leads on from a former leader's base too. Else one that outlasts each leader would never be made.
+            if not (self._is_storing and self._ships):
+                self._end_schedule()
         elif self._schedule is None:
             self._begin_schedule()
+
+    @handles(Tail)
+    def _on_tail(self, msg: Tail, sender: Sender) -> None:
+        if not sender.is_local:
+            return
+        if msg.awaits_base > self._awaited_base:
+            self._is_due.set()
+        elif not msg.awaits_base:
+            self._is_due.clear()
+        self._awaited_base = msg.awaits_base
+        if self._leader.is_me or not self._leader.address:
+            self._status = replace(
+                self._status,
+                ships=msg.ships,
+                shipped_revision=msg.revision,
+                unshipped_s=msg.unshipped_s,
+                ship_error=msg.why_not,
+            )
+
+    @property
+    def _ships(self) -> bool:
+        return self._identity.app == STORE and self._identity.level >= SHIPS_FROM_LEVEL
 
     @handles(BackupStatusRequest)
     def _on_status(self, msg: BackupStatusRequest, sender: Sender) -> BackupStatus:
@@ -123,22 +153,29 @@ class BackupsActor(Actor):
         every_s, failures, is_new = self._config.backup_every, 0, True
         while True:
             began = self.context.now()
+            self._is_due.clear()
             try:
                 if await self._copy.is_held_back():
                     wait_s, is_new = HELD_BACK_S, True
                 elif is_new:
                     latest = next(reversed(await self._list()), None)
-                    wait_s, is_new = first_wait_s(latest, self._identity.cluster_id, every_s, time.time()), False
+                    wait_s = first_wait_s(latest, self._identity.cluster_id, every_s, time.time(), ships=self._ships)
                     # The last leader's attempt may have failed at a step that a listing does not try.
-                    wait_s = 0.0 if self._status.error else wait_s
+                    wait_s, is_new = 0.0 if self._status.error or self._awaited_base else wait_s, False
                 else:
                     await self.back_up(final=False)
                     failures, wait_s = 0, next_wait_s(every_s, self.context.now() - began)
             except (BackupError, AskError) as error:
-                self._note_error(str(error))
+                if self._leader.ready:
+                    self._note_error(str(error))
                 failures += 1
                 wait_s = retry_wait_s(every_s, failures)
-            await asyncio.sleep(wait_s)
+            if not self._leader.ready:
+                self._schedule = None
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._is_due.wait()
 
     def _note_error(self, error: str) -> None:
         if error and not self._status.error:
@@ -183,17 +220,23 @@ class BackupsActor(Actor):
     async def _store(self, *, final: bool) -> Backup:
         if not final and await self._copy.is_held_back():
             raise BackupError("the cluster is being restored, or has been sealed for its final backup")
+        # The log's end is noted before the store is read, so that the backup has all that the log has up to there.
+        tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=MARK_TIMEOUT_S) if self._ships else Tail()
         # The number is taken before the store is read, so that a higher one has a later state. It is the mark's alone:
         # after a pause, the listing may show the backups of a successor.
         permit, backups = await self._ask_mark(Hold()), await self._list()
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
-        latest = backups[-1] if backups and not final else None
+        latest = backups[-1] if backups and not final and backups[-1].log_from >= tail.awaits_base else None
         if not (latest and self._saved and self._saved[0] == position and await self._holds(latest, *self._saved)):
-            async with self._copy.spooled(position, final=final) as spool:
-                self._saved = position, spool.digest
-                if not (latest and await self._holds(latest, *self._saved)):
-                    latest = await self._upload(spool, permit.number)
+            self._is_storing = True
+            try:
+                async with self._copy.spooled(position, final=final) as spool:
+                    self._saved = position, spool.digest
+                    if not (latest and await self._holds(latest, *self._saved)):
+                        latest = await self._upload(spool, permit.number, tail.number + 1 if tail.number else 0)
+            finally:
+                self._is_storing = False
         if not position.doubt:  # it must not silence the alert about missing backups
             self._status = replace(self._status, current_at=began_at)
         return latest
@@ -216,8 +259,8 @@ class BackupsActor(Actor):
             self._whole = backup
         return True
 
-    async def _upload(self, spool: Spool, number: int) -> Backup:
-        name = name_of(spool.head, number, spool.digest)
+    async def _upload(self, spool: Spool, number: int, log_from: int) -> Backup:
+        name = name_of(spool.head, number, spool.digest, log_from=log_from)
         await in_thread(spool.check)
         await self._target.upload(name, spool.file)
         stored = next((one for one in await self._list() if one.name == name), None)
@@ -240,6 +283,9 @@ class BackupsActor(Actor):
         backups = backups_in(await self._target.entries())
         name, made_at = (backups[-1].name, backups[-1].made_at) if backups else ("", 0.0)
         self._status = replace(self._status, target=str(self._target), latest=name, latest_at=made_at)
+        own = (one.log_from for one in backups if one.is_good and one.is_of(self._identity.cluster_id))
+        if log_from := max(own, default=0):
+            self.context.ref("shipper").tell(Based(log_from))
         return backups
 
     async def _ask_mark(self, question: Hold | Record) -> Permit:

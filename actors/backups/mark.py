@@ -13,6 +13,7 @@ So of two that race one reads again, and a put whose answer was lost is found by
 5. A backup gets its number from the mark before the state is read.  So what a paused owner uploads late sorts below
    all that its successor writes.
 6. A mark with a cluster's name passes only to a cluster that has this name, or renames it.
+7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the mark of a cluster that ships.
 """
 
 from __future__ import annotations
@@ -27,12 +28,18 @@ from attrs import frozen
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
+from actors.app import STORE
 from actors.gossip.cluster_name import covers, present, ways_out
 from actors.gossip.member import NAME_CHARS_MAX
 from storage.backup.catalog import Backup, next_number
 from transport.util.text import escaped, shortened
 
 NAME: Final = "quorate.mark"
+
+_SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
+"""Founders of 0.4.0 refuse the mark of another app, and show this name."""
+_RESTORING_LOG: Final = b"restoring a log\n"
+"""Behind the checksum, it also stops a server of 0.4.0 that is one of the mark's own founders."""
 
 
 class Mark(Struct, frozen=True):
@@ -46,6 +53,8 @@ class Mark(Struct, frozen=True):
     ended: no cluster has served since the mark was released, so the target lacks no write.
     cluster_name: the owner's; absent if it has none.  A leader of 0.4.0 drops it.
     fences: the owner has probed the target, and seen it refuse puts whose conditions do not hold.
+    ships: the latest writes are in the log.  shipped: a segment that it has reached.  It shows when the end has gone.
+    served: the cluster that has served last, while founders restore.  It may have a log, but no backup of its own.
     """
 
     cluster_id: str
@@ -62,11 +71,14 @@ class Mark(Struct, frozen=True):
     ended: bool = False
     cluster_name: str | UnsetType = UNSET
     fences: bool = False
+    ships: bool = False
+    shipped: int = 0
+    served: str = ""
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
-        line = msgspec.json.encode(self)
-        return b"%s\n%08x\n" % (line, crc32(line))
+        line = msgspec.json.encode(replace(self, app=_SHIPPING_APP) if self.ships else self)
+        return b"%s\n%08x\n%s" % (line, crc32(line), _RESTORING_LOG if self.ships and self.restoring else b"")
 
 
 @frozen
@@ -88,6 +100,7 @@ class Claimant:
     is_empty: bool = False
     restored: str | None = None
     cluster_name: str = ""
+    ships: bool = False
 
 
 class MarkRefusedError(Exception):
@@ -125,8 +138,9 @@ def decode(data: bytes, place: str) -> Mark:
     """The mark in these bytes.  Raises MarkRefusedError."""
     line, _, checksum = data.partition(b"\n")
     try:
-        if checksum == b"%08x\n" % crc32(line):
-            return msgspec.json.decode(line, type=Mark)
+        if checksum.removesuffix(_RESTORING_LOG) == b"%08x\n" % crc32(line):
+            mark = msgspec.json.decode(line, type=Mark)
+            return replace(mark, app=STORE) if mark.ships else mark
     except ValueError:
         pass
     raise MarkRefusedError(
@@ -175,6 +189,8 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         restoring=awaits_restore and (mark.restoring or not is_own),
         released=False,
         ended=mark.ended and awaits_restore,
+        ships=(mark.ships and me.app == STORE) or (me.ships and not awaits_restore),
+        served=(mark.served if mark.restoring or is_own else mark.cluster_id) if awaits_restore else "",
     )
 
 
@@ -228,7 +244,7 @@ def _check_own(me: Claimant, found: Mark, backups: Sequence[Backup], place: str)
             f"a leader of term {found.term} has written {NAME} at {place}, and this one leads in term {me.term}: if "
             f"the data directories were put back to an earlier state on purpose, remove {NAME} there"
         )
-    if found.restoring and backups and not me.is_empty:
+    if found.restoring and (backups or found.ships) and not me.is_empty:
         raise MarkRefusedError(
             f"this cluster began without the latest backup at {place}, since a founder had no --backup-to, and writes "
             f"none: start all with it on empty data directories, or remove {NAME} there to back up this state"
@@ -267,7 +283,9 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> 
 
 def _check_inherited(me: Claimant, found: Mark, backups: Sequence[Backup], place: str, *, is_stale: bool) -> None:
     _check_name(me, found, place)
-    if found.restoring:
+    if found.restoring and found.ships:
+        may_take = found.served == me.cluster_id
+    elif found.restoring:
         may_take = not backups or backups[-1].is_of(me.cluster_id)
     else:
         # Only a recovery takes servers into another cluster, and it raises their term.

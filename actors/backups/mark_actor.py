@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from attrs import evolve
 from msgspec.structs import replace
 
+from actors.app import STORE
 from actors.backups.founding import end_restore, restore_latest
 from actors.backups.mark import (
     NAME,
@@ -33,11 +34,14 @@ from actors.backups.mark import (
     released,
 )
 from actors.backups.mark_messages import Hold, News, NewsRequest, Permit, Record, Release
+from actors.backups.messages import Mistrust, Tail
+from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError
+from storage.backup.segments import FOLDER, SHIPS_FROM_LEVEL, Segment, part_name
 from storage.backup.target import LostRaceError, Stored, Target, TargetError
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
@@ -79,7 +83,9 @@ class MarkActor(Actor):
     ) -> None:
         super().__init__(context)
         self._identity, self._config, self._keyring = identity, config, keyring
-        self._target = target
+        self._target, self._log_folder = target, target.below(FOLDER)
+        self._shipped = 0
+        """The last segment that the shipper knows of."""
         self._stale_s = STALE_S[config.timing_profile]
         self._renew_s = self._stale_s / RENEWALS
         self._watch = Watch(self._stale_s)
@@ -173,6 +179,12 @@ class MarkActor(Actor):
         self._note(News(escaped(msg.trouble), restored, msg.is_whole, escaped(msg.warning)))
         self._news_until = self.context.now() + self._stale_s
 
+    @handles(Tail)
+    def on_tail(self, msg: Tail, sender: Sender) -> None:
+        """Note where the log ends, for the next renewal."""
+        if sender.is_local:
+            self._shipped = msg.number
+
     @handles(Died)
     def on_raft_died(self, msg: Died, sender: Sender) -> None:
         """Subscribe again and cancel a restore: the restarted Raft actor knows of neither."""
@@ -265,8 +277,13 @@ class MarkActor(Actor):
             mark, backups = await self._write(me)
             if backups and not self._restore_trouble:
                 _log.info("restoring %s from %s", backups[-1].name, self._target)
-            done = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
+            done = await restore_latest(
+                raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended, reaches=mark.shipped
+            )
             await self._write(evolve(me, restored=backups[-1].name if backups else ""))
+            if me.ships and done.takeover and not await self._insist(partial(self._fence, done.takeover)):
+                _log.info("the log at %s has grown during the restore, which begins again", self._target)
+                return
             await end_restore(raft, me.term)
             self._restore_trouble = ""
             status = await self._raft_status()
@@ -278,6 +295,16 @@ class MarkActor(Actor):
             self._restore_trouble = str(error)
             # Another download of a large, damaged backup is dear.
             await asyncio.sleep(self._renew_s if isinstance(error, TargetError) else self._stale_s / 2)
+
+    async def _fence(self, takeover: Segment) -> bool:
+        """Create the next segment, so that no former owner can.  Returns False if one was first."""
+        name, data = part_name(takeover.number), takeover.encode()
+        try:
+            await self._log_folder.put(name, data, replaces=None)
+        except LostRaceError:
+            found = await self._log_folder.read(name, BACKLOG_BYTES_MAX)
+            return found is not None and found.data == data
+        return True
 
     def _publish(self, raft: dict[str, Any], restored: News | None = None) -> None:
         """Note how things stand.  Other servers are told while there is trouble, and for a while after a change."""
@@ -319,7 +346,8 @@ class MarkActor(Actor):
         if not raft["established"]:
             raise NotLeaderError("this server does not lead")
         servers = tuple(peer["id"] for peer in raft["peers"])
-        return self._claimant(self._identity.cluster_id, raft["term"], servers, is_empty=raft["restoring"])
+        me = self._claimant(self._identity.cluster_id, raft["term"], servers, is_empty=raft["restoring"])
+        return evolve(me, ships=me.app == STORE and raft["level"] >= SHIPS_FROM_LEVEL)
 
     def _claimant(self, cluster_id: str, term: int, servers: tuple[str, ...], *, is_empty: bool) -> Claimant:
         ring = self._keyring.ring
@@ -367,11 +395,14 @@ class MarkActor(Actor):
         found = decode(stored.data, place) if stored else None
         if found and found.cluster_id == me.cluster_id and (not me.term or (found.released and keeps_release)):
             return found, []  # another founder was first, or the cluster is ending
+        if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
+            self.context.ref("shipper").tell(Mistrust(f"{NAME} was missing, or another cluster's"))
         backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
         mark = claim(me, found, backups, place, is_stale=is_stale)
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
             raise MarkRefusedError(why)
         mark = change(mark, backups) if change else mark
+        mark = replace(mark, shipped=self._shipped or mark.shipped)
         if self._fences is not None:
             mark = replace(mark, fences=self._fences)
         data = mark.encode()

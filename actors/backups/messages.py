@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from storage.backup.segments import Frame
 from transport.wire import message
 
 
@@ -62,6 +63,7 @@ class Tail(Struct, frozen=True):
     why_not: why the target could not restore all that was asked for; "" if it could.
     revision: the last one in the target's log.
     needs_base: the log has a break, and only a whole backup helps.
+    unshipped_s: as in BackupStatus. number: of the last segment that is known, or 0. awaits_base: as in a Segment.
     """
 
     ships: bool = False
@@ -69,3 +71,56 @@ class Tail(Struct, frozen=True):
     revision: int = 0
     needs_base: bool = False
     unshipped_s: float = 0.0
+    number: int = 0
+    awaits_base: int = 0
+
+
+@message("shipper.tail_request")
+class TailRequest(Struct, frozen=True):
+    """From a follower, which drops what is shipped. The answer is a Tail."""
+
+
+@message("shipper.based", retry=False)
+class Based(Struct, frozen=True):
+    """The target has a good backup of this cluster, after which the log goes on with this number."""
+
+    log_from: int
+
+
+@message("shipper.mistrust", retry=False)
+class Mistrust(Struct, frozen=True):
+    """The target may not be as this cluster has left it. Shipping needs the mark and a new base."""
+
+    why: str
+
+
+@message("shipper.cut_now", retry=False)
+class CutNow(Struct, frozen=True):
+    """From Raft: the store was restored."""
+
+
+@message("raft.cut", retry=False)
+class CutRequest(Struct, frozen=True):
+    """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut."""
+
+    after: int | None
+
+
+class Cut(Struct, frozen=True):
+    """The latest changes of a server's store, and how that server stood at the same moment.
+
+    ships: as in Tail. serves: it ships, and founders have restored. leads: it has applied an entry of its own term.
+    doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
+    """
+
+    ships: bool = False
+    serves: bool = False
+    cluster_id: str = ""
+    term: int = 0
+    leads: bool = False
+    is_sealed: bool = False
+    doubt: str = ""
+    differences: int = 0
+    at: float = 0.0
+    revision: int = 0
+    frames: list[Frame] = []

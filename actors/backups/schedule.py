@@ -13,12 +13,15 @@ RETRY_MIN_S: Final = 1.0
 RETRY_MAX_S: Final = 30.0
 
 
-def first_wait_s(latest: Backup | None, cluster_id: str, every_s: float, wall_now: float) -> float:
+def first_wait_s(
+    latest: Backup | None, cluster_id: str, every_s: float, wall_now: float, *, ships: bool = False
+) -> float:
     """How long a new leader waits for its first backup.
 
     Not at all after a final backup, which would else pass for complete while the cluster takes writes again.
+    A successor that ships goes on from its parent's backup, so a crash loop uploads none.
     """
-    if latest is None or latest.is_final or not latest.is_of(cluster_id):
+    if latest is None or latest.is_final or not (ships or latest.is_of(cluster_id)):
         return 0.0
     age_s = wall_now - latest.made_at
     return every_s - age_s if 0 <= age_s < every_s else 0.0

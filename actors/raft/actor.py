@@ -13,11 +13,14 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any
 
+from actors.app import STORE
+from actors.backups.messages import Cut, CutNow, CutRequest
 from actors.config import NodeConfig
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.apply.backups import Views
+from actors.raft.apply.changes import Tap
 from actors.raft.apply.comparison import Comparison
 from actors.raft.apply.differences import Compare, CompareWanted, Digests, Keep, RefillWanted, Verdict, Verify
 from actors.raft.apply.loading import Loading
@@ -73,6 +76,7 @@ from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
+from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
     DiskErrorReport,
@@ -136,6 +140,7 @@ class RaftActor(Actor):
     _proposals: Proposals
     _loading: Loading | None
     _restoring: Restoring
+    _tap: Tap
 
     def __init__(
         self,
@@ -227,6 +232,7 @@ class RaftActor(Actor):
         self._loading = Loading(self._core, self._applier, now)
         self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
         self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
+        self._tap = Tap(time.time, lambda: self.context.ref("shipper").tell(CutNow()))
         self._wall_clock = WallClock(self._core, self._applier, lambda: time.time_ns() // 1_000_000, self.context.now)
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
@@ -477,6 +483,28 @@ class RaftActor(Actor):
         keys = None if self._core.state.why_no_reads else self._keyspace()
         return Json(self._views.page(self.context.now(), msg.view, msg.start, keys, keep=msg.keep) if keys else None)
 
+    @handles(CutRequest)
+    def _on_cut(self, msg: CutRequest, sender: Sender) -> Json:
+        state, keys = self._core.state, self._keyspace()
+        ships = sender.is_local and self._identity.app == STORE and state.cluster_level >= SHIPS_FROM_LEVEL
+        if not ships or keys is None or self._restoring.refuses_clients():
+            return Json(Cut(ships))
+        term = state.engine.term
+        cut = Cut(
+            ships=True,
+            serves=True,
+            cluster_id=self._identity.cluster_id,
+            term=term,
+            leads=self._core.leader.is_established and state.journal.term_at(self._applier.applied) == term,
+            is_sealed=bool(state.configuration.seal),
+            doubt=self._comparison.doubt or state.why_no_reads,
+            differences=self._tap.differences,
+            revision=keys.revision,
+            frames=self._tap.cut(keys, msg.after),
+            at=time.time(),
+        )
+        return Json(cut)
+
     def _keyspace(self) -> Keyspace | None:
         """The state of the key-value store; None for another state machine."""
         machine = self._applier.machine
@@ -532,6 +560,7 @@ class RaftActor(Actor):
 
     def _drive_comparison(self) -> None:
         """Have a tick come for the next step of a digest, and a quarantine put on disk."""
+        self._tap.compared(differs=bool(self._comparison.differences or self._core.state.dispute))
         if self._comparison.digester.due_at < self._armed_for:
             self._arm(self._comparison.digester.due_at)
         if self._core.state.quarantine.is_evidence_due:

@@ -1,7 +1,7 @@
 """The supervision tree of one server, and what each actor is made with.
 
     root  persistence → links → gossip → raft → reconciler → keys → final
-    edge  events, console, gateway, compactor, mark, backups
+    edge  events, console, gateway, compactor, mark, backups, shipper
     web   http, etcd
 
 `root` is *rest for one*: each actor may depend on those before it, so a crash restarts it and all after it.  `edge` and
@@ -119,6 +119,7 @@ class Wiring:
             children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
         if self.server.config.backup_to:
             children += [ChildSpec("mark", self._mark), ChildSpec("backups", self._backups)]
+            children.append(ChildSpec("shipper", self._shipper))
         return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
 
     def web(self) -> Supervisor:
@@ -216,6 +217,13 @@ class Wiring:
 
         config = self.server.config
         return BackupsActor(context, identity=self.server.identity, config=config, target=open_target(config.backup_to))
+
+    def _shipper(self, context: Context) -> Actor:
+        from actors.backups.shipper import ShipperActor
+        from storage.backup.target import open_target
+
+        config = self.server.config
+        return ShipperActor(context, identity=self.server.identity, config=config, target=open_target(config.backup_to))
 
     def _console(self, context: Context) -> Actor:
         from actors.console.actor import ConsoleActor

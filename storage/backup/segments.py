@@ -27,6 +27,7 @@ from storage.kv.state.records import is_whole
 from transport.util.decoding import decoder
 
 FOLDER: Final = "log"
+SHIPS_FROM_LEVEL: Final = 5
 MAGIC: Final = b"QUORATE LOG 1\n"
 
 _NAME: Final = re.compile(r"(\d{12})(?:\.from-(\d{12}))?", re.ASCII)
@@ -70,6 +71,8 @@ class Segment(msgspec.Struct, array_like=True, frozen=True):
     cluster_id: str
     term: int
     frames: list[Frame]
+    awaits_base: int = 0
+    """For the next leader: a break needs a base with at least this `log_from`. 0 if none does."""
 
     def encode(self) -> bytes:
         """The content of its object."""

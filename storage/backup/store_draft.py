@@ -128,6 +128,7 @@ class Draft:
         if why := self._refusal(leases):
             return why
         deleted = len(store.records) + len(self._backup) - self._shared - len(self._records)
+        store.history.end()
         store.leases.detach_all(self._detached)
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))

@@ -4,5 +4,5 @@
 - loading.py, revokes.py: stale reads that wait for the start; answers that wait for a large lease to end
 - own_machine.py: checks around a program's own state machine
 - comparison.py, differences.py: comparing replicas; its messages, and which servers differ
-- backups.py: frozen views of the store
+- backups.py: frozen views of the store; changes.py: its latest changes, for shipping
 """

@@ -10,6 +10,7 @@ a gap. A watch may reach further back if its own keys have not changed since (to
 4. Snapshots have the history, unless the store has shrunk much since: deleted data must not keep the disk. Below
    level 3 they have only the tail.
 5. Changes are dropped in whole blocks (history_block.py), and only so many at a time.
+6. Dropped blocks are held aside until the shipper has read them, which it does every second.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ CHANGE_BYTES = 100
 """About what a change takes beside its key and the record before it."""
 REMOVALS_PER_STEP = 16_384
 """This many removals become tombstones at a time: that holds the server up."""
+HELD_BYTES_MAX: Final = 64 << 20
 LEFT_OUT: Final = b""
 """In an answer, it stands for a record before a change that there was no room for."""
 _CHANGES_PER_STEP: Final = 65_536
@@ -97,6 +99,9 @@ class History:
         """The removals that do not count yet."""
         self._spared_before = 0, 0
         """The share of earlier periods."""
+        self._held: list[Block] = []
+        self._held_after = maxsize
+        self._before_end: Callable[[], None] | None = None
 
     def __len__(self) -> int:
         return self._full_count + len(self._keys)
@@ -189,6 +194,10 @@ class History:
             self._full_count -= len(block.keys)
             self._full_bytes -= block.size
             self.floor = block.revisions[-1]
+            if self.floor > self._held_after:
+                self._held.append(block)
+                if sum(one.size for one in self._held) > HELD_BYTES_MAX:
+                    self._held, self._held_after = [], maxsize
             removals += block.removals()
             if len(removals) >= REMOVALS_PER_STEP or self._full_count <= least:
                 break
@@ -254,6 +263,31 @@ class History:
             for block in blocks[number + 1 :]:
                 yield block, 0
         yield self._open, bisect_right(self._revisions, revision)
+
+    # --- for shipping -------------------------------------------------------------------------------------------------
+
+    def hold(self, revision: int, before_end: Callable[[], None]) -> None:
+        """Keep the changes after the present revision for `last_records`, and have `end` call a function."""
+        self._held, self._held_after, self._before_end = [], revision, before_end
+
+    def end(self) -> None:
+        """Announce that the store is about to change in a way that no history tells."""
+        before_end, self._before_end = self._before_end, None
+        if before_end is not None:
+            before_end()
+
+    @property
+    def held_floor(self) -> int:
+        """The earliest revision that `last_records` takes."""
+        return min(self.floor, self._held_after)
+
+    def last_records(self, revision: int) -> dict[bytes, bytes | None]:
+        """The present record of each key that has changed after a revision; None if it was removed."""
+        held = ((block, bisect_right(block.revisions, revision)) for block in self._held)
+        records: dict[bytes, bytes | None] = {}
+        for block, first in chain(held, self._since(revision)):
+            records.update(zip(block.keys[first:], block.after[first:], strict=True))
+        return records
 
     # --- for snapshots ------------------------------------------------------------------------------------------------
 

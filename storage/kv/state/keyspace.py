@@ -251,6 +251,7 @@ class Keyspace:
 
     def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
         """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
+        self.history.end()
         for kv in kvs:
             if kv.version:
                 record = record_of(kv)

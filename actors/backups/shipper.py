@@ -1,0 +1,266 @@
+"""The actor `shipper`: it cuts the store's changes into frames, and carries out the steps of shipping.py.
+
+It runs on every server with --backup-to. No write of a client waits for it, and it waits for no whole backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext, suppress
+from math import inf
+from typing import Final
+
+from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
+from actors.backups.mark_messages import Hold, Permit
+from actors.backups.messages import Based, Cut, CutNow, CutRequest, Mistrust, ShipTail, Tail, TailRequest
+from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
+from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
+from actors.config import NodeConfig
+from actors.identity import Identity
+from actors.raft.core.messages import LeaderChanged, WhoLeads
+from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
+from storage.backup.catalog import backups_in
+from storage.backup.file_format import BackupError
+from storage.backup.segments import FOLDER, LogError, Segment, part_name, parts_in, segments_in
+from storage.backup.target import LostRaceError, Target, TargetError, in_thread
+from transport.errors import QuorateError
+from transport.telemetry.logs import logger
+
+CUT_EVERY_S: Final = 1.0
+"""Frames are at most this long whatever --ship-every is, so a restore can go to any second."""
+STARTING_S: Final = 0.25
+"""How soon it cuts again while the cluster restores, or a new leader catches up."""
+ANSWER_S: Final = 1.0
+"""The least patience with a request. It doubles while requests run out of it."""
+ANSWER_MAX_S: Final = 16.0
+SLOW_BYTES_PER_S: Final = 2 << 20
+
+_log = logger("quorate.backups")
+
+
+class ShipperActor(Actor):
+    """Ships this server's changes while it leads, or when it is asked to."""
+
+    def __init__(self, context: Context, *, identity: Identity, config: NodeConfig, target: Target) -> None:
+        super().__init__(context)
+        self._target, self._folder = target, target.below(FOLDER)
+        self._copy = OwnCopy(context, identity, config.data_dir)
+        self._core = Shipping(config.ship_every, min(max(BACKLOG_BYTES_MIN, config.history_bytes), BACKLOG_BYTES_MAX))
+        self._cut_every_s = min(config.ship_every, CUT_EVERY_S)
+        self._leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
+        self._cutting = asyncio.Lock()
+        self._cut_is_due, self._step_is_due = asyncio.Event(), asyncio.Event()
+        self._askers: list[tuple[int, asyncio.Future[Tail]]] = []
+        """Those who wait for the tail, each with the revision that it ends at."""
+        self._answer_s = ANSWER_S
+        self._just_stored: End | None = None
+        self._is_failing = False
+
+    async def on_start(self) -> None:
+        """Begin, and ask who leads."""
+        self.context.watch("raft")
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
+        self.context.spawn(self._keep_cutting(), name="cut")
+        self.context.spawn(self._keep_shipping(), name="ship")
+        self.context.spawn(self._follow(), name="follow")
+
+    @handles(Died)
+    def _on_raft_died(self, msg: Died, sender: Sender) -> None:
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
+
+    @handles(LeaderChanged)
+    def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
+        self._leader = msg
+        self._cut_is_due.set()
+
+    @handles(CutNow)
+    def _on_cut_now(self, msg: CutNow, sender: Sender) -> None:
+        self._cut_is_due.set()
+
+    @handles(Mistrust)
+    def _on_mistrust(self, msg: Mistrust, sender: Sender) -> None:
+        if sender.is_local:
+            self._core.mistrust(msg.why)
+
+    @handles(Based)
+    def _on_based(self, msg: Based, sender: Sender) -> None:
+        if sender.is_local:
+            self._core.based(msg.log_from)
+            self._report()
+
+    @handles(TailRequest)
+    def _on_tail_request(self, msg: TailRequest, sender: Sender) -> Tail:
+        return self._core.tail(self.context.boot_now())
+
+    @handles(ShipTail)
+    async def _on_ship_tail(self, msg: ShipTail, sender: Sender) -> Tail:
+        if not sender.is_local:
+            return Tail(self._core.server.ships, "only this server's own actors can ask for that")
+        try:
+            await self._cut()
+        except AskError as error:
+            return Tail(self._core.server.ships, str(error))
+        if not self._core.server.ships:
+            return Tail()
+        answer: asyncio.Future[Tail] = asyncio.get_running_loop().create_future()
+        self._askers.append((self._core.server.revision, answer))
+        self._core.hurry()
+        self._step_is_due.set()
+        return await answer
+
+    # --- the store's side ---
+
+    async def _keep_cutting(self) -> None:
+        while True:
+            self._cut_is_due.clear()
+            began = self.context.now()
+            with suppress(AskError):  # Raft is starting
+                await self._cut()
+            self._step_is_due.set()
+            self._report()
+            server = self._core.server
+            is_starting = server.ships and self._leader.ready and not (server.serves and server.leads)
+            every_s = STARTING_S if is_starting else self._cut_every_s
+            await _wait(self._cut_is_due, began + every_s - self.context.now())
+
+    async def _cut(self) -> None:
+        async with self._cutting:
+            cut = await self._ask_store(self._core.revision)
+            self._core.cut(self.context.boot_now(), cut)
+
+    async def _ask_store(self, after: int | None) -> Cut:
+        cut: Cut = (await self.context.ref("raft").ask(CutRequest(after), timeout_s=ASK_TIMEOUT_S)).value
+        return cut
+
+    async def _follow(self) -> None:
+        while True:
+            await asyncio.sleep(CUT_EVERY_S)
+            leader = self._leader
+            if leader.address and not leader.is_me and self._core.tail(self.context.boot_now()).unshipped_s:
+                with suppress(AskError):
+                    there = self.context.ref(self.context.name, leader.address)
+                    tail = await there.ask(TailRequest(), timeout_s=CUT_EVERY_S)
+                    self._core.heard(self.context.boot_now(), tail)
+
+    def _report(self) -> None:
+        tail = self._core.tail(self.context.boot_now())
+        if tail.ships:
+            self.context.ref("backups").tell(tail)
+            self.context.ref("mark").tell(tail)
+
+    # --- the target's side ---
+
+    async def _keep_shipping(self) -> None:
+        core = self._core
+        while True:
+            self._step_is_due.clear()
+            step = core.step(self.context.boot_now())
+            self._answer_askers(is_over=step is None)
+            self._report()
+            if step is None:
+                await _wait(self._step_is_due, core.retry_at - self.context.boot_now())
+                continue
+            try:
+                await self._take(step)
+            except (BackupError, QuorateError, AskError) as error:
+                self._fail(str(error))
+            except Exception as error:
+                # Crashes would add up and end the server, which is worse than shipping nothing.
+                if not self._is_failing:
+                    _log.exception("shipping has failed unexpectedly")
+                self._fail(f"this server cannot ship: {type(error).__name__}; see its log")
+
+    def _answer_askers(self, *, is_over: bool) -> None:
+        for revision, answer in self._askers:
+            if not answer.done() and (is_over or self._core.has_shipped(revision)):
+                answer.set_result(self._core.tail(self.context.boot_now(), revision))
+        self._askers = [one for one in self._askers if not one[1].done()]
+
+    def _fail(self, why: str) -> None:
+        self._core.failed(self.context.boot_now(), why)
+        if not self._is_failing and self._core.tail(self.context.boot_now()).why_not:
+            self._is_failing = True
+            _log.warning("changes are not shipped, and are kept for the next try: %s", why)
+
+    async def _take(self, step: Step) -> None:
+        began, stored, self._just_stored = self.context.boot_now(), self._just_stored, None
+        match step:
+            case Find(number):
+                end = await self._find(number, stored)
+                await self._cut()
+                self._core.found(began, end)
+            case Recall(after):
+                async with self._cutting:
+                    self._core.recalled(began, await self._ask_store(after))
+            case Confirm(why):
+                await self._confirm(why)
+            case Segment():
+                await self._put(step)
+
+    async def _find(self, number: int, stored: End | None) -> End:
+        """Where the log ends. stored: the segment that this server has just created, which it need not read."""
+        async with self._patience():
+            for backup in () if stored else backups_in(await self._target.entries()):
+                number = max(number, backup.log_from - 1)
+                if backup.is_good and backup.is_of(self._core.server.cluster_id):
+                    self._core.based(backup.log_from)
+            parts = parts_in(await self._folder.entries(after=part_name(max(number - 1, 0))))
+        if not parts or parts[-1].last < number:
+            return End(number)
+        last = parts[-1]
+        if stored and stored.number == last.first:
+            return stored
+        try:
+            async with self._patience(last.entry.size):
+                found = await self._folder.read(last.name, last.entry.size)
+            if found is None:
+                raise TargetError(f"{self._folder} lists {last.name}, but does not have it")
+            return await in_thread(lambda: [*map(End.of, segments_in(last.name, found.data))][-1])
+        except LogError as error:
+            _log.warning("%s at %s", error, self._target)
+            return End(last.last)
+
+    async def _confirm(self, why: str) -> None:
+        await self._copy.catch_up(final=False)
+        permit: Permit = await self.context.ref("mark").ask(Hold(), timeout_s=MARK_TIMEOUT_S)
+        if permit.why_not:
+            raise BackupError(permit.why_not)
+        await self._cut()
+        self._core.confirmed()
+        _log.info("the log at %s goes on from a new backup: %s", self._target, why)
+
+    async def _put(self, segment: Segment) -> None:
+        data = segment.encode()
+        try:
+            async with self._patience(len(data)):
+                await self._folder.put(part_name(segment.number), data, replaces=None)
+        except LostRaceError:
+            self._core.lost_race()
+            return
+        self._just_stored = End.of(segment)
+        self._core.stored(self.context.boot_now(), segment)
+        if self._is_failing:
+            self._is_failing = False
+            _log.info("changes are shipped to %s again", self._target)
+
+    @asynccontextmanager
+    async def _patience(self, size: int = 0) -> AsyncIterator[None]:
+        """Limit the time of a request for so many bytes, so that a lost answer holds up little."""
+        began, weight = self.context.now(), 1 + size // SLOW_BYTES_PER_S
+        limit_s = self._answer_s * weight
+        try:
+            # In the end the target's own limits count: it may just be that slow.
+            async with self._target.within(limit_s) if self._answer_s <= ANSWER_MAX_S else nullcontext():
+                yield
+        except TargetError:
+            if self.context.now() - began >= limit_s / 2:
+                self._answer_s *= 2
+            raise
+        self._answer_s = max(ANSWER_S, round(4 * (self.context.now() - began) / weight))
+
+
+async def _wait(event: asyncio.Event, limit_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None if limit_s == inf else max(limit_s, 0.001)):
+            await event.wait()

@@ -1,0 +1,327 @@
+"""The rules by which changes get into the target's log (storage/backup/segments.py).
+
+This is a pure core. `step` says what to do next, and the other methods take what has happened.
+
+1. Every server keeps the frames that it does not know to be shipped. So they keep their times across an outage and a
+   change of leader. Beyond a size the oldest turn into a break.
+2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
+   a lost answer, a former leader and a successor need no rules of their own.
+3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
+4. All else is a break, which only a base mends. It takes a leader that has confirmed its quorum and the mark after it
+   has read the log's end. Segments flow meanwhile, and tell the next leader which base is awaited.
+5. A copy in doubt ships nothing. A break follows once copies have differed, since the damage may have been shipped.
+6. Merging frees numbers. So a put after a long silence counts only when a listing has shown where the log ends.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+from typing import Final, NamedTuple
+
+from attrs import frozen
+from msgspec.structs import replace
+
+from actors.backups.messages import Cut, Tail
+from storage.backup.segments import Frame, Segment
+from storage.kv.state.history import CHANGE_BYTES
+
+BACKLOG_BYTES_MAX: Final = 64 << 20
+BACKLOG_BYTES_MIN: Final = 16 << 20
+SEGMENT_BYTES: Final = 4 << 20
+"""A segment takes no further frame once it has this size."""
+FRAME_BYTES: Final = 600
+"""About what a frame takes in memory beside its changes."""
+SILENCE_S: Final = 30.0
+RETRY_MIN_S: Final = 0.25
+RETRY_MAX_S: Final = 2.0
+NO_BASE: Final = "the log at the target has a break, and the backup that mends it is not stored yet"
+
+
+@frozen
+class Find:
+    """Read the log's last segment, for `found`. number: one that the log has reached, or 0."""
+
+    number: int
+
+
+@frozen
+class Recall:
+    """Cut the changes after a revision from the store's history, for `recalled`."""
+
+    after: int
+
+
+@frozen
+class Confirm:
+    """Confirm the quorum and hold the mark, for `confirmed`. why: the reason for the break that follows."""
+
+    why: str
+
+
+Step = Find | Recall | Confirm | Segment
+"""A segment is to be created, for `stored` or `lost_race`."""
+
+
+class End(NamedTuple):
+    """Where the log ends. An empty log, or a damaged last segment, is of no cluster."""
+
+    number: int = 0
+    cluster_id: str = ""
+    term: int = 0
+    revision: int = -1
+    awaits_base: int = 0
+
+    @classmethod
+    def of(cls, last: Segment) -> End:
+        """The end of a log with this last segment."""
+        revision = last.frames[-1].revision if last.frames else -1
+        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base)
+
+
+class _Waiting(NamedTuple):
+    frame: Frame
+    since: float
+    size: int
+
+
+class Backlog:
+    """Consecutive frames within a size."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max, self.size = bytes_max, 0
+        self._waiting: deque[_Waiting] = deque()
+
+    @property
+    def since(self) -> float:
+        """When the oldest frame was cut; inf without one."""
+        return self._waiting[0].since if self._waiting else inf
+
+    def add(self, frame: Frame, now: float) -> None:
+        """Add the next frame."""
+        self._waiting.append(_Waiting(frame, now, _size_of(frame)))
+        self.size += self._waiting[-1].size
+        if self.size > self.bytes_max:
+            first = last = self._waiting[0]
+            while self.size > self.bytes_max:
+                last = self._pop()
+            gap = Frame(first.frame.at, first.frame.after, last.frame.revision, kind="break")
+            self._waiting.appendleft(_Waiting(gap, first.since, 0))
+
+    def drop(self, up_to: float = inf) -> None:
+        """Drop the frames up to a revision."""
+        while self._waiting and self._waiting[0].frame.revision <= up_to:
+            self._pop()
+
+    def following(self, revision: int) -> list[Frame]:
+        """The frames of one segment that leads on from a revision; none if there is a gap."""
+        frames, size = [], 0
+        for frame, _, frame_size in self._waiting:
+            if frame.kind == "break" or frame.after > revision or size >= SEGMENT_BYTES:
+                break
+            frames.append(frame)
+            revision, size = frame.revision, size + frame_size
+        return frames
+
+    def _pop(self) -> _Waiting:
+        self.size -= self._waiting[0].size
+        return self._waiting.popleft()
+
+
+def _size_of(frame: Frame) -> int:
+    changes = frame.changes
+    content = sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
+    return FRAME_BYTES + CHANGE_BYTES * len(changes) + content
+
+
+class Shipping:
+    """One server's part in shipping. One step is under way at a time, and cuts go on meanwhile."""
+
+    def __init__(self, every_s: float, backlog_bytes: int) -> None:
+        self._every_s = every_s
+        self.backlog = Backlog(backlog_bytes)
+        self.server = Cut()
+        """How this server stood at the last cut."""
+        self.revision: int | None = None
+        """Where the next cut begins."""
+        self.retry_at = inf
+        self._led_from = 0
+        """The revision at the first cut of this leadership."""
+        self._end: End | None = None
+        """None while it has to be read."""
+        self._end_seen_at = -inf
+        self._number, self._shipped = 0, -1
+        """The last segment and revision that are known to be in the log."""
+        self._wanted = -1
+        """The revision up to which changes are due."""
+        self._due_at = -inf
+        self._is_asked = self._has_recalled = False
+        self._sending: Segment | None = None
+        """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
+        self._mistrust = self._error = ""
+        self._pause_s = RETRY_MIN_S
+        self._base = self._awaited_base = 0
+        """The `log_from` of the latest good backup, and the least that would mend the last break."""
+        self._broken_at = inf
+
+    # --- what happens at this server ---
+
+    def cut(self, now: float, cut: Cut) -> None:
+        """Take the frames after `revision`."""
+        before, self.server = self.server, replace(cut, frames=[])
+        if (cut.cluster_id, cut.term, cut.leads) != (before.cluster_id, before.term, before.leads):
+            self._end = self._sending = None
+            self._led_from, self._due_at, self.retry_at = cut.revision, -inf, inf
+        if cut.differences > before.differences:
+            self.mistrust("copies of the store have differed")
+        for frame in cut.frames:
+            self.backlog.add(frame, now)
+            self.revision = frame.revision
+        if cut.doubt and self.revision is not None:
+            self._replace_backlog(now, Frame(cut.at, 0, self.revision, kind="break"))
+            self._sending = None
+        self.backlog.drop(self._shipped)
+        if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
+            # Cuts do not come exactly on time, and one that is a little early must not wait for the next.
+            self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
+
+    def hurry(self) -> None:
+        """Ship all that is cut, without a pause and even as a follower, until that is done or fails."""
+        self._wanted, self._is_asked, self.retry_at = self.server.revision, True, inf
+        if not self.server.leads:
+            self._end = self._sending = None
+
+    def mistrust(self, why: str) -> None:
+        """Have a break follow, since the log may not lead to this store."""
+        self._mistrust = why
+
+    def based(self, log_from: int) -> None:
+        """Note a good backup of this cluster at the target."""
+        self._base = max(self._base, log_from)
+
+    def heard(self, now: float, leader: Tail) -> None:
+        """Take the leader's word for what is shipped."""
+        if leader.number and not self.server.leads:
+            self._note_shipped(now - leader.unshipped_s, leader.number, leader.revision, leader.awaits_base)
+
+    # --- steps and their outcomes ---
+
+    def step(self, now: float) -> Step | None:
+        """What to do now; None if nothing, until an event or `retry_at`."""
+        if now < self.retry_at < inf:
+            return None
+        self.retry_at, server = inf, self.server
+        step = self._next() if server.serves and not server.doubt and (server.leads or self._is_asked) else None
+        if step is None:
+            self._is_asked, self._error, self._pause_s = False, "", RETRY_MIN_S
+        return step
+
+    def _next(self) -> Step | None:
+        end, server = self._end, self.server
+        if end is None:
+            return Find(self._number)
+        if self._sending is not None:
+            return self._sending
+        if not (why := self._why_not_continued(end)):
+            if end.revision >= self._wanted:
+                return None
+            if frames := self.backlog.following(end.revision):
+                self._sending = Segment(end.number + 1, server.cluster_id, server.term, frames, self._awaits_base)
+                return self._sending
+            if not self._has_recalled:
+                return Recall(end.revision)
+            why = "the store was restored, or its unshipped changes were too many to keep"
+        # A sealed cluster may have released the mark. Its final backup needs no break.
+        return Confirm(why) if server.leads and not server.is_sealed else None
+
+    def _why_not_continued(self, end: End) -> str:
+        server = self.server
+        if end.cluster_id != server.cluster_id:
+            return "it does not end with a segment of this cluster"
+        reached = self._led_from if end.term < server.term else server.revision
+        if server.leads and (end.term > server.term or end.revision > reached):
+            return "it has changes that this cluster lacks"
+        return self._mistrust if server.leads else ""
+
+    def found(self, now: float, end: End) -> None:
+        """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
+        self._end, self._end_seen_at, self._sending, self._has_recalled = end, now, None, False
+        if why := self._why_not_continued(end):
+            self._number, self._shipped = end.number, -1
+            if self.server.leads and end.term <= self.server.term:
+                self.mistrust(why)  # the store may soon pass the log's revision, by other changes
+        else:
+            self._note_shipped(now, end.number, end.revision, end.awaits_base)
+
+    def recalled(self, now: float, cut: Cut) -> None:
+        """Take what the history has for a gap in the backlog."""
+        self._has_recalled = True
+        if [frame.kind for frame in cut.frames] == ["changes"] and not cut.doubt:
+            self._replace_backlog(now, cut.frames[0])
+            self.revision, self.server = cut.revision, replace(self.server, revision=cut.revision)
+
+    def confirmed(self) -> None:
+        """Prepare the break."""
+        end, server = self._end, self.server
+        if end is not None and not server.doubt:
+            after = max(end.revision, 0) if end.cluster_id == server.cluster_id else 0
+            frame = Frame(server.at, after, server.revision, kind="break")
+            self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
+
+    def stored(self, now: float, segment: Segment) -> None:
+        """Note that a segment was created."""
+        self._error, self._pause_s = "", RETRY_MIN_S
+        if segment.frames[0].kind == "break":
+            self._mistrust = ""
+        if segment is self._sending and now - self._end_seen_at < SILENCE_S:
+            self.found(now, End.of(segment))
+        else:
+            self.lost_race()
+
+    def lost_race(self) -> None:
+        """Note that the number was taken."""
+        self._end = self._sending = None
+
+    def failed(self, now: float, why: str) -> None:
+        """Note that a step has failed. A put may have taken effect all the same."""
+        self._error, self._is_asked = why, False
+        self.retry_at, self._pause_s = now + self._pause_s, min(2 * self._pause_s, RETRY_MAX_S)
+
+    # --- how it stands ---
+
+    def has_shipped(self, revision: int) -> bool:
+        """Whether the log has got to a revision."""
+        return self._shipped >= revision and not (self._mistrust and self.server.leads)
+
+    def tail(self, now: float, revision: int | None = None) -> Tail:
+        """How shipping stands: in general, or for the changes up to a revision."""
+        if not self.server.serves:
+            return Tail(self.server.ships, "" if revision is None else "this server has no state to ship yet")
+        # One lost answer is no news, unless somebody waits.
+        error = self._error if revision is not None or self._pause_s > 2 * RETRY_MIN_S else ""
+        why_not = f"this server's copy is in doubt: {self.server.doubt}" if self.server.doubt else error
+        needs_base = bool(self._awaits_base)
+        if revision is not None and not self.server.doubt:
+            is_shipped = self.has_shipped(revision)
+            needs_base |= not (is_shipped or why_not)
+            why_not = NO_BASE if needs_base else "" if is_shipped else why_not
+        age_s = max(0.0, now - self._unshipped_since)
+        return Tail(True, why_not, max(self._shipped, 0), needs_base, age_s, self._number, self._awaits_base)
+
+    @property
+    def _awaits_base(self) -> int:
+        return self._awaited_base if self._awaited_base > self._base else 0
+
+    @property
+    def _unshipped_since(self) -> float:
+        return min(self.backlog.since, self._broken_at if self._awaits_base else inf)
+
+    def _note_shipped(self, now: float, number: int, revision: int, awaits_base: int) -> None:
+        self._broken_at = min(now, self._unshipped_since)
+        self._number, self._shipped, self._awaited_base = number, revision, awaits_base
+        self.backlog.drop(revision)
+
+    def _replace_backlog(self, now: float, frame: Frame) -> None:
+        since = min(now, self.backlog.since)
+        self.backlog.drop()
+        self.backlog.add(frame, since)

@@ -1,0 +1,263 @@
+"""The target has every write within a second: stories of real servers in virtual time."""
+
+import asyncio
+import tempfile
+import time
+
+import pytest
+
+from actors.backups.mark import NAME
+from actors.backups.messages import BackupStatusRequest, ShipTail
+from actors.raft.core.messages import TransferLeadership
+from storage.backup.file_format import BackupReader
+from storage.backup.replay import replayed
+from storage.backup.target import Target, TargetError
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import PutMany, decode_result, encode, put
+from tests.simulation.life.bucket import Fate
+from tests.simulation.life.world import World
+from tests.simulation.trace import Trace
+
+
+class Story(World):
+    def __init__(self):
+        super().__init__(1, Trace(print))
+        self.written, self.servers = {}, []
+
+    async def found(self, size=3, **settings):
+        service = f"app{len(self.hosts)}"
+        settings |= {"peers": ()} if size == 1 else {}
+        self.servers = [self.add_host(service, bootstrap_expect=size, **settings).start() for _ in range(size)]
+        await self.write(f"first of {service}")
+
+    @property
+    def leader(self):
+        return next((one for one in self.servers if one.raft and one.raft.leader.is_established), None)
+
+    @property
+    def bases(self):
+        return sorted(name for name in self.bucket.objects if name.endswith(".backup"))
+
+    async def propose(self, command):
+        async with asyncio.timeout(90):
+            while True:
+                if self.leader and (result := await self.leader.call(lambda node: node.propose(command))):
+                    return result
+                await asyncio.sleep(0.1)
+
+    async def write(self, key, value=b"x"):
+        result = await self.propose(put(key, value))
+        self.written[key] = value
+        return decode_result(result).revision
+
+    async def ask(self, actor, message, server=None):
+        return await (server or self.leader).call(lambda node: node.system.ref(actor).ask(message, timeout_s=9), 10)
+
+    async def status(self):
+        return await self.ask("backups", BackupStatusRequest())
+
+    async def change_leader(self):
+        before = self.leader
+        assert (await self.ask("raft", TransferLeadership(""))).value["ok"]
+        await asyncio.sleep(0.5)
+        assert self.leader not in (None, before)
+
+    def lose_all(self):
+        for server in self.servers:
+            server.host.switch_off()
+
+    async def at_target(self, at=None):
+        async with replayed(self.bucket.sound_target(), tempfile.TemporaryFile, at=at) as found:
+            return {key: value for pairs in BackupReader(found.file, "it").pairs() for key, value in pairs}
+
+    async def is_shipped_after(self, wait_s):
+        await asyncio.sleep(wait_s)
+        return await self.at_target() == self.written
+
+
+def story(test):
+    def run(monkeypatch):
+        world = Story()
+        world.patch = monkeypatch.setattr
+        world.run(lambda: test(world))
+
+    return run
+
+
+async def refuse(*_):
+    raise TargetError("uploads are refused")
+
+
+@story
+async def test_writes_outlast_total_losses_in_a_row_without_any_base(world):
+    world.patch(Target, "upload", refuse)
+    for _ in range(3):
+        await world.found(1)
+        assert await world.is_shipped_after(1.2)
+        world.lose_all()
+    assert len(world.written) == 3
+
+
+@story
+async def test_a_crash_loop_uploads_no_further_base(world):
+    for _ in range(3):
+        await world.found(1)
+        assert await world.is_shipped_after(2)
+        world.lose_all()
+    assert len(world.bases) == 1
+
+
+@story
+async def test_changes_keep_their_seconds_and_their_age_through_an_outage_and_a_change_of_leader(world):
+    await world.found()
+    await asyncio.sleep(2)
+    world.bucket.outage, moments = Fate.REFUSED, {}
+    for number in range(6):
+        await world.write("count", b"%d" % number)
+        await asyncio.sleep(2.1)  # a follower learns of a commit with the next heartbeat
+        moments[time.time()] = dict(world.written)
+    await world.change_leader()
+    await asyncio.sleep(1)
+    status = await world.status()
+    assert status.unshipped_s > 6
+    assert "503" in status.ship_error
+    world.bucket.outage = None
+    assert await world.is_shipped_after(3)
+    assert {at: await world.at_target(at) for at in moments} == moments
+    status = await world.status()
+    assert (status.unshipped_s, status.ship_error) == (0, "")
+
+
+@story
+async def test_lost_answers_and_new_leaders_need_no_base(world):
+    await world.found()
+    await asyncio.sleep(2)
+    for fate in (Fate.ANSWER_LOST, Fate.REPEATED, Fate.FAILS_LATE, Fate.SLOW):
+        world.bucket.outage = fate
+        await world.write(f"before it {fate}")
+        await asyncio.sleep(1.1)
+        world.bucket.outage = None
+        await world.write(f"after it {fate}")
+        assert await world.is_shipped_after(2)
+        await world.change_leader()
+    assert len(world.bases) == 1
+
+
+@story
+async def test_compactions_and_a_small_history_need_no_base(world):
+    await world.found(1)
+    await asyncio.sleep(2)
+    for number in range(100):
+        keys = [f"{number}/{one}" for one in range(128)]
+        revision = decode_result(await world.propose(encode(PutMany(keys, [b""] * 128)))).revision
+        world.written |= dict.fromkeys(keys, b"")
+    await world.propose(encode(etcd.CompactionRequest(revision)))
+    assert await world.is_shipped_after(1.2)
+    assert len(world.bases) == 1
+
+
+@story
+async def test_an_outage_that_outgrows_the_backlog_is_mended_by_a_base_even_if_the_leader_changes(world):
+    world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
+    await world.found()
+    await asyncio.sleep(2)
+    world.bucket.outage, before, upload = Fate.REFUSED, dict(world.written), Target.upload
+    for number in range(5):
+        await world.write(str(number), bytes(20_000))
+        await asyncio.sleep(1)
+    world.patch(Target, "upload", refuse)
+    world.bucket.outage = None
+    await asyncio.sleep(3)
+    await world.write("behind the break")
+    await world.change_leader()
+    assert (await world.ask("shipper", ShipTail())).needs_base
+    assert (await world.status()).unshipped_s > 7
+    assert await world.at_target() == before | {"0": bytes(20_000)}  # that put was under way
+    world.patch(Target, "upload", upload)
+    assert await world.is_shipped_after(5)
+    assert (await world.status()).unshipped_s == 0
+
+
+@story
+async def test_a_base_outlasts_its_leader_and_changes_flow_meanwhile(world):
+    upload = Target.upload
+
+    async def slowly(*arguments):
+        await asyncio.sleep(8)
+        await upload(*arguments)
+
+    world.patch(Target, "upload", slowly)
+    await world.found()
+    for number in range(6):
+        await world.write(str(number))
+        await world.change_leader()
+        assert await world.is_shipped_after(1.2)
+    assert world.bases
+
+
+@story
+async def test_the_last_write_before_the_history_ends_is_shipped_and_a_base_follows_at_once(world):
+    await world.found(1, ship_every=3600)
+    await asyncio.sleep(2)
+    revision = await world.write("last")
+    await world.propose(encode(etcd.LoadRequest(after=revision, revision=1000, kvs=[etcd.KeyValue(key=b"last")])))
+    ended_at = time.time()
+    await asyncio.sleep(1)
+    assert await world.at_target(ended_at) == world.written
+    assert "last" not in await world.at_target()
+
+
+@story
+async def test_a_last_follower_ships_what_it_has_applied_when_it_is_asked(world):
+    await world.found(ship_every=3600)
+    await asyncio.sleep(2)
+    await world.write("late")
+    assert not await world.is_shipped_after(3)
+    last = next(one for one in world.servers if one is not world.leader)
+    world.servers.remove(last)
+    world.lose_all()
+    assert not (await world.ask("shipper", ShipTail(), last)).why_not
+    assert await world.is_shipped_after(0)
+
+
+@story
+async def test_a_former_owner_adds_nothing_to_its_successors_log(world):
+    await world.found(1)
+    await asyncio.sleep(2)
+    old = world.leader
+    old.host.reaches_bucket = False
+    assert await old.call(lambda node: node.propose(put("of the former owner", b"")))
+    await world.found(1)
+    old.host.reaches_bucket = True
+    assert await world.is_shipped_after(30)
+    assert (await world.ask("shipper", ShipTail(), old)).why_not
+
+
+@story
+async def test_an_emptied_target_is_filled_again(world):
+    await world.found(1)
+    await asyncio.sleep(2)
+    world.bucket.objects.clear()
+    await world.write("afterwards")
+    assert await world.is_shipped_after(5)
+    assert NAME in world.bucket.objects
+
+
+@story
+async def test_a_new_leader_mends_a_log_whose_last_segment_is_damaged(world):
+    await world.found()
+    await asyncio.sleep(2)
+    await world.write("in the last segment")
+    await asyncio.sleep(2)
+    world.bucket.objects[max(name for name in world.bucket.objects if name.startswith("log/"))] = b"rot"
+    await world.change_leader()
+    assert await world.is_shipped_after(2)
+
+
+@story
+async def test_an_idle_cluster_asks_for_nothing_but_its_heartbeat(world):
+    await world.found(1)
+    await asyncio.sleep(5)
+    before = world.bucket.fates.total()
+    await asyncio.sleep(20)
+    assert world.bucket.fates.total() - before == pytest.approx(10, abs=1)

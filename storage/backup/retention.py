@@ -1,0 +1,198 @@
+"""What a leader merges and deletes at its target. Pure: listings and times come in as arguments.
+
+The anchor is the latest base from before the retained time. It stays with all of the log after it, however old it is.
+A later base may go if the log leads to it from the one before, so thinning costs no moment.
+
+Segments with a break or a takeover are never merged. So the name of a merged part proves that it has neither, and a new
+leader reads only the few single segments. It also keeps a takeover's number taken, which fences the writer before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, pairwise
+from typing import Final
+
+from attrs import frozen
+
+from storage.backup.catalog import Backup, surplus
+from storage.backup.segments import Part, Segment, cover
+
+DAY_S: Final = 86_400
+LEVELS: Final = (64, 4096)
+"""Merging stays within aligned ranges of so many numbers, so that a change is uploaded at most once for each level."""
+SMALL_BYTES: Final = 256 << 10
+"""Larger parts are left alone: their bytes cost a restore more than their requests."""
+MERGED_BYTES_MAX: Final = 8 << 20
+
+
+@frozen
+class Policy:
+    """The settings --backup-keep, --backup-retain and --backup-every. With `retain_s` 0 only the count decides."""
+
+    keep: int
+    retain_s: float
+    every_s: float
+
+
+@frozen
+class Clocks:
+    """The time of day at the leader and at the target. Either may be wrong."""
+
+    leader: float
+    target: float
+
+    def age_s(self, base: Backup) -> float:
+        """The age on which both agree. It is negative if either has the base in its future."""
+        return min(self.leader - base.made_at, self.target - base.entry.modified_at)
+
+
+@frozen
+class Content:
+    """What reading a part has shown.
+
+    is_plain: it is whole, and has neither a break nor a takeover.
+    restored: the base from which a takeover in it began; "" for the log's beginning.
+    damage: why it cannot be read.
+    """
+
+    is_plain: bool
+    restored: str | None = None
+    damage: str = ""
+
+    @classmethod
+    def of(cls, segments: Iterable[Segment]) -> Content:
+        """The content of a part with these segments."""
+        turns = [frame for segment in segments for frame in segment.frames if frame.kind != "changes"]
+        return cls(not turns, next((one.base for one in turns if one.kind == "takeover" and one.parent), None))
+
+
+class Log:
+    """A listing of the log, with the content of those parts that were read."""
+
+    def __init__(self, parts: Sequence[Part], contents: Mapping[str, Content]) -> None:
+        self.parts, self.contents = parts, contents
+        self.chain = cover(parts)
+        self.last = self.chain[-1].last if parts else 0
+
+    def between(self, first: int, end: int) -> list[Part]:
+        """The parts to read for the numbers from `first` to below `end`."""
+        return [one for one in self.chain if max(one.first, first) < min(one.last + 1, end)]
+
+    def hole(self, first: int, end: int) -> int:
+        """The last of these numbers that is missing or known as damaged; 0 if there is none."""
+        for part in reversed(self.between(first, end)):
+            if part.last < end - 1 or (part.name in self.contents and self.contents[part.name].damage):
+                break
+            end = part.first
+        return end - 1 if end > first else 0
+
+    def may_be_plain(self, part: Part) -> bool:
+        """Whether a part is plain, or was not read."""
+        return part.name not in self.contents or self.contents[part.name].is_plain
+
+    def unread_singles(self, parts: Iterable[Part]) -> list[Part]:
+        """Those that may hide a break or a takeover."""
+        return [one for one in parts if one.first == one.last and one.name not in self.contents]
+
+
+@frozen
+class Plan:
+    """What can be deleted, or else the parts that have to be read to tell."""
+
+    bases: Sequence[Backup] = ()
+    parts: Sequence[Part] = ()
+    to_read: Sequence[Part] = ()
+
+
+def merges(log: Log) -> list[list[Part]]:
+    """Runs of parts that should each become one, at the lowest level that has any. The last segment is in none."""
+    for width in LEVELS:
+        if runs := [run for run in _runs(log, width) if len(run) > 1]:
+            return runs
+    return []
+
+
+def _runs(log: Log, width: int) -> Iterator[list[Part]]:
+    small = (one for one in log.chain if one.entry.size < SMALL_BYTES and log.may_be_plain(one))
+    within = (one for one in small if one.first // width == one.last // width < log.last // width)
+    for _, parts in groupby(within, lambda one: one.first // width):
+        run: list[Part] = []
+        size = 0
+        for part in parts:
+            if run and (part.first > run[-1].last + 1 or size + part.entry.size > MERGED_BYTES_MAX):
+                yield run
+                run, size = [], 0
+            run.append(part)
+            size += part.entry.size
+        yield run
+
+
+def prune(backups: Sequence[Backup], log: Log, cluster_id: str, policy: Policy, clocks: Clocks) -> Plan:
+    """What no retained moment needs. It never has a backup that pruning by count would keep."""
+    good = [one for one in backups if one.number and one.is_good]
+    anchor = _anchor(good, policy, clocks)
+    retained = good[anchor or 0 :]
+    floor = 0 if anchor is None else min(one.log_from for one in retained)
+
+    # A replaced owner may have uploaded the anchor late, so a takeover keeps the base that it has really restored.
+    onwards = log.between(floor, log.last + 1)
+    to_read = log.unread_singles(one for one in onwards if one.entry.size < SMALL_BYTES)
+    restored = {log.contents[one.name].restored for one in onwards if one.name in log.contents}
+    kept = {*retained[:1], *(one for one in good if one.name in restored)}
+    floor = 0 if "" in restored else min([floor, *(one.log_from for one in kept)])
+
+    beyond_count = set(surplus(backups, policy.keep, cluster_id))
+    for before, base in pairwise(retained):
+        if base not in beyond_count or not _follows(before, base, log, policy, clocks):
+            kept.add(base)
+        else:
+            to_read += log.unread_singles(log.between(before.log_from, base.log_from))
+
+    parts = []
+    for part, holder in _with_holders(log):
+        if part.last < min(floor, log.last):
+            parts.append(part)
+        elif holder is not part and holder.name not in log.contents:
+            to_read.append(holder)
+        elif holder is not part and not log.contents[holder.name].damage:
+            parts.append(part)
+    if to_read:
+        return Plan(to_read=list(dict.fromkeys(to_read)))
+    return Plan([one for one in backups if one in beyond_count and one not in kept], parts)
+
+
+def _anchor(good: Sequence[Backup], policy: Policy, clocks: Clocks) -> int | None:
+    """The index of the anchor; None while no base is old enough."""
+    if not policy.retain_s:
+        return len(good) - policy.keep if len(good) >= policy.keep else None
+    anchor = None
+    for index, base in enumerate(good):
+        age_s = clocks.age_s(base)
+        if age_s > policy.retain_s:
+            anchor = index
+        elif age_s > -DAY_S:  # A date in the far future must not hold pruning up until then.
+            break  # All later bases are younger, whatever their dates say.
+    return anchor
+
+
+def _follows(before: Backup, base: Backup, log: Log, policy: Policy, clocks: Clocks) -> bool:
+    """Whether the base before can stand in for this one, as far as the log was read."""
+    if before.made_at // DAY_S != base.made_at // DAY_S:
+        return False
+    if not base.log_from:
+        # There is no log. A crash loop must not push out the backups that the schedule alone would have left.
+        is_recent = clocks.age_s(base) < policy.keep * policy.every_s
+        return not (is_recent and before.made_at // policy.every_s != base.made_at // policy.every_s)
+    first, end = before.log_from, base.log_from
+    is_joined = before.cluster == base.cluster and 0 < first <= end and not log.hole(first, end)
+    return is_joined and all(map(log.may_be_plain, log.between(first, end)))
+
+
+def _with_holders(log: Log) -> Iterator[tuple[Part, Part]]:
+    """Each part with the one that a restore reads in its place, which may be itself."""
+    holder = None
+    for part in sorted(log.parts, key=lambda one: (one.first, -one.last)):
+        if holder is None or part.last > holder.last:
+            holder = part
+        yield part, holder

@@ -1,0 +1,214 @@
+"""A leader merges and prunes in a bucket that counts, refuses and loses requests. The time is simulated."""
+
+import asyncio
+import time
+from collections import Counter
+from functools import wraps
+from random import Random
+
+import pytest
+
+from actors.backups.mark import NAME, Mark
+from actors.backups.upkeep import ROUND_S, Upkeep, policy_of
+from actors.config import NodeConfig
+from quorate.settings.server_options import SERVER, config_of
+from storage.backup.catalog import name_of
+from storage.backup.file_format import Head
+from storage.backup.retention import DAY_S, Policy
+from storage.backup.segments import Frame, Segment, cover, part_name, parts_in, segments_in
+from storage.backup.target import TargetError
+from tests.simulation.life.bucket import Bucket
+from tests.simulation.life.loops import Time
+
+
+def simulated(story):
+    @wraps(story)
+    def run(**arguments):
+        with Time(0) as clock:
+            clock.run(story(**arguments))
+
+    return run
+
+
+class Leader:
+    """Writes segments and bases straight into a bucket, so that all requests are those of its upkeep."""
+
+    def __init__(self, seed=0, retain_s=DAY_S):
+        self.bucket, self.policy = Bucket(Random(seed)), Policy(1, retain_s, 300)
+        self.segments, self.bases, self.requests = [], [], Counter()
+        self.owner, self.doubt, self.refused, self.warning, self.task = "ours", "", "", "", None
+        self.elect()
+
+    def elect(self):
+        if self.task:
+            self.task.cancel()
+        target = self._counted(self.bucket.target())
+        folder = self._counted(target.below("log"))
+        target.below = lambda _: folder
+        self.upkeep = Upkeep(self, target, "ours", self.policy, time.monotonic)
+        self.task = asyncio.create_task(self.upkeep.run())
+
+    def _counted(self, target):
+        run = target._run
+
+        async def count(what, *more):
+            verb = what.split()[0]
+            self.requests[verb] += 1
+            self._write(NAME, Mark(self.owner, 1, (), (), "", latest_number=len(self.bases)).encode())
+            if verb == self.refused:
+                raise TargetError("403 Forbidden")
+            result = await run(what, *more)
+            self.requests["listed names"] += len(result) if verb == "list" else 0
+            return result
+
+        target._run = count
+        return target
+
+    def _write(self, name, data):
+        self.bucket.objects[name], self.bucket.written_at[name] = data, time.time()
+
+    def warn(self, warning):
+        self.warning = warning
+
+    def need_base(self, log_from):
+        self.back_up()
+
+    async def is_in_doubt(self):
+        return bool(self.doubt)
+
+    def shipped_revision(self):
+        return len(self.segments)
+
+    def back_up(self):
+        head = Head(len(self.segments), "ours", time.time(), "", doubt=self.doubt)
+        self.bases.append(name_of(head, len(self.bases) + 1, "d1", len(self.segments) + 1))
+        self._write(self.bases[-1], b"")
+        self.upkeep.note_base(self.bases[-1])
+
+    async def ship(self, count, kind="changes", pause_s=1):
+        for _ in range(count):
+            number = len(self.segments) + 1
+            self.segments.append(Segment(number, "ours", 1, [Frame(time.time(), number - 1, number, kind=kind)]))
+            self._write(f"log/{part_name(number)}", self.segments[-1].encode())
+            await asyncio.sleep(pause_s)
+
+    def parts(self):
+        return parts_in(self.bucket.content.below("log")._entries(""))
+
+    def stored_segments(self):
+        objects = self.bucket.objects
+        return [one for part in cover(self.parts()) for one in segments_in(part.name, objects[f"log/{part.name}"])]
+
+    def stored_bases(self):
+        return [number for number, name in enumerate(self.bases, 1) if name in self.bucket.objects]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@simulated
+async def test_merging_keeps_every_frame_through_failures_and_elections(seed):
+    leader, rng = Leader(seed), Random(seed)
+    leader.bucket.failing_share = 0.03
+    await leader.ship(9)
+    await leader.ship(1, "break")
+    while len(leader.segments) < 640:
+        await leader.ship(30, pause_s=rng.choice([0.2, 1, 5]))
+        assert leader.stored_segments() == leader.segments
+        if rng.random() < 0.3:
+            leader.elect()
+    leader.bucket.failing_share = 0
+    await asyncio.sleep(7200)
+    assert leader.stored_segments() == leader.segments
+    assert [one.first for one in leader.parts()] == [1, 10, 11, *range(64, 641, 64)]
+    assert not leader.warning
+
+
+@simulated
+async def test_a_segment_is_read_once_and_an_idle_cluster_makes_no_request():
+    leader = Leader()
+    await leader.ship(640)
+    await asyncio.sleep(600)
+    assert leader.requests["write"] == 10
+    assert leader.requests["read"] < 640 * 1.05
+    leader.requests.clear()
+    await asyncio.sleep(DAY_S / 2)
+    assert not leader.requests
+
+
+@simulated
+async def test_an_idle_cluster_prunes_what_has_grown_old():
+    leader = Leader()
+    for _ in range(2):
+        leader.back_up()
+        await leader.ship(3)
+    assert leader.stored_bases() == [1, 2]
+    await asyncio.sleep(2.1 * DAY_S)
+    assert (leader.stored_bases(), leader.stored_segments()) == ([2], leader.segments[3:])
+
+
+@simulated
+async def test_refused_deletes_warn_and_multiply_no_request():
+    allowed, refused = Leader(), Leader()
+    refused.refused = "delete"
+    await asyncio.gather(allowed.ship(1000), refused.ship(1000))
+    assert refused.warning == "old backups are not pruned: 403 Forbidden"
+    assert refused.requests.pop("delete") <= 1000 / ROUND_S
+    assert refused.requests <= allowed.requests
+    assert cover(refused.parts()) == cover(allowed.parts())
+    refused.refused = ""
+    await asyncio.sleep(7200)
+    assert (refused.parts(), refused.warning) == (allowed.parts(), "")
+
+
+@simulated
+async def test_a_restore_has_two_minutes_to_read_what_it_has_listed():
+    leader = Leader()
+    await leader.ship(70, pause_s=0)
+    listed = set(leader.parts())
+    await asyncio.sleep(120)
+    assert listed < set(leader.parts())
+
+
+@pytest.mark.parametrize(("fault", "left"), [("owner", [1, 2, 3]), ("doubt", [1, 3])])
+@simulated
+async def test_a_replaced_or_doubtful_leader_leaves_the_good_chain_alone(fault, left):
+    leader = Leader(retain_s=0)
+    await leader.ship(70, pause_s=0)
+    leader.back_up()
+    setattr(leader, fault, "other")
+    leader.back_up()
+    leader.back_up()
+    await asyncio.sleep(600)
+    assert (leader.stored_bases(), len(leader.parts())) == (left, 70)
+
+
+@pytest.mark.parametrize("name", [part_name(7), part_name(1, 63)])
+@simulated
+async def test_a_damaged_part_is_named_and_followed_by_one_base(name):
+    """The segments within a damaged merge are the only whole copy, and stay."""
+    leader = Leader()
+    await leader.ship(70, pause_s=0)
+    leader.bucket.objects[f"log/{name}"] = b"rot"
+    await leader.ship(300)
+    assert f"log/{name} is damaged" in leader.warning
+    assert leader.stored_bases() == [1]
+    assert f"log/{part_name(7)}" in leader.bucket.objects
+
+
+@simulated
+async def test_the_warning_ends_when_a_damaged_part_is_put_back():
+    leader = Leader()
+    await leader.ship(3, pause_s=0)
+    leader.bucket.objects[f"log/{part_name(1)}"] = b"rot"
+    await leader.ship(70)
+    assert leader.warning
+    leader.bucket.objects[f"log/{part_name(1)}"] = leader.segments[0].encode()
+    await leader.ship(70)
+    assert not leader.warning
+
+
+@pytest.mark.parametrize(
+    ("options", "days"), [("", 7), ("--backup-keep 24", 0), ("--backup-keep 3 --backup-retain 2d", 2)]
+)
+def test_a_count_without_a_time_retains_by_count(options, days):
+    assert policy_of(config_of(**SERVER.make_context("start", options.split()).params)).retain_s == days * DAY_S
+    assert policy_of(NodeConfig("data", backup_keep=3)).retain_s == 0

@@ -4,6 +4,7 @@
 - shipping.py, shipper.py: the rules by which changes get into the target's log, and their actor
 - final.py: the seal and the final backup when the last quorum stops, and lifting the seal
 - schedule.py: when a backup is due
+- upkeep.py: merging and pruning at the target
 - spool.py: writing this server's state into a file
 - mark.py, mark_actor.py: the mark, which says whose the target is, and the actor that holds it
 - founding.py: founders restore the latest backup

@@ -19,11 +19,12 @@ from actors.backups.mark_messages import Hold, Permit, Record
 from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, ShipTail, Tail
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
+from actors.backups.upkeep import Upkeep, policy_of
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
-from storage.backup.catalog import Backup, backups_in, name_of, surplus
+from storage.backup.catalog import Backup, backups_in, name_of
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.backup.target import Target, TargetError, in_thread
@@ -60,6 +61,9 @@ class BackupsActor(Actor):
         self._is_due = asyncio.Event()
         """Set by a break in the log."""
         self._is_storing = False
+        self._upkeep: tuple[Upkeep, asyncio.Task[None]] | None = None
+        self._sound_from = 0
+        """The segment after the last hole that was found in the log."""
 
     async def on_start(self) -> None:
         """Ask who leads."""
@@ -75,6 +79,7 @@ class BackupsActor(Actor):
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
         self._leader = msg
+        self._set_upkeep(leads=msg.ready)
         if not msg.ready:
             # The log leads on from a former leader's base too. Else one that outlasts each leader would never be made.
             if not (self._is_storing and self._ships):
@@ -184,6 +189,36 @@ class BackupsActor(Actor):
             _log.info("backups to %s work again", self._target)
         self._status = replace(self._status, error=error)
 
+    # --- merging and pruning ---
+
+    def _set_upkeep(self, *, leads: bool) -> None:
+        if leads and self._upkeep is None:
+            upkeep = Upkeep(self, self._target, self._identity.cluster_id, policy_of(self._config), self.context.now)
+            self._upkeep = upkeep, self.context.spawn(upkeep.run(), name="upkeep")
+        elif self._upkeep and not leads:
+            self._upkeep[1].cancel()
+            self._upkeep = None
+
+    async def is_in_doubt(self) -> bool:
+        """Whether this server's copy may be damaged."""
+        return await self._copy.is_in_doubt()
+
+    def shipped_revision(self) -> int:
+        """The last revision in the target's log."""
+        return self._status.shipped_revision
+
+    def need_base(self, log_from: int) -> None:
+        """Back up now, even an unchanged store, since the log has a hole below this segment."""
+        if self._ships and log_from > self._sound_from:
+            self._sound_from = log_from
+            self._is_due.set()
+
+    def warn(self, warning: str) -> None:
+        """Show the upkeep's trouble in `health`; "" ends it."""
+        if warning and not self._status.upkeep_error:
+            _log.warning("%s", warning)
+        self._status = replace(self._status, upkeep_error=warning)
+
     # --- one backup ---
 
     async def back_up(self, final: bool) -> None:
@@ -198,9 +233,9 @@ class BackupsActor(Actor):
             async with self._one_at_a_time:
                 latest = await self._store(final=final)
                 await self._ask_mark(Record(latest.name))
-                if not final:
-                    await self._prune(below=latest.number)
-                elif latest.is_in_doubt:
+                if self._upkeep and not final:
+                    self._upkeep[0].note_base(latest.name)
+                if final and latest.is_in_doubt:
                     raise BackupError(f"{latest.name} is of a copy in doubt, so founders will not restore it")
         except BackupError:
             raise
@@ -227,7 +262,8 @@ class BackupsActor(Actor):
         permit, backups = await self._ask_mark(Hold()), await self._list()
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
-        latest = backups[-1] if backups and not final and backups[-1].log_from >= tail.awaits_base else None
+        needed = max(tail.awaits_base, min(self._sound_from, tail.number + 1))
+        latest = backups[-1] if backups and not final and backups[-1].log_from >= needed else None
         if not (latest and self._saved and self._saved[0] == position and await self._holds(latest, *self._saved)):
             self._is_storing = True
             try:
@@ -272,17 +308,13 @@ class BackupsActor(Actor):
             _log.warning("the backup is marked as in doubt: %s", spool.head.doubt)
         return stored
 
-    async def _prune(self, *, below: int) -> None:
-        """Delete surplus backups with numbers under `below`.  After a pause, higher ones may be a successor's."""
-        backups = [one for one in await self._list() if one.number <= below]
-        for old in surplus(backups, self._config.backup_keep, self._identity.cluster_id):
-            if old.number < below:
-                await self._target.delete(old.name)
-
     async def _list(self) -> list[Backup]:
         backups = backups_in(await self._target.entries())
         name, made_at = (backups[-1].name, backups[-1].made_at) if backups else ("", 0.0)
         self._status = replace(self._status, target=str(self._target), latest=name, latest_at=made_at)
+        if backups and backups[-1].is_good and not self._status.current_at:
+            # After a restart the next round may be a day away, and no alert should call the backups missing until then.
+            self._status = replace(self._status, current_at=min(made_at, time.time()))
         own = (one.log_from for one in backups if one.is_good and one.is_of(self._identity.cluster_id))
         if log_from := max(own, default=0):
             self.context.ref("shipper").tell(Based(log_from))

@@ -35,7 +35,7 @@ class BackupStatus(Struct, frozen=True):
     ships: whether changes are shipped between backups. shipped_revision: the last one in the target's log.
     unshipped_s: the age of the oldest write that the target could not restore; 0 if there is none.
     ship_error: why shipping fails; "" if it does not.
-    prune_error: why old files are not merged or deleted; "" if they are.
+    upkeep_error: a warning that old files are not merged or deleted, or that one is damaged.
     """
 
     target: str
@@ -47,7 +47,7 @@ class BackupStatus(Struct, frozen=True):
     shipped_revision: int = 0
     unshipped_s: float = 0.0
     ship_error: str = ""
-    prune_error: str = ""
+    upkeep_error: str = ""
 
 
 @message("shipper.ship_tail", retry=False)

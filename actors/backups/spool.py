@@ -105,6 +105,10 @@ class OwnCopy:
         status = await self._status()
         return bool(status.get("restoring") or status.get("sealed"))
 
+    async def is_in_doubt(self) -> bool:
+        """Whether it may be damaged."""
+        return bool((await self._status())["doubt"])
+
     async def catch_up(self, *, final: bool) -> Position:
         """Wait until the copy has every write that was acknowledged before this call.
 

@@ -271,8 +271,8 @@ def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Js
         warnings.append(
             f"the writes of the last {backups.unshipped_s:.0f} s are not shipped, and would be lost with all disks"
         )
-    if backups.prune_error:
-        warnings.append(f"old backups pile up: {backups.prune_error}")
+    if backups.upkeep_error and not error:
+        warnings.append(backups.upkeep_error)
     return health | {"warnings": warnings} | ({"unshipped_s": backups.unshipped_s} if backups.ships else {})
 
 

@@ -56,6 +56,7 @@ NEW_AT: Final = {
         "deadlines by the majority's clocks",
         "claims that last by elapsed time",
         "reservations that follow indexes and hold back consumers",
+        "changes shipped to the backup target",
         "indexes of fields that are stored as floats, lists or formatted times",
     ),
 }

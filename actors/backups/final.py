@@ -5,10 +5,13 @@ until it is stored.  The leader then takes these steps.  The next leader takes t
 
 1. It seals the cluster.  The seal is in Raft's configuration, and no leader appends a command behind it, or
    confirms a read.
-2. It makes a backup once the seal is applied.  So that backup has every write that was ever acknowledged.
-3. It releases the mark, and notes in the seal that the state is saved.
+2. It ships the tail once the seal is applied.  The target then has every write that was ever acknowledged.
+3. It makes a whole backup if the time allows.  Where the tail cannot be shipped, it needs that backup instead.
+4. It notes in the seal that it will release the mark, if the target answers.
+5. It releases the mark, and notes in the seal that the state is saved.
 
 When nobody asks any more and a majority of the voters stays, the leader holds the mark again and lifts the seal.
+Before step 4 no founder was invited, so it lifts the seal even if the target is away.
 """
 
 import asyncio
@@ -21,9 +24,9 @@ from msgspec import Struct
 
 from actors.backups import mark_messages
 from actors.backups.mark_messages import Hold, Permit, Release
-from actors.backups.messages import BackUp
+from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail
 from actors.gossip.member import Member, Status
-from actors.raft.core.configuration import SEAL_FROM_LEVEL, Seal
+from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
 from actors.raft.core.messages import (
     LeaderChanged,
     RaftStatusRequest,
@@ -44,28 +47,48 @@ WANTED_S: Final = 3.0
 """A request holds this long.  A stopping server repeats it, so a hanging target keeps no seal that nobody wants."""
 BACKUP_TIMEOUT_S: Final = 86_400.0
 """The time limit that counts is that of the servers which ask."""
-RELEASE_TIMEOUT_S: Final = 2.0
+MARK_TIMEOUT_S: Final = 4.0
+"""The actor `mark` gets over two lost answers in this time."""
+MARK_TRIES: Final = 3
+RELEASE_S: Final = 2.0
+"""The end of a stop is kept for the release of the mark."""
+BACKUP_BYTES_PER_S: Final = 50 << 20
+"""A backup that is not needed is not begun if it would be late even at this speed."""
 LEVEL_WAIT_S: Final = 1.5
 """A cluster that was founded a moment ago has not reached its level yet."""
 STEP_S: Final = 0.02
 RETRY_S: Final = 0.5
 RETRY_MAX_S: Final = 4.0
 
+_NOT_RELEASED: Final = "the mark is not released, so new servers wait until it is stale"
+
 _log = logger("quorate.backups")
 
 
 @message("final.wanted", urgent=True)
 class FinalWanted(Struct, frozen=True):
-    """From a stopping voter to the leader: the quorum ends.  Answered at once, with `FinalProgress`."""
+    """From a stopping voter to the leader: the quorum ends.  Answered at once, with `FinalProgress`.
+
+    left_s: how long that voter can stay.  Release 0.4.0 does not say.
+    """
+
+    left_s: float = BACKUP_TIMEOUT_S
 
 
 @message("final.progress", urgent=True)
 class FinalProgress(Struct, frozen=True):
-    """How far the final backup is.  why_not: what has failed so far.  is_over: waiting would change nothing."""
+    """How far the final backup is.  why_not: what has failed so far.  is_over: waiting would change nothing.
+
+    is_stored: the target has every write, but the leader still needs its quorum to release the mark.
+    """
 
     is_saved: bool = False
     why_not: str = ""
     is_over: bool = False
+    is_stored: bool = False
+
+
+_SAVED: Final = FinalProgress(is_saved=True, is_over=True, is_stored=True)
 
 
 async def call_roll(ref: Callable[[str, str], Ref], own: RaftView, timeout_s: float) -> Roll:
@@ -99,10 +122,12 @@ class FinalActor(Actor):
         """The term in which this server leads; 0 if it does not."""
         self._woken = asyncio.Event()
         self._wanted_until = -inf
+        self._ends_at = inf
+        """When the first of the servers that ask has to go."""
         self._progress = FinalProgress()
         self._limit: asyncio.Timeout | None = None
         """The time limit of the attempt under way, by which an event ends it."""
-        self._is_lifting = False
+        self._is_lifting = self._is_shipped = False
         self._backup: tuple[int, int, asyncio.Task[str]] | None = None
         """The final backup that was begun last, with the term and the configuration index of its seal."""
         self._said = ""
@@ -124,7 +149,9 @@ class FinalActor(Actor):
     def _on_wanted(self, msg: FinalWanted, sender: Sender) -> FinalProgress:
         if self._term:
             if self.context.now() >= self._wanted_until:
+                self._ends_at = inf
                 self._woken.set()
+            self._ends_at = min(self._ends_at, self.context.now() + msg.left_s)
             self._wanted_until = self.context.now() + WANTED_S
             self._limit_to(0.0 if self._is_lifting else WANTED_S)
         return self._progress
@@ -174,38 +201,79 @@ class FinalActor(Actor):
             needs = f"refusing writes takes level {SEAL_FROM_LEVEL}, and the cluster is at level {level}"
             return FinalProgress(why_not=f"{made}: {needs}; upgrade every server", is_over=True)
         if not (await self._view()).seal:
-            await self._set("closed")
+            await self._set("held" if level >= HELD_FROM_LEVEL else "closed")
             _log.info("the quorum is about to end: the cluster is sealed, and takes no more writes")
-        is_saved = (await self._view()).seal == "saved"
-        has_state = await self._has_state()
-        if has_state and not is_saved:
-            if why_not := await self._back_up_sealed():
+        seal = (await self._view()).seal
+        if await self._has_state():
+            if seal != "saved" and (why_not := await self._store()):
                 return FinalProgress(why_not=why_not)
-            _log.info("the final backup is stored")
-        if has_state:
-            await self._release()
-        if not is_saved:
+            self._progress = FinalProgress(is_stored=True)
+            if seal == "held":
+                if why_not := (await self._ask_mark(Hold())).why_not:
+                    self._warn(_NOT_RELEASED, why_not)
+                    return _SAVED
+                await self._set("closed")
+                await self._applied()
+            is_shipped = level >= HELD_FROM_LEVEL if seal == "saved" else self._is_shipped
+            self._warn(_NOT_RELEASED, (await self._ask_mark(Release(is_shipped))).why_not)
+        if seal != "saved":
             await self._set("saved")
-        return FinalProgress(is_saved=True, is_over=True)
+        return _SAVED
 
-    async def _back_up_sealed(self) -> str:
-        """Make the final backup, or wait for the one that an earlier attempt has begun under this very seal.
+    async def _store(self) -> str:
+        """Have the target hold every write of the sealed cluster; returns why it does not yet."""
+        tail: Tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=BACKUP_TIMEOUT_S)
+        self._is_shipped = tail.ships and not tail.why_not
+        if self._is_shipped:
+            self._progress = FinalProgress(is_stored=True)
+            _log.info("the last changes are shipped, up to revision %d", tail.revision)
+            if why_not := await self._back_up_in_spare_time():
+                _log.info("no whole backup follows, and none is needed: %s", why_not)
+            return ""
+        backup = await self._sealed_backup()
+        # The tail is tried again meanwhile.  Either of the two saves the cluster.
+        await asyncio.wait([backup], timeout=STEP_S if tail.ships else None)
+        if not backup.done():
+            return tail.why_not
+        if why_not := backup.result():
+            self._backup = None
+        return why_not
+
+    async def _back_up_in_spare_time(self) -> str:
+        """Make a whole backup unless that would endanger the release of the mark; returns why there is none."""
+        size = (await self._applied()).get("store_bytes", 0)
+        spare_s = self._ends_at - RELEASE_S - self.context.now()
+        if size < spare_s * BACKUP_BYTES_PER_S:
+            backup = await self._sealed_backup()
+            await asyncio.wait([backup], timeout=spare_s)
+            if backup.done():
+                return backup.result()
+        if self._backup is not None:
+            # It would take the mark back after the release.
+            self.context.ref("backups").tell(BreakOff())
+            await asyncio.wait([self._backup[2]])
+            self._backup = None
+        return "it does not fit into --stop-timeout"
+
+    async def _sealed_backup(self) -> asyncio.Task[str]:
+        """Begin the final backup, unless an earlier attempt has done so under this very seal.
 
         Requests may pause for longer than they hold, as while a program's `snapshot` blocks the server.
         """
         seal = self._term, (await self._view()).configuration_index
         if self._backup is None or self._backup[:2] != seal:
             self._backup = *seal, self.context.spawn(self._back_up(final=True), name="final backup")
-        if why_not := await asyncio.shield(self._backup[2]):
-            self._backup = None
-        return why_not
+        return self._backup[2]
 
-    async def _release(self) -> None:
-        try:
-            why_not = (await self.context.ref("mark").ask(Release(), timeout_s=RELEASE_TIMEOUT_S)).why_not
-        except AskError as error:
-            why_not = str(error)
-        self._warn("the mark is not released, so new servers wait until it is stale", why_not)
+    async def _ask_mark(self, question: Hold | Release, timeout_s: float = MARK_TIMEOUT_S) -> Permit:
+        """Ask, and again if the target fails."""
+        permit, until = Permit("the target has not answered in time"), self.context.now() + timeout_s
+        with suppress(AskError):
+            for _ in range(MARK_TRIES):
+                permit = await self.context.ref("mark").ask(question, timeout_s=max(STEP_S, until - self.context.now()))
+                if not permit.why_not or permit.is_refused:
+                    break
+        return permit
 
     async def _lift(self) -> bool:
         """Lift the seal, if a quorum stays and the target is still this cluster's."""
@@ -215,15 +283,23 @@ class FinalActor(Actor):
         if not (await call_roll(self.context.ref, view, ASK_TIMEOUT_S)).quorum_stays:
             return False
         # Without a state the restore comes next, which waits for the mark itself.
-        if await self._has_state():
-            permit: Permit = await self.context.ref("mark").ask(Hold(), timeout_s=mark_messages.ASK_TIMEOUT_S)
-            if permit.why_not:
-                self._warn("the cluster stays sealed, and answers only stale reads", permit.why_not)
-                return False
+        if await self._has_state() and not await self._may_serve(view.seal):
+            return False
         await self._set("")
         self._said = ""
         _log.info("a quorum stays: the seal is lifted, and the cluster takes writes")
         return True
+
+    async def _may_serve(self, seal: Seal) -> bool:
+        """Take the mark back.  A cluster that has never released it does not wait for a target that is away."""
+        permit = await self._ask_mark(Hold(), MARK_TIMEOUT_S if seal == "held" else mark_messages.ASK_TIMEOUT_S)
+        if permit.why_not and seal == "held":
+            if not permit.is_refused:
+                self._warn("the cluster has not released its target, and goes on without it", permit.why_not)
+                return True
+            await self._set("closed")  # so that a later outage does not hide what the mark has said
+        self._warn("the cluster stays sealed, and answers only stale reads", permit.why_not)
+        return not permit.why_not
 
     async def _level(self) -> int:
         until = self.context.now() + LEVEL_WAIT_S
@@ -242,8 +318,11 @@ class FinalActor(Actor):
 
         A cluster that has not restored its backup yet has taken no write, and must not hide that backup.
         """
-        status = await self._status_once(lambda raft: raft["applied_index"] >= raft["configuration_index"])
-        return not status.get("restoring")
+        return not (await self._applied()).get("restoring")
+
+    async def _applied(self) -> dict[str, Any]:
+        """Raft's status, once the latest configuration is applied."""
+        return await self._status_once(lambda raft: raft["applied_index"] >= raft["configuration_index"])
 
     async def _status_once(self, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         while True:
@@ -254,9 +333,12 @@ class FinalActor(Actor):
 
     async def _back_up(self, *, final: bool) -> str:
         try:
-            return str((await self.context.ref("backups").ask(BackUp(final), timeout_s=BACKUP_TIMEOUT_S)).value)
+            why_not = str((await self.context.ref("backups").ask(BackUp(final), timeout_s=BACKUP_TIMEOUT_S)).value)
         except AskError as error:
             return str(error)
+        if final and not why_not:
+            _log.info("the final backup is stored")
+        return why_not
 
     async def _view(self) -> RaftView:
         view: RaftView = await self.context.ref("raft").ask(ViewRequest(), timeout_s=ASK_TIMEOUT_S)

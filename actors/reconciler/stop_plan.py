@@ -13,7 +13,7 @@ With `--backup-to` it then calls the roll: it asks every voter whether that one 
 6. It goes if a majority of the voters answers that they stay.  Each server has its own notice before it asks, so of two
    that stop at any distance at least one hears of the other.  The last one that goes leaves a majority behind.
 7. Otherwise the quorum ends with it.  It asks the leader for the final backup (actors/backups/final.py), and stays
-   until that is stored, or until too few voters are left to make it.
+   until that is stored, or until too few voters are left to make it.  Without a quorum it ships what it has applied.
 """
 
 from collections import Counter
@@ -242,5 +242,7 @@ class Ending:
         others = [one for one in view.servers if one.id != self.server_id and statuses.get(one.id) in _RUNNING]
         if any(statuses[one.id] == Status.LEAVING for one in others):
             return True
+        if others and view.seal == "held":
+            return True  # the seal does not say that all is saved, so they have to ask the leader
         heard = [one for one in others if is_working(one, LINGER_S)]
         return view.local == self.server_id and any((one.match_index or 0) < view.configuration_index for one in heard)

@@ -2,7 +2,8 @@
 
 1. It hands over its leadership and its vote, and leaves if it is meant to (actors/reconciler/stop_plan.py).  A leader
    stays until the others know the new one: the outcome of a write that was forwarded to a stopped server is unknown.
-2. If the quorum ends with it, it stays for the final backup (actors/backups/final.py).
+2. If the quorum ends with it, it stays for the final backup (actors/backups/final.py).  If the quorum has ended
+   before, it ships the committed writes that it has.
 3. HTTP and etcd's API take no new connections, and close each open one with its next answer.
 4. The gateway answers all open requests.  A program's own state is then saved in a snapshot.
 5. If another server has stopped meanwhile and made this one the leader, it transfers leadership again.
@@ -16,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.app import STORE
+from actors.backups.messages import ShipTail, Tail
 from actors.gateway.data.messages import Finish, OperatorRequest
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
@@ -42,6 +44,8 @@ LAST_HANDOVER_S: Final = 1.0
 ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.01
 STEP_S: Final = 0.05
+ALONE_S: Final = 0.5
+"""How often a stopping server looks for its quorum, and without one tries to ship."""
 
 _TOO_SLOW: Final = "it was not stored in time: the target hangs, or the state needs a longer --stop-timeout"
 
@@ -65,6 +69,9 @@ class Stopping:
         self._has_left = False
         self._verdict: Verdict = "go"
         self._why_unsaved = "no leader was elected in time"
+        self._is_stored = False
+        """Whether the leader has said that the target has every write."""
+        self._own_tail = Tail()
 
     async def run(self) -> bool:
         """Take the steps; one that fails, or takes too long, is logged.  Returns False if a final backup is missing."""
@@ -72,6 +79,7 @@ class Stopping:
         last_s = min(LAST_HANDOVER_S, self._answers_s / 3)
         self._identity.is_ending = bool(self._config.backup_to)
         notices = asyncio.create_task(self._repeat_notice(), name="stop notices")
+        alone = asyncio.create_task(self._ship_when_alone(), name="ship alone")
         try:
             await self._try("giving up its place", self._resign(), end - self._answers_s)
             if self._config.backup_to:
@@ -85,6 +93,7 @@ class Stopping:
                 await self._try("the last handover", self._hand_over(), end)
         finally:
             notices.cancel()
+            alone.cancel()
         return self._verdict in ("go", "saved")
 
     async def pause(self) -> None:
@@ -154,16 +163,47 @@ class Stopping:
 
     async def _end_cluster(self, until: float) -> None:
         """Stay for the final backup if the quorum ends with this server, and log if there is none."""
-        await self._try("the final backup", self._await_final_backup(), until)
+        await self._try("the final backup", self._await_final_backup(until), until)
+        if self._is_stored and self._verdict != "go":
+            self._verdict = "saved"
         if self._verdict == "saved":
             _log.info("the quorum has ended, and the target has every write that this cluster has taken")
             if self._config.leave_on_stop:
                 # A new server may have come in just before the seal.  With the votes it can lift it.
                 await self._try("giving up its place", self._resign(), until)
         elif self._verdict != "go":
+            if self._verdict == "missed":
+                await self._try("shipping its last changes", self._ship_alone(), until)
+            if (tail := self._own_tail).why_not:
+                self._why_unsaved += f", and this server's last changes are not shipped ({tail.why_not})"
+            elif tail.ships:
+                self._why_unsaved += (
+                    f"; the target has all that this server knows to be committed, up to revision {tail.revision}, "
+                    "but others may have acknowledged more"
+                )
             _log.error("the quorum ends without a final backup: %s; keep the data directories", self._why_unsaved)
 
-    async def _await_final_backup(self) -> None:
+    async def _ship_when_alone(self) -> None:
+        """Ship as soon as the quorum is missing.  Waiting for silent voters can take all the time of a stop."""
+        if not self._config.backup_to:
+            return
+        with suppress(AskError):
+            misses = 0
+            while misses <= 1:  # one may fall into a change of leader
+                await asyncio.sleep(ALONE_S)
+                misses = 0 if (await self._ask("raft", RaftStatusRequest())).value["quorum"] else misses + 1
+            if not self._has_left:
+                await self._ship_alone()
+
+    async def _ship_alone(self) -> None:
+        """Ship what this server has applied, until that has worked or cannot work."""
+        while True:
+            tail = self._own_tail = await self._ask("shipper", ShipTail(), self._limit_s)
+            if not tail.why_not or tail.needs_base:
+                return
+            await asyncio.sleep(ALONE_S)
+
+    async def _await_final_backup(self, until: float) -> None:
         from actors.backups.final import call_roll
 
         self._verdict = "wait"
@@ -179,25 +219,27 @@ class Stopping:
             noticed = (await self._ask("reconciler", WhoStops(members))).value
             verdict = ending.next(loop.time(), members, noticed, roll)
             self._verdict = "saved" if verdict == "wait" and ending.is_saved else verdict
+            self._is_stored &= bool(roll.view.seal)
             if not roll.is_quorum(roll.stops):
                 self._why_unsaved = "too few voters answer"
-            if verdict == "ask" and not await self._ask_for_final_backup(ending, roll.view):
+            if verdict == "ask" and not await self._ask_for_final_backup(ending, roll.view, until - loop.time()):
                 return
             if verdict not in ("ask", "wait"):
                 return
             await asyncio.sleep(STEP_S)
 
-    async def _ask_for_final_backup(self, ending: Ending, view: RaftView) -> bool:
+    async def _ask_for_final_backup(self, ending: Ending, view: RaftView, left_s: float) -> bool:
         """Ask the leader, whose view this is; returns False if it will make none."""
         from actors.backups.final import FinalProgress, FinalWanted
 
         leader = next(server for server in view.servers if server.id == view.local)
         final = self._system.ref("final", leader.address, owner="node")
         try:
-            progress: FinalProgress = await final.ask(FinalWanted(), timeout_s=self._patience_s)
+            progress: FinalProgress = await final.ask(FinalWanted(left_s), timeout_s=self._patience_s)
         except AskError:
             self._why_unsaved = f"the leader {leader.name} makes none: it needs release 0.4.0 or later, and --backup-to"
             return self._identity.level >= SEAL_FROM_LEVEL or leader.id == self._identity.id
+        self._is_stored |= progress.is_stored
         if progress.is_saved:
             ending.hear_saved(asyncio.get_running_loop().time())
         self._why_unsaved = progress.why_not or _TOO_SLOW

@@ -1,7 +1,7 @@
 """Real servers with --backup-to stop in order under writes: the final backup has them all, and the seal is lifted."""
 
+import fcntl
 import itertools
-import os
 import shutil
 import signal
 import threading
@@ -97,17 +97,13 @@ def writes(servers: list[Server]) -> Iterator[list[str]]:
 
 @contextmanager
 def hanging(cluster: Cluster) -> Iterator[None]:
-    """Reading the mark blocks, since it is a pipe that nobody writes to."""
-    (mark,) = target_of(cluster).glob("*mark*")
-    pipe = cluster.folder / "pipe"
-    os.mkfifo(pipe)
-    content = mark.read_bytes()
-    os.link(pipe, cluster.folder / "link")
-    (cluster.folder / "link").replace(mark)
-    yield
-    (cluster.folder / "link").write_bytes(content)
-    (cluster.folder / "link").replace(mark)
-    os.close(os.open(pipe, os.O_RDWR))
+    """Writes of the mark and of the log block, since the test holds their folders' locks."""
+    target, name = target_of(cluster), ".quorate-target.lock"
+    wait_until("the log has begun", (target / "log").is_dir)
+    with (target / name).open("ab") as top, (target / "log" / name).open("ab") as log:
+        for lock in top, log:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 LONG = pytest.mark.long
@@ -267,8 +263,8 @@ def test_a_backup_of_a_copy_in_doubt_is_stored_but_is_not_final(cluster: Cluster
 def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Cluster) -> None:
     """The disks still have everything."""
     servers = form(cluster, 3, "--stop-timeout", "5")
-    servers[0].put("kept", "1")
     with hanging(cluster):
+        servers[0].put("kept", "1")
         assert stop_together(*servers) == [74] * 3
     assert all("without a final backup" in server.log_text() for server in servers)
     assert "final" not in latest(cluster)

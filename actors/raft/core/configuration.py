@@ -20,9 +20,13 @@ from transport.util.decoding import decoder
 SERVERS_MAX = 64
 EPOCHS_FROM_LEVEL = 3
 SEAL_FROM_LEVEL = 4
+HELD_FROM_LEVEL = 5
 
-Seal: TypeAlias = Literal["", "closed", "saved"]
-"""A sealed cluster takes no commands.  "saved": its final backup is stored (actors/backups/final.py)."""
+Seal: TypeAlias = Literal["", "held", "closed", "saved"]
+"""A sealed cluster takes no commands (actors/backups/final.py).
+
+held: it has not given up the mark at its target.  closed: it may have.  saved: the target also has every write.
+"""
 
 
 class ChangeRefusedError(Exception):

@@ -16,6 +16,7 @@ from actors.backups.actor import BackupsActor
 from actors.backups.final import WANTED_S, FinalActor, FinalWanted
 from actors.backups.mark import NAME, decode
 from actors.backups.mark_actor import MarkActor
+from actors.backups.messages import ShipTail, Tail
 from actors.config import NodeConfig
 from actors.gateway.data.messages import LocalRequest
 from actors.identity import Identity
@@ -108,7 +109,7 @@ class Server:
 
 
 class Played(Actor):
-    """Raft, gateway and reconciler."""
+    """Raft, gateway, reconciler and shipper."""
 
     def __init__(self, context: Context, server: Server) -> None:
         super().__init__(context)
@@ -147,6 +148,10 @@ class Played(Actor):
     def _on_read(self, msg: LocalRequest, sender: Sender) -> Response:
         return Response(0, "ok", encode_payload([[], self._server.index, 0]))
 
+    @handles(ShipTail)
+    def _on_ship_tail(self, msg: ShipTail, sender: Sender) -> Tail:
+        return Tail(ships=False)
+
     @handles(WhoStops)
     def _on_who_stops(self, msg: WhoStops, sender: Sender) -> Json:
         return Json(["me"] if self._server.stops else [])
@@ -160,7 +165,7 @@ async def serving(path: Path) -> AsyncIterator[Server]:
     async with Stage() as stage:
         server = Server(stage, path)
         await stage.play(
-            *((name, partial(Played, server=server)) for name in ("raft", "gateway", "reconciler")),
+            *((name, partial(Played, server=server)) for name in ("raft", "gateway", "reconciler", "shipper")),
             ("mark", partial(MarkActor, keyring=Keyring(None), target=FolderTarget(path), **own)),
             ("backups", partial(BackupsActor, target=server.target, **own)),
             ("final", FinalActor),

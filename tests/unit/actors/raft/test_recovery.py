@@ -85,6 +85,13 @@ def test_a_survivor_that_has_missed_a_dispute_comes_to_the_same_cluster() -> Non
     assert configuration(one).dispute == disputed.dispute
 
 
+def test_a_survivor_cannot_vouch_that_the_mark_was_not_released() -> None:
+    """The others may have committed the next step of the seal without it."""
+    before = loaded(1)
+    held = replace(before, entries=[*before.entries, (encode_configuration(replace(OLD, seal="held").encode()), 4, 1)])
+    assert configuration(plan_recovery(held, "id0", {})).seal == "closed"
+
+
 def test_survivors_on_both_sides_of_a_seal_or_a_restore_come_to_the_same_cluster() -> None:
     """Both stay: only a leader that holds the mark may end them."""
     behind = loaded(1)

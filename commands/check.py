@@ -1,21 +1,35 @@
-"""The command `check`: look for damage in the data directory of a stopped server, or in a backup."""
+"""The command `check`: look for damage in the data directory of a stopped server, in a backup, or at a target."""
 
 from __future__ import annotations
 
+import asyncio
+import os
 import sys
 import time
-from contextlib import nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 from msgspec import to_builtins
 
+from actors.backups.mark import NAME as MARK
+from commands.backups.places import InputPlace, backups_at, downloaded, mark_at, scratch_file, split, why_latest_is_gone
 from commands.common.printing import say, say_json, say_lines
-from quorate.settings.option_types import EXISTING_PATH, STDIO, Choice
+from quorate.settings.option_types import STDIO, Choice
+from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupReader, NoBackupError
+from storage.backup.folder_target import FolderTarget
+from storage.backup.inspection import Span, inspect
+from storage.backup.location import Bucket
+from storage.backup.segments import FOLDER
+from storage.backup.target import Target, TargetError
 from storage.disk.data_check import DataCheck, check_data_dir
+from storage.disk.data_dir import RAFT_DB, SERF_DB
 from storage.errors import StorageError
 from transport.errors import QuorateError
+from transport.util.text import counted, escaped
 
 FORMATS = ("text", "json")
 
@@ -27,10 +41,10 @@ class CannotCheckError(QuorateError):
 
 
 @click.command()
-@click.argument("path", metavar="DIR|FILE", type=EXISTING_PATH)
+@click.argument("path", metavar="DIR|FILE|URL", type=InputPlace(exists=True, allow_dash=True))
 @click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
-def check(path: str, form: str) -> None:
-    """Check a stopped server's data directory, or a backup, for damage.
+def check(path: str | Bucket, form: str) -> None:
+    """Check a stopped server's data directory, a backup or a target for damage.
 
     It checks all checksums, the order of the log, and whether the files belong together, and prints one line per error.
     The exit code is 0 if there is none, 1 if there are some, and 2 if DIR cannot be checked, because it is not a data
@@ -38,21 +52,69 @@ def check(path: str, form: str) -> None:
 
     A backup FILE (- for stdin) is read to its end, without a server.  The exit code is 0 if it is whole, 1 if it is
     damaged, and 2 if it cannot be read or is no backup.
+
+    Of a target, the folder or s3://BUCKET/PREFIX of --backup-to, it reads every backup and the log, and shows which
+    times can be restored.  The exit code is 1 if a part is damaged or missing, and 2 if the target cannot be read.
     """
-    if Path(path).is_dir():
-        _check_directory(Path(path), form)
+    try:
+        if isinstance(path, Bucket):
+            target, name = split(path)
+            if name:
+                _check_backup(f"{target}/{name}", form, lambda: downloaded(target, name))
+            else:
+                _check_target(target, form)
+        elif not Path(path).is_dir():
+            _check_backup(path, form, lambda: _opened(path))
+        elif _is_target(Path(path)):
+            _check_target(FolderTarget(Path(path)), form)
+        else:
+            _check_directory(Path(path), form)
+    except TargetError as error:
+        raise CannotCheckError(str(error)) from None
+
+
+def _opened(path: str) -> AbstractContextManager[BinaryIO]:
+    if path == STDIO:
+        return nullcontext(sys.stdin.buffer)
+    return Path(path).open("rb")
+
+
+def _is_target(folder: Path) -> bool:
+    if any(os.path.exists(folder / name) for name in (RAFT_DB, SERF_DB)):
+        return False
+    return any(any(folder.glob(pattern)) for pattern in (MARK, "quorate-*.backup", f"{FOLDER}/000*"))
+
+
+def _check_target(target: Target, form: str) -> None:
+    mark = mark_at(target)
+    gone = why_latest_is_gone(mark, backups_at(target))
+    result = asyncio.run(inspect(target, scratch_file, mark.shipped if mark else 0))
+    result.findings += [gone] if gone else []
+    if not (result.backups or result.segments or result.findings):
+        raise CannotCheckError(f"{target} has no backup: check the name")
+    if form == "json":
+        say_json({"target": str(target), **to_builtins(result)}, indent=2)
     else:
-        _check_backup(path, form)
+        sound = f"{target} is sound: {counted(result.backups, 'backup')}, {counted(result.segments, 'segment')}"
+        for line in (*(result.findings or [sound]), *map(_span_text, result.spans), *result.notes):
+            say(escaped(line))
+    if result.findings:
+        raise QuorateError(f"{target} is damaged. Put good copies there, or restore one of the times that are shown")
 
 
-def _check_backup(path: str, form: str) -> None:
+def _span_text(span: Span) -> str:
+    times = moment_text(span.begin) + (f" to {moment_text(span.end)}" if span.end > span.begin else "")
+    return f"can restore {times} (revision {span.revision} of cluster {span.cluster_id[:8]})"
+
+
+def _check_backup(path: str, form: str, opened: Callable[[], AbstractContextManager[BinaryIO]]) -> None:
     from commands.backups.backup import report_of, summary, warn_of_marks
 
     if path == STDIO and sys.stdin is None:
         raise CannotCheckError("stdin is closed: name the file of the backup")
     name = "stdin" if path == STDIO else path
     try:
-        with nullcontext(sys.stdin.buffer) if path == STDIO else Path(path).open("rb") as file:
+        with opened() as file:
             backup = BackupReader(file, name)
             backup.check()
     except NoBackupError as error:

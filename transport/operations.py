@@ -41,6 +41,7 @@ OPERATIONS: Final = {
     "restore.step": Operation("write", "raft", needs_all_keys=True, is_audited=True),
     "backup": Operation("read", needs_all_keys=True, is_repeatable=True),
     "backup.done": Operation("read", needs_all_keys=True, is_repeatable=True),
+    "backup.ship": Operation("write", "leader", is_repeatable=True),
     "status": Operation("read", is_repeatable=True),
     "releases": Operation("read", is_repeatable=True),
     "health": Operation("read", is_repeatable=True),

@@ -5,20 +5,26 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from math import inf
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import click
 from attrs import evolve
 
+from actors.backups.mark import NAME as MARK
+from actors.backups.mark import Mark, MarkRefusedError, decode
 from commands.common.printing import say
 from quorate.settings.option_types import PLACE, NonEmptyPath, OutputPath
 from storage.backup.bucket_target import BucketTarget
 from storage.backup.catalog import Backup, backups_in
-from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.chain import bases_until, moment_text
+from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.location import Bucket, is_url, parse_location
+from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, replayed
+from storage.backup.segments import FOLDER
 from storage.backup.target import Target, TargetError
 from transport.system.disk import temporary_file
 from transport.util.text import escaped
@@ -49,6 +55,14 @@ def split(bucket: Bucket) -> tuple[Target, str]:
     return BucketTarget(evolve(bucket, prefix=prefix, typed_prefix="")), name
 
 
+@contextmanager
+def downloaded(target: Target, name: str) -> Iterator[BinaryIO]:
+    """A backup in a temporary file."""
+    with scratch_file() as file:
+        asyncio.run(target.download(name, file))
+        yield file
+
+
 def backups_at(target: Target) -> list[Backup]:
     """The backups at a target, the latest last."""
     return backups_in(asyncio.run(target.entries()))
@@ -74,29 +88,123 @@ def upload(target: Target, name: str, file: BinaryIO) -> None:
     BackupReader(file, f"what was written to {target}/{name}").check()
 
 
-def choose(target: Target) -> str:
-    """The name of the latest backup, which is announced on stderr. One with a mark has to be named by the operator."""
-    backups = backups_at(target)
+def mark_at(target: Target) -> Mark | None:
+    """The mark, which says how far the target must reach. Read it before any listing."""
+    stored = asyncio.run(target.read(MARK))
+    try:
+        return decode(stored.data, str(target)) if stored else None
+    except MarkRefusedError:
+        say(f"warning: {MARK} is damaged, so a missing end of the log would not be noticed", err=True)
+        return None
+
+
+def why_latest_is_gone(mark: Mark | None, backups: Sequence[Backup]) -> str:
+    """The line about a latest backup that the mark names and the target lacks; "" if there is none."""
+    if mark is None or not mark.latest_number or any(one.number >= mark.latest_number for one in backups):
+        return ""
+    return f"the latest backup, {escaped(mark.latest)}, is missing"
+
+
+@contextmanager
+def state_at(target: Target, at: float | None) -> Iterator[tuple[str, BinaryIO | None]]:
+    """The latest state at a target, or the last one up to a time. It is announced on stderr.
+
+    Gives the name of a backup, and a file if the state was fetched. The name is "" if the log has added to it.
+    """
+    mark, backups = mark_at(target), backups_at(target)
+    reaches = mark.shipped if mark else 0
+    if why := why_latest_is_gone(mark, backups):
+        say(f"warning: {why}", err=True)
+    if at is None and not (reaches or asyncio.run(target.below(FOLDER).entries())):
+        yield _latest(target, backups), None
+        return
+    if at is None and backups and backups[-1].number:
+        _check_good(target, backups[-1], backups)
+    with _replayed(target, backups, at, reaches) as found:
+        if by_hand := _later_by_hand(target, backups, found.head.cluster_id, lambda: found.head.revision, at):
+            yield _announced(target, by_hand), None
+            return
+        _announce_moment(target, found)
+        yield found.base.name if found.base and not found.is_replayed else "", found.file
+
+
+@contextmanager
+def _replayed(target: Target, backups: list[Backup], at: float | None, reaches: int) -> Iterator[Found]:
+    with asyncio.Runner() as runner:
+        files = AsyncExitStack()
+        try:
+            found = runner.run(files.enter_async_context(replayed(target, scratch_file, at, reaches)))
+            if found.file is None:
+                raise _nothing(target, backups, found.next_at)
+            yield found
+        except DamagedBaseError as error:
+            raise BackupError(f"{error}; move this one away, and the one before is taken with the log") from None
+        except BrokenLogError as error:
+            if not error.moment:
+                raise (_nothing(target, backups, None) if backups else error) from None
+            raise BackupError(
+                f"{error}: put a good copy there, or restore the last moment before with --at "
+                f"{moment_text(error.moment)}; `quorate check` shows all that can be restored"
+            ) from None
+        finally:
+            runner.run(files.aclose())
+
+
+def _nothing(target: Target, backups: list[Backup], first_at: float | None) -> BackupError:
+    # A name has only the whole seconds of its time.
+    first_at = min((one.made_at + 1 for one in backups if one.is_good), default=first_at)
+    if first_at is None:
+        return TargetError(f"{target} has no backup: check the name, or name a file")
+    return BackupError(f"{target} does not reach back so far: try --at {moment_text(first_at)} or later")
+
+
+def _announce_moment(target: Target, found: Found) -> None:
+    later = f"; the next change is dated {moment_text(found.next_at)}" if found.next_at else ""
+    where = f"{found.source} at {escaped(str(target))}"
+    say(f"found the state of {moment_text(found.head.made_at)}, in {where}{later}", err=True)
+    if found.lacks:
+        say(f"warning: {found.lacks}", err=True)
+
+
+def _latest(target: Target, backups: list[Backup]) -> str:
+    """The name of the latest backup at a target without a log."""
     if not backups:
-        raise TargetError(f"{target} has no backup: check the name, or name a file")
-    latest = backups[-1]
-    by_hand = [one for one in backups if not one.number and one.is_good and one.cluster == latest.cluster]
+        raise _nothing(target, backups, None)
+    latest = last = backups[-1]
+    if last.number and not last.is_final:
+        latest = _later_by_hand(target, backups, last.cluster, lambda: _head(target, last).revision, None) or last
+    _check_good(target, latest, backups)
+    return _announced(target, latest)
+
+
+def _later_by_hand(
+    target: Target, backups: list[Backup], cluster_id: str, revision: Callable[[], int], at: float | None
+) -> Backup | None:
+    """The last backup that the command has made up to a time, if it is ahead of what the servers have stored."""
+    until = inf if at is None else at
+    by_hand = [one for one in bases_until(backups, until) if not one.number and one.is_of(cluster_id)]
+    head = _head(target, by_hand[-1]) if by_hand else None
     # Revisions of one cluster can be compared. The clocks of a server and of an operator's machine cannot.
-    may_be_later = latest.number and not latest.is_final and by_hand
-    if may_be_later and _revision(target, by_hand[-1]) > _revision(target, latest):
-        latest = by_hand[-1]
+    return by_hand[-1] if head and head.made_at <= until and head.revision > revision() else None
+
+
+def _check_good(target: Target, latest: Backup, backups: list[Backup]) -> None:
+    """A backup with a mark has to be named by the operator."""
     if not latest.is_good:
         good = [one.name for one in backups if one.is_good]
         raise BackupError(
             f"the latest backup, {target}/{latest.name}, is {'in doubt' if latest.is_in_doubt else 'stale'}: name it "
-            "to restore it all the same" + (f", or name the latest good one, {good[-1]}" if good else "")
+            "to restore it all the same"
+            + (f", or name the latest good one, {good[-1]}, or a time with --at" if good else "")
         )
-    when = time.strftime("%F %T UTC", time.gmtime(latest.made_at))
-    say(f"the latest backup at {escaped(str(target))} is {latest.name}, of {when}", err=True)
-    return latest.name
 
 
-def _revision(target: Target, backup: Backup) -> int:
-    with scratch_file() as file:
-        asyncio.run(target.download(backup.name, file))
-        return BackupReader(file, f"{target}/{backup.name}").head.revision
+def _announced(target: Target, backup: Backup) -> str:
+    when = time.strftime("%F %T UTC", time.gmtime(backup.made_at))
+    say(f"the latest backup at {escaped(str(target))} is {backup.name}, of {when}", err=True)
+    return backup.name
+
+
+def _head(target: Target, backup: Backup) -> Head:
+    with downloaded(target, backup.name) as file:
+        return BackupReader(file, f"{target}/{backup.name}").head

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from shutil import copyfileobj
 from typing import BinaryIO
@@ -15,10 +14,12 @@ from typing import BinaryIO
 import click
 
 from commands.backups.backup import report_of, summary, warn_of_marks
-from commands.backups.places import InputPlace, choose, scratch_file, split
+from commands.backups.moment import Moment
+from commands.backups.places import SUFFIX, InputPlace, downloaded, split, state_at
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
+from commands.backups.restore_upload import Cluster
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import STDIO
@@ -43,11 +44,17 @@ from transport.system.disk import temporary_file
     help="Take a store back to FILE: also delete the keys that are not in it.  Keys with a lease, such as locks, "
     "stay.  It needs --force if FILE is of another cluster.",
 )
+@click.option(
+    "--at",
+    type=Moment(),
+    help="Restore the last state of DIR or URL up to this time, such as '10min ago' or '2026-03-01 14:05 UTC'.",
+)
 @remote_command()
-def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool) -> None:
+def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool, at: float | None) -> None:
     """Write the keys of a backup FILE into a store that is empty, or holds only locks.
 
-    Of a folder, or of s3://BUCKET/PREFIX, it takes the latest backup.  A URL that ends in .backup names the file.
+    Of a folder, or of s3://BUCKET/PREFIX, it takes the latest backup and the changes that were shipped since.  A URL
+    that ends in .backup names the file.  If the cluster ships its changes, it says how to undo the restore.
 
     FILE can be - for stdin.  It is checked first, and then restored all at once or not at all.  Below level 3, with a
     key file for some prefixes, or into a subclass of the store, the keys arrive in batches: if that is interrupted, run
@@ -55,7 +62,7 @@ def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool) -> 
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
-    with _fetched(place) as (file, wanted):
+    with _fetched(place, at) as (file, wanted):
         try:
             checked = BackupReader(wanted, _shown(file))
             warn_of_marks(checked.head)
@@ -68,10 +75,12 @@ def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool) -> 
             survey = Survey(checked)
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace)
             if deleted is None:
-                deleted = restore_batches(remote, wanted, survey, force=force, replace=replace)
+                with closing(Cluster(remote)) as cluster, cluster.shipping_around():
+                    deleted = restore_batches(remote, wanted, survey, force=force, replace=replace)
         except OSError as error:
             raise BackupError(f"cannot restore {_shown(file)}: {error.strerror or error}") from None
     report = report_of(file, checked) | ({"deleted": deleted} if replace else {})
+    report |= {} if at is None else {"at": checked.head.made_at}
     line = f"restored {summary(report)}" + (f", and deleted {deleted}" if replace else "")
     remote.show(report, lambda _: line, err=file == STDIO)
 
@@ -85,19 +94,24 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 
 
 @contextmanager
-def _fetched(place: str | Bucket) -> Iterator[tuple[str, BinaryIO]]:
+def _fetched(place: str | Bucket, at: float | None) -> Iterator[tuple[str, BinaryIO]]:
     """The name of the backup that is meant, and its content."""
-    if isinstance(place, Bucket):
-        target, name = split(place)
-        name = name or choose(target)
-        with scratch_file() as file:
-            asyncio.run(target.download(name, file))
-            yield f"{target}/{name}", file
-        return
-    if place != STDIO and os.path.isdir(place):
-        place = os.path.join(place, choose(FolderTarget(Path(place))))
-    with _read(place) as file:
-        yield place, file
+    with ExitStack() as opened:
+        if isinstance(place, Bucket) and not place.prefix.endswith(SUFFIX):
+            target, _ = split(place)
+            name, file = opened.enter_context(state_at(target, at))
+            yield f"{target}/{name}", file or opened.enter_context(downloaded(target, name))
+        elif isinstance(place, str) and place != STDIO and os.path.isdir(place):
+            name, file = opened.enter_context(state_at(FolderTarget(Path(place)), at))
+            path = os.path.join(place, name)
+            yield path, file or opened.enter_context(_read(path))
+        elif at is not None:
+            raise click.UsageError("--at needs the folder or the URL that the servers back up to, not one file")
+        elif isinstance(place, Bucket):
+            target, name = split(place)
+            yield f"{target}/{name}", opened.enter_context(downloaded(target, name))
+        else:
+            yield place, opened.enter_context(_read(place))
 
 
 @contextmanager

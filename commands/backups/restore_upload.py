@@ -5,20 +5,33 @@ Every step may be sent again (storage/backup/staging.py), so the command goes on
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from msgspec import structs
+from msgspec import Struct, convert, structs
 
 from commands.backups.backup_source import Progress
+from commands.common.printing import say
 from commands.common.remote import Remote
+from storage.backup.chain import moment_text
 from storage.backup.staging import Abort, Begin, Commit, Part, Step
 from transport.address import parse_addresses
-from transport.client.errors import ClientError, NoLeader, NotFound, OutcomeUnknown, Overloaded, Refused, Unreachable
+from transport.client.errors import (
+    BadRequest,
+    ClientError,
+    NoLeader,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    Refused,
+    Unreachable,
+)
 from transport.protocol import RESTORE_STEP
+from transport.util.text import escaped
 
 if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
@@ -29,6 +42,20 @@ FAILOVER_S: Final = 15.0
 """How long a step is tried beyond --timeout."""
 LOAD_S: Final = 600.0
 """How long the commit is tried beyond --timeout.  It waits for the class's `restore`."""
+BASE_S: Final = 300.0
+"""How long it waits for a whole backup.  Servers drop an upload after twice as long without a step."""
+
+
+class Saved(Struct, frozen=True):
+    """The answer to `backup.ship`: the target can restore the state of the time `at`, unless `why_not` has a reason.
+
+    is_coming: it only lacks a whole backup, which is being made.
+    """
+
+    why_not: str
+    is_coming: bool = False
+    target: str = ""
+    at: float = 0.0
 
 
 class Cluster:
@@ -97,7 +124,8 @@ class Cluster:
     def commit(self, begin: Begin, *, replace: bool) -> Any:
         """Make the upload the state; returns the servers' answer."""
         try:
-            return self._send(Commit(begin.upload, replace), LOAD_S)
+            with self.shipping_around():
+                return self._send(Commit(begin.upload, replace), LOAD_S)
         except Refused:
             raise
         except ClientError as error:
@@ -106,6 +134,41 @@ class Cluster:
                 "the cluster did not confirm the restore, and has either its old state or all of the backup: run it "
                 f"again with {option}"
             ) from error
+
+    @contextmanager
+    def shipping_around(self) -> Iterator[None]:
+        """Have a cluster that ships its changes save its state before a restore, and the result after it."""
+        before = self._ship() if self.ask(lambda client: client.call("status")).get("backups") else None
+        if before is not None and before.why_not:
+            why = escaped(before.why_not)
+            say(f"warning: the latest writes are not at the target, so an undo may lack them: {why}", err=True)
+        yield
+        if before is None:
+            return
+        if not before.why_not:
+            words = "quorate", "restore", before.target, "--at", moment_text(before.at), "--replace"
+            say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
+        if (after := self._ship()) and after.why_not:
+            why = escaped(after.why_not)
+            say(f"warning: the result is not at the target yet, so the loss of all disks undoes it: {why}", err=True)
+
+    def _ship(self) -> Saved | None:
+        """Wait until the target has all writes, or fails.  None if the cluster ships nothing."""
+        began = time.monotonic()
+        while True:
+            try:
+                answer = self.ask(lambda client: client.call("backup.ship"), 0)
+            except (BadRequest, Refused):  # an earlier release, or a key file that cannot restore either
+                return None
+            except ClientError as error:
+                saved = Saved(str(error))
+            else:
+                if answer is None:
+                    return None
+                saved = convert(answer, Saved)
+            if not saved.why_not or time.monotonic() - began > (BASE_S if saved.is_coming else self.server.timeout_s):
+                return saved
+            time.sleep(0.2)
 
     def _send(self, step: Step, patience_s: float = FAILOVER_S) -> Any:
         return self.ask(lambda client: client.call(RESTORE_STEP, step), patience_s)

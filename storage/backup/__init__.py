@@ -5,6 +5,7 @@
 - catalog.py: the names of backups at a target, the latest, and those to prune
 - segments.py: the log of changes at a target; chain.py: how far it leads on from a backup
 - replay.py, overlay.py: a backup and the log, made into the backup of a later moment
+- inspection.py: verifying a whole target
 - upload.py: a backup file as the parts of a restore
 - staging.py: a backup on its way through the log
 - restorable_machine.py: restoring a program's own state machine

@@ -70,8 +70,8 @@ class Walk:
         if frame.kind == "changes":
             # A large delete can begin without a revision of its own.
             return frame.revision < self.revision or (frame.revision == self.revision and not frame.sweeps)
-        # Revisions go back if the disks were put back. The same numbers then mean other states.
-        return not self.has_moved and frame.after <= frame.revision <= self.revision
+        # The revisions of a break prove nothing: after disks were put back, the same ones mean other states.
+        return frame.kind == "takeover" and not self.has_moved and frame.revision <= self.revision
 
 
 def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:

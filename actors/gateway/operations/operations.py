@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from actors.backups.mark_messages import News, NewsRequest
-from actors.backups.messages import BackupStatus, BackupStatusRequest
+from actors.backups.messages import BackupStatus, BackupStatusRequest, ShipTail, Tail
 from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.data.leaderless import why_unjoined
 from actors.gateway.data.messages import OperatorRequest
@@ -67,6 +67,7 @@ from actors.raft.apply.differences import Keep, Verify
 from actors.raft.core.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
+from storage.backup.location import is_url
 from transport.errors import QuorateError
 from transport.operations import operation
 from transport.protocol import Code, Response, encode_payload
@@ -216,6 +217,7 @@ class Operations:
             "replicas.keep": (Keep, partial(self._ask, "raft")),
             "backup": (BackupRequest, self._backup),
             "backup.done": (NoArguments, self._backup_done),
+            "backup.ship": (NoArguments, self._backup_ship),
             "recover.plan": (NoArguments, self._recover_plan),
             "recover.begin": (RecoverArguments, self._recover_begin),
             "actors.list": (NoArguments, _report(server.system.actors)),
@@ -444,6 +446,23 @@ class Operations:
         if page is None:
             raise OperationError(Code.NOT_FOUND, "this server has no view of the store for this backup")
         return page
+
+    async def _backup_ship(self, _arguments: NoArguments, timeout_s: float) -> Any:
+        """Ship all writes now, for `restore`.  None if the cluster ships nothing."""
+        place, backups = self._server.config.backup_to, await self._backups()
+        if not place or backups is None:
+            return None
+        tail = await _or_none(self._context.ref("shipper").ask(ShipTail(), timeout_s=timeout_s / 2))
+        tail = tail or Tail(backups.ships, f"{backups.target} has not answered yet")
+        if not tail.ships:
+            return None
+        error = backups.ship_error or backups.error
+        return {
+            "why_not": tail.why_not and (error or tail.why_not),
+            "is_coming": tail.needs_base and not error,
+            "target": place if is_url(place) else backups.target,
+            "at": time.time(),
+        }
 
     async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         """Record a finished backup.  Only the command knows whether the pages have reached a disk."""

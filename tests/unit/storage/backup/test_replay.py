@@ -101,7 +101,7 @@ def test_nothing_after_a_break_is_taken_until_its_base_is_there(log):
     log.write(b="1")
     assert log.restored() == {"a": "5"}
     assert moment_text(START + 6) in log.found.lacks
-    log.base(log_from=3)
+    log.base(log_from=7)
     log.write(b="2")
     assert (log.restored(), log.found.lacks) == ({"other": "state", "b": "2"}, "")
 

@@ -1,0 +1,132 @@
+"""Reading all of a target, to tell what is damaged and which times can be restored. The rules are in chain.py."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import aclosing
+
+from msgspec import Struct
+
+from storage.backup.catalog import Backup, backups_in
+from storage.backup.chain import NOTHING, Walk, first_number, last_number, moment_text
+from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.replay import LogReader, Scratch
+from storage.backup.segments import LogError, Segment, segments_in
+from storage.backup.target import Target, TargetError
+
+
+class Span(Struct, order=True):
+    """Each moment from `begin` to `end` can be restored. The cluster and the revision are those at its end."""
+
+    begin: float
+    end: float
+    cluster_id: str
+    revision: int
+
+
+class Inspection(Struct):
+    """findings: what is damaged or missing. notes: what else limits a restore."""
+
+    backups: int = 0
+    segments: int = 0
+    spans: list[Span] = []
+    findings: list[str] = []
+    notes: list[str] = []
+
+
+async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspection:
+    """Verify each backup and the log. It blocks the loop. Raises TargetError. reaches: as in `replayed`."""
+    result, log, backups = Inspection(), LogReader(target), backups_in(await target.entries())
+    bases = [(one, head) for one in backups if (head := await _verified(target, scratch, one, result))]
+    await log.list()
+    last = last_number(log.parts, backups, reaches)
+    # Old backups outlive their log. The latest one needs all of its own.
+    latest = next((one for one in reversed(backups) if one.is_good), None)
+    number = min([first_number(latest, backups), *(part.first for part in log.parts)])
+    walks = _Walks([(1, None, NOTHING), *((first_number(one, backups), one, head) for one, head in bases)])
+    while number <= last:
+        walks.skip_to(number)
+        try:
+            async with aclosing(log.read(number, last)) as parts:
+                async for part, data in parts:
+                    for segment in segments_in(part.name, data):
+                        if segment.number == number:
+                            walks.take(segment)
+                            number, result.segments = number + 1, result.segments + 1
+        except LogError as error:
+            was_pruned = bool(log.parts) and number < min(log.parts[0].first, first_number(latest, backups))
+            result.findings += [] if was_pruned else [str(error)]
+            number = log.next_after(number, last)
+            walks.skip_to(number)
+    if (broken_at := walks.finish()) is not None:
+        result.notes.append(f"the log breaks off at {moment_text(broken_at)}, and no backup leads on from there yet")
+    result.spans = walks.spans
+    return result
+
+
+async def _verified(target: Target, scratch: Scratch, backup: Backup, result: Inspection) -> Head | None:
+    """The head of a backup that is whole and good."""
+    with scratch() as file:
+        try:
+            await target.download(backup.name, file)
+            reader = BackupReader(file, backup.name)
+            reader.check()
+        except TargetError:
+            if any(one.name == backup.name for one in await target.entries()):
+                raise
+            return None  # it was pruned meanwhile
+        except BackupError as error:
+            result.findings.append(str(error))
+            return None
+    result.backups += 1
+    if not backup.is_good:
+        result.notes.append(f"{backup.name} is {'in doubt' if backup.is_in_doubt else 'stale'}")
+    return reader.head if backup.is_good else None
+
+
+class _Walks:
+    """The walks from all bases in one pass over the log. Two that reach the same state go on as one."""
+
+    def __init__(self, bases: list[tuple[int, Backup | None, Head]]) -> None:
+        self.spans: list[Span] = []
+        self._waiting = deque(sorted(bases, key=lambda one: one[0]))
+        self._going: dict[Walk, float] = {}
+        """Each with its first moment; 0 while it has no state."""
+
+    def skip_to(self, number: int) -> None:
+        """End all walks that need a segment below this one."""
+        self._begin(number - 1)
+        for walk in [*self._going]:
+            self._end(walk)
+
+    def take(self, segment: Segment) -> None:
+        self._begin(segment.number)
+        for frame in segment.frames:
+            moved = [walk for walk in self._going if walk.takes(segment.cluster_id, frame)]
+            if moved:
+                self._going[moved[0]] = min(self._going.pop(walk) or frame.at for walk in moved)
+                for walk in [walk for walk in self._going if walk.broken_at is not None]:
+                    self._end(walk)
+
+    def finish(self) -> float | None:
+        """End all walks, and join their spans. Returns where the log breaks off, if none has reached its end."""
+        self._begin(self._waiting[-1][0] if self._waiting else 0)
+        breaks = [walk.broken_at for walk in self._going]
+        self.skip_to(0)
+        joined: list[Span] = []
+        for span in sorted(self.spans):
+            if joined and (span.cluster_id, span.revision) == (joined[-1].cluster_id, joined[-1].revision):
+                joined[-1].end = max(joined[-1].end, span.end)
+            elif not joined or span.end > joined[-1].end:
+                joined.append(span)
+        self.spans = joined
+        return breaks[-1] if breaks and None not in breaks else None
+
+    def _begin(self, number: int) -> None:
+        while self._waiting and self._waiting[0][0] <= number:
+            _, base, head = self._waiting.popleft()
+            self._going[Walk(base, head)] = head.made_at
+
+    def _end(self, walk: Walk) -> None:
+        if begin := self._going.pop(walk):
+            self.spans.append(Span(begin, walk.moment, walk.cluster_id, walk.revision))

@@ -1,0 +1,87 @@
+"""Going back to a moment of the target's log, and forth again, on real servers."""
+
+import shlex
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from actors.backups.mark import NAME
+from storage.backup.chain import moment_text
+from storage.backup.segments import FOLDER, part_name
+from tests.cluster.test_back_from_zero import founders, mark_at, wait_alarm, wait_ready
+from tests.support.command import run
+from tests.support.releases import LEVEL_4, program_of
+from tests.support.server import Server
+from tests.support.shipped import Shipped
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+RARELY = "--backup-every", "1d"
+PATIENTLY = "--timeout", str(DEADLINE_S)
+
+
+@pytest.fixture
+def target(tmp_path):
+    (tmp_path / "our backups").mkdir()
+    return tmp_path / "our backups"
+
+
+def shipped(server):
+    """A time by which all writes so far are at the target."""
+    wait_until("all is shipped", lambda: (saved := server.ask("backup.ship")) and not saved["why_not"])
+    return moment_text(time.time())
+
+
+def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
+    """Nothing is shipped here unless the command asks for it."""
+    (server,) = founders(cluster, target, 1, *RARELY, "--ship-every", "1h")
+    wait_ready(server)
+    server.put("seat", "Ann")
+    before = shipped(server)
+    assert "can restore" in run("check", str(target)).out
+    server.put("seat", "nobody")
+    back = server.cli("restore", str(target), "--at", before, "--replace", *PATIENTLY)
+    assert server.get("seat") == b"Ann", back
+    assert Shipped(target).restored() == {"seat": "Ann"}
+    undo = shlex.split(back.err.partition("to undo it: quorate ")[2].splitlines()[0])
+    assert run(*undo, *PATIENTLY).code == 0
+    assert server.get("seat") == b"nobody"
+
+    away = target.rename(target.with_name("away"))
+    server.put("seat", "Bob")
+    done = server.cli("restore", str(away), "--at", before, "--replace", "--timeout", "2")
+    assert "an undo may lack them" in done.err
+    assert "the result is not at the target" in done.err
+    assert server.get("seat") == b"Ann"
+    away.rename(target)
+
+
+def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(cluster, target, tmp_path):
+    program = program_of(tmp_path / "old", LEVEL_4)
+    old = Server(cluster.folder, "old", cluster.port(0), "--backup-to", str(target), program=program)
+    cluster.servers.append(old)
+    old.start()
+    wait_ready(old)
+    old.put("first", "Ann")
+    assert old.stop() == 0
+
+    (heir,) = founders(cluster, target, 1, *RARELY, first=1)
+    wait_ready(heir)
+    heir.put("second", "Bob")
+    shipped(heir)
+    assert heir.stop() == 0
+    # As if it had had no time for a base of its own.
+    mark = mark_at(target)
+    for base in target.glob(f"*-{mark.cluster_id[:8]}-*.backup"):
+        base.unlink()
+    (target / NAME).write_bytes(replace(mark, latest="", latest_number=0).encode())
+    last = target / FOLDER / part_name(mark.shipped)
+    aside = last.rename(tmp_path / "aside")
+
+    (third,) = founders(cluster, target, 1, *RARELY, first=2)
+    wait_alarm(third, f"{FOLDER}/{last.name} is missing")
+    aside.rename(last)
+    third.wait_log("restored 2 keys, .* and the log at .* no write is lost")
+    assert (third.get("first"), third.get("second")) == (b"Ann", b"Bob")

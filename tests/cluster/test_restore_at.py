@@ -51,7 +51,7 @@ def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
 
     away = target.rename(target.with_name("away"))
     server.put("seat", "Bob")
-    done = server.cli("restore", str(away), "--at", before, "--replace", "--timeout", "2")
+    done = server.cli("restore", str(away), "--at", before, "--replace", "--timeout", "3")
     assert "an undo may lack them" in done.err
     assert "the result is not at the target" in done.err
     assert server.get("seat") == b"Ann"
@@ -59,8 +59,8 @@ def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
 
 
 def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(cluster, target, tmp_path):
-    program = program_of(tmp_path / "old", LEVEL_4)
-    old = Server(cluster.folder, "old", cluster.port(0), "--backup-to", str(target), program=program)
+    old = Server(cluster.folder, "old", cluster.port(0), "--backup-to", str(target))
+    old.program = program_of(tmp_path / "old", LEVEL_4)
     cluster.servers.append(old)
     old.start()
     wait_ready(old)

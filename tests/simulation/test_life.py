@@ -12,7 +12,7 @@ known_fault = pytest.mark.xfail(reason="a known fault", strict=False)
 
 
 def live(first, second, *, step=0, seed=1, **habits):
-    LifeRun(seed, Trace(print), faults=(first, second), step=step, habits=Habits(backup_every=5.0, **habits)).run()
+    LifeRun(seed, Trace(print), faults=(first, second), step=step, habits=Habits(**habits)).run()
 
 
 def test_a_seed_repeats_itself():

@@ -2,22 +2,23 @@
 
 1. No cluster takes a write after its successor has, unless it could not ask the bucket.
 2. Staging takes no write on production's target.
-3. A write that has reached the target's log is never lost.
+3. An undisturbed leader ships a write within `SHIP_S`, and a shipped write is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
 5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order.
 6. In the end the target restores to exactly what the cluster serves.
 """
 
-import io
-import re
+import tempfile
 from collections import defaultdict
 from itertools import count
 
 from attrs import frozen
 
 from actors.backups import mark
-from storage.backup.catalog import backups_in
+from actors.raft.recovery import TERMS
 from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.replay import replayed
+from storage.backup.segments import segments_in
 from storage.kv.messages.protocol import decode_result, list_keys, put
 from tests.simulation.invariants import Invariant, violated
 
@@ -25,7 +26,7 @@ PRODUCTION, STAGING = "app", "staging"
 NOTICE_S = 25.0
 """A cluster may take this long after a failed request to ask the bucket again: it waits for a lost answer."""
 SHOWS_LIFE_S = 10.0
-_KEY = re.compile(rb"write-\d{4}")
+SHIP_S = 2.0
 
 
 @frozen
@@ -34,6 +35,10 @@ class Write:
 
     cluster: str
     at: float
+
+
+def _term_led(process):
+    return process.raft.state.engine.term if process.raft and process.raft.leader.is_established else 0
 
 
 class Judge:
@@ -79,10 +84,18 @@ class Judge:
         self.writes[key] = Write(cluster, now)
         self.served_from.setdefault(cluster, now)
         self.served_at[cluster] = now
+        if term := _term_led(process):
+            self._world.time.loop.call_later(SHIP_S, self._check_shipped, key, process, term)
         if cluster != self.latest and sent_at > self.served_from[self.latest]:
             if all(now - one.troubled_at > NOTICE_S for one in self._of(cluster)):
                 violated(Invariant.ONE_CLUSTER, f"{name} takes a write for {cluster}, which {self.latest} has replaced")
             self._world.count("a replaced cluster that cannot ask the bucket takes a write")
+
+    def _check_shipped(self, key, process, term):
+        # A recovered cluster may have to wait for the mark, and then needs a base.
+        is_steady = _term_led(process) == term < TERMS and self.writes[key].cluster not in self._may_lose
+        if is_steady and self._world.now - process.troubled_at > NOTICE_S and key not in self._shipped:
+            violated(Invariant.ONE_HISTORY, f"{process.host.name} has not shipped {key} within {SHIP_S:g} s")
 
     def _of(self, cluster):
         return [one for runs in self._processes.values() for one in runs if one.node.identity.cluster_id == cluster]
@@ -105,7 +118,9 @@ class Judge:
         if name == mark.NAME and (found := mark.decode(data, name)).cluster_id == self.latest:
             self._released = self.latest if found.released else ""
         if name.startswith("log/"):
-            self._shipped.update(key.decode() for key in _KEY.findall(data))
+            for segment in segments_in(name.removeprefix("log/"), data):
+                if not segment.awaits_base:
+                    self._shipped.update(key.decode() for frame in segment.frames for key in frame.changes)
 
     def loses_disk(self, host):
         """A server that has ended with exit code 0 promises that nothing depends on its disk."""
@@ -135,10 +150,9 @@ class Judge:
 
     async def _why_target_differs(self, keys):
         """How a restore from the target would differ from these keys, or ""."""
-        target, file = self._world.bucket.sound_target(), io.BytesIO()
         try:
-            await target.download(backups_in(await target.entries())[-1].name, file)
-            restored = {key for pairs in BackupReader(file, "the target").pairs() for key, _ in pairs}
+            async with replayed(self._world.bucket.sound_target(), tempfile.TemporaryFile) as found:
+                restored = {key for pairs in BackupReader(found.file, "the target").pairs() for key, _ in pairs}
         except BackupError as error:
             return str(error)
         return f"it lacks {sorted(keys - restored)}, and adds {sorted(restored - keys)}" if restored != keys else ""

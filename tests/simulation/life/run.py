@@ -52,7 +52,7 @@ class LifeRun(World):
             needs_first_call=self.rng.random() < 0.25,
             replaces_unready=not has_volumes and self.rng.random() < 0.3,
             has_cluster_name=self.rng.random() < 0.3,
-            backup_every=5.0,
+            backup_every=self.rng.choice((7.0, 86_400.0, 86_400.0)),
         )
 
     @property

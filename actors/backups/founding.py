@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from attrs import frozen
 
@@ -25,7 +25,8 @@ from actors.raft.core.messages import EndRestore, FoundingStep, StoreRequest
 from actors.runtime.actor import AskError
 from storage.backup.catalog import backups_in
 from storage.backup.file_format import BackupError, BackupReader
-from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, replayed
+from storage.backup.overlay import Overlaid
+from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, part_name
 from storage.backup.staging import Begin, Commit, Part, Step, StorePlan
 from storage.backup.target import TargetError, in_thread, open_target
@@ -85,15 +86,15 @@ async def restore_latest(
     reaches: the last segment that the mark names.
     """
     try:
-        async with replayed(target, lambda: tempfile.TemporaryFile(dir=folder), reaches=reaches) as found:
-            if found.file is None:
+        async with fetched(target, lambda: tempfile.TemporaryFile(dir=folder), reaches=reaches) as found:
+            if not (found.base or found.is_replayed):
                 line = f"{target} has no backup: the cluster begins with an empty store"
                 news = News(restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks)
                 return Restored(news, _takeover(me, found, 0))
-            file, shown = found.file, f"{found.source} at {target}"
-            checked, survey = await in_thread(lambda: _check(file, me.app, shown, backups))
+            shown = f"{found.source} at {target}"
+            checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
-            begin, parts = _upload(file, checked, survey, store)
+            begin, parts = _upload(found, checked, survey, store)
             if why := await _send(raft, me.term, begin, parts):
                 raise BackupError(f"{shown} cannot be restored ({why}): mend that, or {how_to_skip(backups)}")
     except DamagedBaseError as error:
@@ -117,12 +118,14 @@ async def end_restore(raft: Ref, term: int) -> None:
         await asyncio.sleep(_RETRY_S)  # another change of the configuration is under way
 
 
-def _check(file: BinaryIO, app: str, shown: str, backups: Sequence[Backup]) -> tuple[BackupReader, Survey | None]:
-    """Verify that founders may restore this file.  Returns its reader, and a survey if it is a backup of keys."""
+def _check(
+    found: Found, app: str, shown: str, backups: Sequence[Backup]
+) -> tuple[BackupReader | Overlaid, Survey | None]:
+    """Verify that founders may restore this state.  Returns its reader, and a survey if it is a backup of keys."""
     try:
-        checked = BackupReader(file, shown)
+        checked = found.read()
         survey = None if checked.head.app else Survey(checked)
-        if survey is None:
+        if survey is None and isinstance(checked, BackupReader):
             checked.check()
     except BackupError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
@@ -138,13 +141,15 @@ def _check(file: BinaryIO, app: str, shown: str, backups: Sequence[Backup]) -> t
 
 
 def _upload(
-    file: BinaryIO, checked: BackupReader, survey: Survey | None, store: dict[str, Any] | None
+    found: Found, checked: BackupReader | Overlaid, survey: Survey | None, store: dict[str, Any] | None
 ) -> tuple[Begin, Iterator[bytes]]:
     if survey is None or store is None:
-        return upload_of_state(file, checked, has_keys=store is not None)
+        assert found.file is not None
+        assert isinstance(checked, BackupReader), "a program's own state has no log"
+        return upload_of_state(found.file, checked, has_keys=store is not None)
     now_us, first = next_epoch(checked.head, store["revision"])
     plan = StorePlan("replace", now_us, first, first + len(survey.places))
-    return upload_of_keys(file, survey, STORE, plan, alive={*store["leases"]})
+    return upload_of_keys(found.read(), survey, STORE, plan, alive={*store["leases"]})
 
 
 async def _send(raft: Ref, term: int, begin: Begin, parts: Iterator[bytes]) -> str:
@@ -179,7 +184,7 @@ def _takeover(me: Claimant, found: Found, revision: int) -> Segment | None:
     return Segment(found.last_number + 1, me.cluster_id, me.term, [frame])
 
 
-def _news(found: Found, checked: BackupReader, shown: str, *, has_ended: bool) -> News:
+def _news(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_ended: bool) -> News:
     head = checked.head
     content = f"the state of {head.app}" if head.app else counted(checked.keys, "key")
     was_shipped = found.is_replayed or bool(found.base and found.base.log_from)

@@ -14,7 +14,7 @@ from commands.common.printing import say
 from commands.common.remote import Remote
 from commands.kv import answer_of
 from quorate.errors import StoreFull
-from storage.backup.file_format import BackupError, Head
+from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
@@ -74,7 +74,9 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
         # Each part, even an empty one, also takes some of the store's leased keys into the draft.
         parts_min = count // PART_KEYS_MAX if replace and alive.leases else 0
         leases = {lease.ID for lease in alive.leases}
-        begin, parts = upload_of_keys(file, survey, STORE, plan, alive=leases, parts_min=parts_min)
+        file.seek(0)
+        backup = BackupReader(file, "the backup")
+        begin, parts = upload_of_keys(backup, survey, STORE, plan, alive=leases, parts_min=parts_min)
         try:
             with cluster.uploading(begin, revision=survey.head.revision, force=force, replace=replace):
                 cluster.send_parts(begin, parts)

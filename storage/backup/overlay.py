@@ -10,18 +10,26 @@ import heapq
 import os
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import BinaryIO, Final, TypeAlias
 
 from msgspec.msgpack import decode, encode
 
-from storage.backup.file_format import BackupReader, BackupWriter, Pair
+from storage.backup.file_format import BackupReader, BackupWriter, Head, Pair
 from storage.backup.segments import Frame
 from storage.kv.messages.keys import ALL_KEYS, all_key_bytes, key_text
 from storage.kv.state.keyspace import Sweep
 from storage.kv.state.leases import TTL_MIN_MS
-from storage.kv.state.records import deadline_of, first_head, lease_of, revision_of, value_of, with_deadline
+from storage.kv.state.records import (
+    deadline_of,
+    deadlines_in,
+    first_head,
+    lease_of,
+    revision_of,
+    value_of,
+    with_deadline,
+)
 from storage.kv.state.timers import ELAPSED, LEFT_MAX_MS
 
 HELD_BYTES_MAX = 32 << 20
@@ -30,6 +38,8 @@ BLOCK_BYTES: Final = 1 << 20
 
 _RUN_BLOCK_BYTES: Final = 64 << 10
 _CHANGE_OVERHEAD_BYTES: Final = 200
+_KEY: Final = itemgetter(0)
+_VALUE: Final = itemgetter(1)
 
 Change: TypeAlias = tuple[bytes, bytes | None, int]
 """A key, its record or None, and the TTL of its lease or 0."""
@@ -46,11 +56,11 @@ class Overlay:
         """The offset and the length of each block of each run."""
         self._ends: list[Frame] = []
         """The last frame of each cluster. A successor neither goes on with large deletes, nor with the log's time."""
-        self._first_revision = 0
+        self.first_revision = 0
 
     def add(self, frame: Frame) -> None:
         """Take the next frame."""
-        self._first_revision = self._first_revision or frame.revision
+        self.first_revision = self.first_revision or frame.revision
         if frame.kind == "takeover" or not self._ends:
             self._ends.append(frame)
         self._ends[-1] = Frame(frame.at, frame.after, frame.revision, sweeps=frame.sweeps, time_ms=frame.time_ms)
@@ -61,36 +71,15 @@ class Overlay:
         if self._held_bytes > HELD_BYTES_MAX:
             self._write_run()
 
-    def write(self, base: BackupReader | None, writer: BackupWriter) -> None:
-        """Write the base with the changes, to the end. Raises BackupError if the base is damaged."""
-        block = _Block(writer, [sweep for end in self._ends for sweep in end.sweeps])
-        changes = self._changes()
-        change = next(changes)
-        for pairs, heads, ttls_ms in self._blocks_of(base) if base else ():
-            keys, start = all_key_bytes([text for text, _ in pairs]), 0
-            while keys and change[0] <= keys[-1]:
-                at = bisect_left(keys, change[0], start)
-                block.keep(pairs[start:at], heads[start:at], ttls_ms)
-                block.put(*change)
-                start, change = at + (keys[at] == change[0]), next(changes)
-            block.keep(pairs[start:], heads[start:], ttls_ms)
-            block.flush()
-        block.put(*change)
-        for change in changes:
-            block.put(*change)
-        block.flush()
-        writer.end()
+    @property
+    def sweeps(self) -> list[Sweep]:
+        """The large deletes that have not ended."""
+        return [sweep for end in self._ends for sweep in end.sweeps]
 
-    def _blocks_of(self, base: BackupReader) -> Iterator[tuple[list[Pair], list[bytes], dict[str, int]]]:
-        new = first_head(self._first_revision)  # for a backup without revisions, as of release 0.2.0
-        for pairs in base.pairs():
-            heads = base.heads or [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
-            yield pairs, heads, base.ttls_ms
-
-    def _changes(self) -> Iterator[Change]:
+    def changes(self) -> Iterator[Change]:
         """The last change of each key in order, and then one that is above all keys and does nothing."""
         latest_first: list[Iterable[Change]] = [self._sorted(), *map(self._read_run, reversed(self._runs))]
-        for _, of_key in groupby(heapq.merge(*latest_first, key=itemgetter(0)), itemgetter(0)):
+        for _, of_key in groupby(heapq.merge(*latest_first, key=_KEY), _KEY):
             key, record, ttl_ms = next(of_key)
             yield key, self._with_time_left(record) if record and deadline_of(record) >= ELAPSED else record, ttl_ms
         yield ALL_KEYS[1], None, 0
@@ -101,7 +90,7 @@ class Overlay:
         return with_deadline(claim, min(max(1, deadline_of(claim) - ELAPSED - end.time_ms), LEFT_MAX_MS))
 
     def _sorted(self) -> list[Change]:
-        return sorted(self._held.values(), key=itemgetter(0))
+        return sorted(self._held.values(), key=_KEY)
 
     def _write_run(self) -> None:
         changes, run, start, size = self._sorted(), [], 0, 0
@@ -119,41 +108,82 @@ class Overlay:
             yield from decode(self._spill.read(length), type=list[Change])
 
 
-class _Block:
-    """The block of the new backup that is being filled. Keys that large deletes have yet to remove are left out."""
+class Overlaid:
+    """A base with the changes, to be read once like a BackupReader. Raises BackupError if the base is damaged."""
 
-    def __init__(self, writer: BackupWriter, sweeps: list[Sweep]) -> None:
-        self._writer, self._sweeps = writer, sweeps
+    def __init__(self, head: Head, base: BackupReader | None, overlay: Overlay) -> None:
+        self.head = head
+        self.keys = self.bytes = 0
+        self.heads: list[bytes] = []
+        self.ttls_ms: dict[str, int] = {}
+        self.deadlines: dict[str, int] = {}
+        self._base, self._overlay = base, overlay
         self._pairs: list[Pair] = []
-        self._heads: list[bytes] = []
-        self._ttls_ms: dict[str, int] = {}
-        self._size = 0
+        self._added_bytes = 0
 
-    def keep(self, pairs: list[Pair], heads: list[bytes], ttls_ms: dict[str, int]) -> None:
+    def pairs(self) -> Iterator[list[Pair]]:
+        """All pairs, in the order of the keys."""
+        changes = self._overlay.changes()
+        change = next(changes)
+        for pairs, heads, ttls_ms in self._blocks_of(self._base) if self._base else ():
+            keys, start = all_key_bytes([*map(_KEY, pairs)]), 0
+            while keys and change[0] <= keys[-1]:
+                at = bisect_left(keys, change[0], start)
+                self._keep(pairs[start:at], heads[start:at], ttls_ms)
+                if self._put(*change):
+                    yield from self._flush()
+                start, change = at + (keys[at] == change[0]), next(changes)
+            self._keep(pairs[start:], heads[start:], ttls_ms)
+            yield from self._flush()
+        for later in chain([change], changes):
+            if self._put(*later):
+                yield from self._flush()
+        yield from self._flush()
+
+    def write(self, file: BinaryIO) -> None:
+        """Write it as an ordinary backup, and rewind the file."""
+        writer = BackupWriter(file, self.head)
+        for pairs in self.pairs():
+            writer.add(pairs, self.ttls_ms, self.heads)
+        writer.end()
+        file.seek(0)
+
+    def _blocks_of(self, base: BackupReader) -> Iterator[tuple[list[Pair], list[bytes], dict[str, int]]]:
+        new = first_head(self._overlay.first_revision)  # for a backup without revisions, as of release 0.2.0
+        for pairs in base.pairs():
+            heads = base.heads or [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
+            yield pairs, heads, base.ttls_ms
+
+    def _keep(self, pairs: list[Pair], heads: list[bytes], ttls_ms: dict[str, int]) -> None:
         self._pairs += pairs
-        self._heads += heads
+        self.heads += heads
         if ttls_ms:
-            self._ttls_ms |= {text: ttls_ms[text] for text, _ in pairs if text in ttls_ms}
+            self.ttls_ms |= {text: ttls_ms[text] for text, _ in pairs if text in ttls_ms}
 
-    def put(self, key: bytes, record: bytes | None, ttl_ms: int) -> None:
-        if not record:
-            return
-        text, value = key_text(key), value_of(record)
-        self._pairs.append((text, value))
-        self._heads.append(record[: len(record) - len(value)])
-        if ttl_ms:
-            self._ttls_ms[text] = ttl_ms
-        self._size += len(key) + len(record) + _CHANGE_OVERHEAD_BYTES
-        if self._size >= BLOCK_BYTES:
-            self.flush()
+    def _put(self, key: bytes, record: bytes | None, ttl_ms: int) -> bool:
+        """Add a change to the block; returns whether that is full."""
+        if record:
+            text, value = key_text(key), value_of(record)
+            self._pairs.append((text, value))
+            self.heads.append(record[: len(record) - len(value)])
+            if ttl_ms:
+                self.ttls_ms[text] = ttl_ms
+            self._added_bytes += len(key) + len(record) + _CHANGE_OVERHEAD_BYTES
+        return self._added_bytes >= BLOCK_BYTES
 
-    def flush(self) -> None:
-        pairs, heads, ttls_ms = self._pairs, self._heads, self._ttls_ms
-        if self._sweeps:
-            rows = enumerate(zip(all_key_bytes([text for text, _ in pairs]), heads, strict=True))
-            kept = [at for at, row in rows if not any(sweep.takes(*row) for sweep in self._sweeps)]
-            pairs, heads = [pairs[at] for at in kept], [heads[at] for at in kept]
-            ttls_ms = {text: ttls_ms[text] for text, _ in pairs if text in ttls_ms}
+    def _flush(self) -> Iterator[list[Pair]]:
+        """Give out the block, without the keys that large deletes have yet to remove, and begin the next."""
+        pairs = self._pairs
+        if sweeps := self._overlay.sweeps:
+            rows = enumerate(zip(all_key_bytes([*map(_KEY, pairs)]), self.heads, strict=True))
+            kept = [at for at, row in rows if not any(sweep.takes(*row) for sweep in sweeps)]
+            pairs, self.heads = [pairs[at] for at in kept], [self.heads[at] for at in kept]
+            self.ttls_ms = {text: self.ttls_ms[text] for text, _ in pairs if text in self.ttls_ms}
         if pairs:
-            self._writer.add(pairs, ttls_ms, heads)
-        self._pairs, self._heads, self._ttls_ms, self._size = [], [], {}, 0
+            texts = [*map(_KEY, pairs)]
+            self.keys += len(pairs)
+            self.bytes += len("".join(texts).encode()) + sum(map(len, map(_VALUE, pairs)))
+            timed = zip(texts, map(deadline_of, self.heads), strict=True) if deadlines_in(self.heads) else ()
+            self.deadlines = {text: deadline for text, deadline in timed if deadline}
+            yield pairs
+        self._pairs, self.heads, self.ttls_ms, self._added_bytes = [], [], {}, 0

@@ -14,12 +14,12 @@ from functools import partial
 from math import inf
 from typing import BinaryIO, Final, TypeAlias
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text
-from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
-from storage.backup.overlay import Overlay
+from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.overlay import Overlaid, Overlay
 from storage.backup.segments import FOLDER, LogError, Part, cover, missing, parts_in, segments_in
 from storage.backup.target import SMALL_BYTES_MAX, Stored, Target, TargetError, in_thread
 from transport.version import __version__
@@ -54,12 +54,13 @@ class BrokenLogError(BackupError):
 class Found:
     """A state that a cluster once had.
 
-    file: a backup of it, which has yet to be checked; None if the target has none.
-    head: that of the file. Its time is the moment that was found.
+    file: a backup of it, which has yet to be checked; None if the target has none. `fetched` gives the base alone.
+    head: its time is the moment that was found.
     is_replayed: whether the log has added to the base.
     lacks: which changes up to the wanted time could not be restored, and why; "" if none are known.
     next_at: the time of the first change that was left out as too late.
     last_number: of the log's last segment.
+    read: begins to read the state, without the need for a file of it.
     """
 
     file: BinaryIO | None
@@ -69,6 +70,7 @@ class Found:
     lacks: str
     next_at: float | None
     last_number: int
+    read: Callable[[], BackupReader | Overlaid]
 
     @property
     def source(self) -> str:
@@ -84,6 +86,21 @@ async def replayed(target: Target, scratch: Scratch, at: float | None = None, re
 
     reaches: the last segment that the mark names. Without it, a missing end of the log cannot be told.
     """
+    async with fetched(target, scratch, at, reaches) as found:
+        if isinstance(state := found.read(), Overlaid) and found.is_replayed:
+            with scratch() as file:
+                with _reading_base():
+                    await in_thread(partial(state.write, file))
+                yield evolve(found, file=file)
+        else:
+            if found.file:
+                found.file.seek(0)
+            yield found
+
+
+@asynccontextmanager
+async def fetched(target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0) -> AsyncIterator[Found]:
+    """Like `replayed`, for a caller that uses `Found.read`. That saves the time and the room for a second file."""
     log, backups = LogReader(target), backups_in(await target.entries())
     for attempt in range(1, TRIES + 1):
         with ExitStack() as files:
@@ -178,31 +195,35 @@ class _Replay:
 
     async def _from(self, base: Backup | None, files: ExitStack) -> Found | str:
         """The state that a base leads to, or the name of the base to try instead."""
-        file = reader = None
-        if base is not None:
-            file = files.enter_context(self._scratch())
+        file = files.enter_context(self._scratch()) if base else None
+
+        def read_base() -> BackupReader | None:
+            if not (base and file):
+                return None
+            file.seek(0)
+            return BackupReader(file, f"{base.name} at {self._target}")
+
+        if base and file:
             await self._target.download(base.name, file)
-            with _reading_base():
-                reader = BackupReader(file, f"{base.name} at {self._target}")
+        with _reading_base():
+            reader = read_base()
         head = reader.head if reader else NOTHING
         if base and head.made_at > self._until:  # its name has whole seconds
             self._bases.setdefault("", None)
             return next(reversed(self._bases))
         walk = Walk(base, head, self._until)
-        with self._scratch() as spill:
-            overlay = Overlay(spill)
-            is_alone = head.app or head.doubt or head.stale
-            lacks = "" if is_alone else await self._follow(walk, overlay, first_number(base, self._backups))
-            if walk.other_base is not None and walk.other_base in self._bases:
-                return walk.other_base
-            if walk.has_moved:
-                head = Head(walk.revision, walk.cluster_id, walk.moment, __version__)
-                with files.pop_all(), _reading_base():
-                    file = files.enter_context(self._scratch())
-                    await in_thread(partial(overlay.write, reader, BackupWriter(file, head)))
-        if file:
-            file.seek(0)
-        return Found(file, head, base, walk.has_moved, lacks, walk.next_at, self._last)
+        overlay = Overlay(files.enter_context(self._scratch()))
+        is_alone = head.app or head.doubt or head.stale
+        lacks = "" if is_alone else await self._follow(walk, overlay, first_number(base, self._backups))
+        if walk.other_base is not None and walk.other_base in self._bases:
+            return walk.other_base
+        head = Head(walk.revision, walk.cluster_id, walk.moment, __version__) if walk.has_moved else head
+
+        def read() -> BackupReader | Overlaid:
+            reader = read_base()
+            return reader if reader and not walk.has_moved else Overlaid(head, reader, overlay)
+
+        return Found(file, head, base, walk.has_moved, lacks, walk.next_at, self._last, read)
 
     async def _follow(self, walk: Walk, overlay: Overlay, number: int) -> str:
         """Take the frames from a segment on; returns what the state lacks."""
@@ -226,7 +247,9 @@ class _Replay:
                         break
         except LogError as error:
             if self._until > walk.moment + _SAME_MOMENT_S:
-                raise BrokenLogError(f"at {self._target}, {error}", number, walk.moment) from None
+                may_be_pruned = self._until < inf and self._log.parts and number < self._log.parts[0].first
+                hint = ", perhaps as older than --backup-retain" if may_be_pruned else ""
+                raise BrokenLogError(f"at {self._target}, {error}{hint}", number, walk.moment) from None
             return f"later changes cannot be restored: {error}"
         if walk.broken_at is None:
             return ""

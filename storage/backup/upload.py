@@ -22,6 +22,7 @@ from itertools import accumulate, chain, islice, repeat
 from typing import BinaryIO, Final
 
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
+from storage.backup.overlay import Overlaid
 from storage.backup.staging import Begin, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX, Records
 from storage.kv.messages.etcd_protocol import KeyValue
@@ -42,7 +43,7 @@ _QUEUE_ITEM: Final = re.compile(r"replicated/[^/]+/[^/]+/[^/]+/[0-9]{24,}")
 class Survey:
     """What must be known of a backup before its first part is sent.  Making it reads and checks the whole file."""
 
-    def __init__(self, backup: BackupReader) -> None:
+    def __init__(self, backup: BackupReader | Overlaid) -> None:
         self.head = backup.head
         self.parts = 0
         self.large_key = ""
@@ -80,11 +81,17 @@ def revision_after(plan: StorePlan) -> int:
 
 
 def upload_of_keys(
-    file: BinaryIO, survey: Survey, app: str, plan: StorePlan, *, alive: Collection[int] = (), parts_min: int = 0
+    backup: BackupReader | Overlaid,
+    survey: Survey,
+    app: str,
+    plan: StorePlan,
+    *,
+    alive: Collection[int] = (),
+    parts_min: int = 0,
 ) -> tuple[Begin, Iterator[bytes]]:
     """The upload of a backup of keys.  alive: the store's leases.  parts_min: empty parts fill it up to so many."""
     total = max(survey.parts, parts_min)
-    parts = islice(chain(_parts(file, survey, plan, alive), repeat(Records())), total)
+    parts = islice(chain(_parts(backup, survey, plan, alive), repeat(Records())), total)
     return Begin(secrets.randbits(63), app, total, 0, plan), map(encode_payload, parts)
 
 
@@ -98,9 +105,9 @@ def upload_of_state(file: BinaryIO, checked: BackupReader, *, has_keys: bool) ->
     return Begin(secrets.randbits(63), head.app, checked.parts, head.time_ms, plan), parts
 
 
-def _parts(file: BinaryIO, survey: Survey, plan: StorePlan, alive: Collection[int]) -> Iterator[Records]:
-    file.seek(0)
-    backup = BackupReader(file, "the backup")
+def _parts(
+    backup: BackupReader | Overlaid, survey: Survey, plan: StorePlan, alive: Collection[int]
+) -> Iterator[Records]:
     new_ids: defaultdict[tuple[int, int], int] = defaultdict(lambda: 1 << 51 | secrets.randbits(51))
     for pairs in backup.pairs():
         keys = all_key_bytes([key for key, _ in pairs])
@@ -124,7 +131,7 @@ def _parts(file: BinaryIO, survey: Survey, plan: StorePlan, alive: Collection[in
             yield Records([keys[at] for at in sent], [records[at] for at in sent], ttls_ms)
 
 
-def _leased(backup: BackupReader, pairs: list[Pair]) -> Iterator[tuple[int, int, KeyValue]]:
+def _leased(backup: BackupReader | Overlaid, pairs: list[Pair]) -> Iterator[tuple[int, int, KeyValue]]:
     """The position, the TTL and the fields of each leased key among the pairs that were read last."""
     for at, (key, value) in enumerate(pairs if backup.ttls_ms else ()):
         if key in backup.ttls_ms:

@@ -4,17 +4,23 @@ import asyncio
 import io
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.folder_target import FolderTarget
-from storage.backup.replay import replayed
+from storage.backup.overlay import Overlaid
+from storage.backup.replay import Found, replayed
 from storage.backup.segments import FOLDER, Frame, Segment, merge, part_name
 from storage.kv.messages.keys import key_bytes
 from storage.kv.state.records import first_head
 
 START = 1_700_000_000.0
 """2023-11-14T22:13:20Z"""
+
+
+def _content(backup: BackupReader | Overlaid) -> list[object]:
+    return [(pairs, backup.heads, backup.ttls_ms, backup.deadlines, backup.bytes) for pairs in backup.pairs()]
 
 
 @dataclass
@@ -26,23 +32,23 @@ class Shipped:
     now: float = START
     rows: dict[str, str] = field(default_factory=dict)
 
-    def path(self, number):
+    def path(self, number: int) -> Path:
         return self.folder / FOLDER / part_name(number)
 
-    def frame(self, changes, step=1, **fields):
+    def frame(self, changes: dict[bytes, bytes | None], step: int = 1, **fields: Any) -> None:
         self.number, self.now = self.number + 1, self.now + 1
         frame = Frame(self.now, self.revision, self.revision + step, changes, **fields)
         self.revision += step
         (self.folder / FOLDER).mkdir(exist_ok=True)
         self.path(self.number).write_bytes(Segment(self.number, self.cluster, 1, [frame]).encode())
 
-    def write(self, **values):
+    def write(self, **values: str | None) -> None:
         """One transaction. None deletes a key."""
         self.rows = {key: value for key, value in (self.rows | values).items() if value is not None}
         head = first_head(self.revision + 1)
         self.frame({key_bytes(key): None if value is None else head + value.encode() for key, value in values.items()})
 
-    def base(self, log_from=None, has_heads=True):
+    def base(self, log_from: int | None = None, has_heads: bool = True) -> Path:
         head, number = Head(self.revision, self.cluster, self.now, ""), len([*self.folder.glob("*.backup")]) + 1
         path = self.folder / name_of(head, number, "0", self.number + 1 if log_from is None else log_from)
         pairs = [(key, self.rows[key].encode()) for key in sorted(self.rows, key=key_bytes)]
@@ -53,13 +59,13 @@ class Shipped:
             writer.end()
         return path
 
-    def take_over(self, cluster):
+    def take_over(self, cluster: str) -> None:
         self.rows = self.restored()
         head, base = self.found.head, self.found.base
         self.cluster, self.revision = cluster, head.revision
         self.frame({}, 1000, kind="takeover", parent=head.cluster_id, base=base.name if base else "")
 
-    def merge(self, first, last):
+    def merge(self, first: int, last: int) -> Path:
         paths = [*map(self.path, range(first, last + 1))]
         name, data = merge([(path.name, path.read_bytes()) for path in paths])
         (self.folder / FOLDER / name).write_bytes(data)
@@ -67,17 +73,21 @@ class Shipped:
             path.unlink()
         return self.folder / FOLDER / name
 
-    def replay(self, at=None):
+    def replay(self, at: float | None = None) -> io.BytesIO | None:
         """The backup of a moment, or None. `found` then has the rest."""
 
-        async def run():
+        async def run() -> tuple[Found, io.BytesIO | None]:
             async with replayed(FolderTarget(self.folder), io.BytesIO, at, self.number) as found:
-                return found, found.file and io.BytesIO(found.file.read())
+                file = io.BytesIO(found.file.read()) if found.file else None
+                if file:
+                    # Founders read the state without a file.
+                    assert _content(found.read()) == _content(BackupReader(io.BytesIO(file.getvalue()), "it"))
+                return found, file
 
         self.found, file = asyncio.run(run())
         return file
 
-    def restored(self, at=None):
+    def restored(self, at: float | None = None) -> dict[str, str]:
         file = self.replay(at)
         pairs = [pair for block in BackupReader(file, "it").pairs() for pair in block] if file else []
         assert [key for key, _ in pairs] == sorted({key for key, _ in pairs}, key=key_bytes)

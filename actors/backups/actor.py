@@ -61,6 +61,8 @@ class BackupsActor(Actor):
         self._is_due = asyncio.Event()
         """Set by a break in the log."""
         self._is_storing = False
+        self._is_leader_silent = False
+        """As one without --backup-to is. This server then tells what it holds unshipped itself."""
         self._upkeep: tuple[Upkeep, asyncio.Task[None]] | None = None
         self._sound_from = 0
         """The segment after the last hole that was found in the log."""
@@ -96,7 +98,7 @@ class BackupsActor(Actor):
         elif not msg.awaits_base:
             self._is_due.clear()
         self._awaited_base = msg.awaits_base
-        if self._leader.is_me or not self._leader.address:
+        if self._leader.is_me or not self._leader.address or self._is_leader_silent:
             self._status = replace(
                 self._status,
                 ships=msg.ships,
@@ -139,10 +141,12 @@ class BackupsActor(Actor):
             await asyncio.sleep(ASK_LEADER_EVERY_S)
             leader = self._leader
             if leader.address and not leader.is_me:
+                status = None
                 with suppress(AskError):
                     there = self.context.ref(self.context.name, leader.address)
                     status = await there.ask(BackupStatusRequest(), timeout_s=ASK_LEADER_EVERY_S)
                     self._status = status if self._leader == leader else self._status
+                self._is_leader_silent = status is None
 
     # --- the schedule ---
 

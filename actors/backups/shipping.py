@@ -145,8 +145,9 @@ class Shipping:
         self.revision: int | None = None
         """Where the next cut begins."""
         self.retry_at = inf
-        self._led_from = 0
-        """The revision at the first cut of this leadership."""
+        self._led_from: float = 0
+        """The revision at which this leadership began, until it has joined the log. Disks that were put back to an
+        earlier state may have passed the log's revision since, by other changes."""
         self._end: End | None = None
         """None while it has to be read."""
         self._end_seen_at = -inf
@@ -158,6 +159,8 @@ class Shipping:
         self._is_asked = self._has_recalled = False
         self._sending: Segment | None = None
         """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
+        self._break: End | None = None
+        """Where the log ends with the break that was last prepared."""
         self._mistrust = self._error = ""
         self._pause_s = RETRY_MIN_S
         self._base = self._awaited_base = 0
@@ -193,7 +196,7 @@ class Shipping:
 
     def mistrust(self, why: str) -> None:
         """Have a break follow, since the log may not lead to this store."""
-        self._mistrust = why
+        self._mistrust, self._break = why, None
 
     def based(self, log_from: int) -> None:
         """Note a good backup of this cluster at the target."""
@@ -238,19 +241,19 @@ class Shipping:
         server = self.server
         if end.cluster_id != server.cluster_id:
             return "it does not end with a segment of this cluster"
-        reached = self._led_from if end.term < server.term else server.revision
-        if server.leads and (end.term > server.term or end.revision > reached):
+        if server.leads and (end.term > server.term or end.revision > min(self._led_from, server.revision)):
             return "it has changes that this cluster lacks"
         return self._mistrust if server.leads else ""
 
     def found(self, now: float, end: End) -> None:
         """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
+        if end == self._break:  # its answer may have been lost
+            self._mistrust, self._led_from, self._break = "", inf, None
         self._end, self._end_seen_at, self._sending, self._has_recalled = end, now, None, False
-        if why := self._why_not_continued(end):
+        if self._why_not_continued(end):
             self._number, self._shipped = end.number, -1
-            if self.server.leads and end.term <= self.server.term:
-                self.mistrust(why)  # the store may soon pass the log's revision, by other changes
         else:
+            self._led_from = inf
             self._note_shipped(now, end.number, end.revision, end.awaits_base)
 
     def recalled(self, now: float, cut: Cut) -> None:
@@ -267,12 +270,11 @@ class Shipping:
             after = max(end.revision, 0) if end.cluster_id == server.cluster_id else 0
             frame = Frame(server.at, after, server.revision, kind="break")
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
+            self._break = End.of(self._sending)
 
     def stored(self, now: float, segment: Segment) -> None:
         """Note that a segment was created."""
         self._error, self._pause_s = "", RETRY_MIN_S
-        if segment.frames[0].kind == "break":
-            self._mistrust = ""
         if segment is self._sending and now - self._end_seen_at < SILENCE_S:
             self.found(now, End.of(segment))
         else:

@@ -5,6 +5,7 @@ import tempfile
 import time
 
 import pytest
+from attrs import evolve
 
 from actors.backups.mark import NAME
 from actors.backups.messages import BackupStatusRequest, ShipTail
@@ -252,6 +253,24 @@ async def test_a_new_leader_mends_a_log_whose_last_segment_is_damaged(world):
     world.bucket.objects[max(name for name in world.bucket.objects if name.startswith("log/"))] = b"rot"
     await world.change_leader()
     assert await world.is_shipped_after(2)
+
+
+@story
+async def test_followers_tell_the_age_of_writes_that_a_leader_without_a_target_does_not_ship(world):
+    await world.found()
+    await asyncio.sleep(2)
+    first = world.leader
+    host = next(one.host for one in world.servers if one is not first)
+    host.process.kill()
+    host.config = evolve(host.config, backup_to="")
+    world.servers.append(host.start())
+    await asyncio.sleep(3)
+    assert (await world.ask("raft", TransferLeadership(host.name))).value["ok"]
+    await world.write("unshipped")
+    await asyncio.sleep(8)
+    assert (await world.ask("backups", BackupStatusRequest(), first)).unshipped_s > 5
+    await world.change_leader()
+    assert await world.is_shipped_after(1)
 
 
 @story

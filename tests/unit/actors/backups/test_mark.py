@@ -50,6 +50,15 @@ def take(me, found=HELD, backups=BOTH, *, is_stale=True):
     return claim(me, found, backups, "there", is_stale=is_stale)
 
 
+def test_only_the_cluster_that_served_last_takes_the_mark_back_although_it_has_no_backup_of_its_own():
+    heir = evolve(FOUNDERS, term=1, ships=True)
+    serving = take(evolve(heir, restored=SECOND.name), take(heir))
+    abandoned = decode(take(evolve(FOUNDERS, cluster_id="cccccccc"), serving).encode(), "there")
+    assert take(evolve(heir, is_empty=False), abandoned).cluster_id == heir.cluster_id
+    with pytest.raises(MarkRefusedError):
+        take(OLD, abandoned)
+
+
 def test_founders_wait_until_the_mark_is_released_or_stale():
     """The mark that they write keeps naming the latest backup."""
     with pytest.raises(MustWaitError):

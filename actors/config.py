@@ -186,6 +186,8 @@ class NodeConfig:
     backup_every, backup_keep: the seconds between two backups, and how many of them are kept.
     backup_retain: for how many seconds a state can be restored; 0 for as long as `backup_keep` reaches.  None is 7
         days, or 0 if `backup_keep` differs from its default.
+    backup_key, old_backup_key: the key that encrypts `backup_to`, and one that it replaces; each as `key_file`.
+    restore_plain: founders with a `backup_key` also restore files that are not encrypted.
     ship_every: the seconds between two uploads of the latest changes.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
@@ -237,6 +239,9 @@ class NodeConfig:
     cluster_name: str = ""
     ship_every: float = SHIP_EVERY_DEFAULT_S
     backup_retain: float | None = None
+    backup_key: Path | None = field(default=None, converter=optional(_path))
+    old_backup_key: Path | None = field(default=None, converter=optional(_path))
+    restore_plain: bool = False
 
     @property
     def advertised(self) -> str:
@@ -452,6 +457,10 @@ class NodeConfig:
             yield f"--backup-every must be from 1 s to a year, not {self.backup_every:g} s"
         if not 0.1 <= self.ship_every <= 3600:
             yield f"--ship-every must be from 0.1 s to an hour, not {self.ship_every:g} s"
+        if any(key and is_key_text(key) for key in (self.backup_key, self.old_backup_key)):
+            yield "NodeConfig: a backup key is a file's name, not a key's text: for the variable NAME, give env:NAME"
+        if self.old_backup_key and not self.backup_key:
+            yield "--old-backup-key needs --backup-key, the key that replaces it"
         if self.backup_keep < 1:
             yield f"--backup-keep must be at least 1, not {self.backup_keep}"
         if self.backup_retain is not None and not self.backup_retain >= 0:

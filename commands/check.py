@@ -15,11 +15,13 @@ import click
 from msgspec import to_builtins
 
 from actors.backups.mark import NAME as MARK
+from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.places import InputPlace, backups_at, downloaded, mark_at, scratch_file, split, why_latest_is_gone
 from commands.common.printing import say, say_json, say_lines
 from quorate.settings.option_types import STDIO, Choice
 from storage.backup.chain import moment_text
-from storage.backup.file_format import BackupReader, NoBackupError
+from storage.backup.encryption import BackupKey
+from storage.backup.file_format import BackupKeyError, BackupReader, NoBackupError
 from storage.backup.folder_target import FolderTarget
 from storage.backup.inspection import Span, inspect
 from storage.backup.location import Bucket
@@ -43,7 +45,8 @@ class CannotCheckError(QuorateError):
 @click.command()
 @click.argument("path", metavar="DIR|FILE|URL", type=InputPlace(exists=True, allow_dash=True))
 @click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
-def check(path: str | Bucket, form: str) -> None:
+@backup_key_option
+def check(path: str | Bucket, form: str, backup_key: BackupKey | None) -> None:
     """Check a stopped server's data directory, a backup or a target for damage.
 
     It checks all checksums, the order of the log, and whether the files belong together, and prints one line per error.
@@ -60,16 +63,16 @@ def check(path: str | Bucket, form: str) -> None:
         if isinstance(path, Bucket):
             target, name = split(path)
             if name:
-                _check_backup(f"{target}/{name}", form, lambda: downloaded(target, name))
+                _check_backup(f"{target}/{name}", form, lambda: downloaded(target, name), backup_key, target)
             else:
-                _check_target(target, form)
+                _check_target(with_key(target, backup_key), form)
         elif not Path(path).is_dir():
-            _check_backup(path, form, lambda: _opened(path))
+            _check_backup(path, form, lambda: _opened(path), backup_key, FolderTarget(Path(path).parent))
         elif _is_target(Path(path)):
-            _check_target(FolderTarget(Path(path)), form)
+            _check_target(with_key(FolderTarget(Path(path)), backup_key), form)
         else:
             _check_directory(Path(path), form)
-    except TargetError as error:
+    except (TargetError, BackupKeyError) as error:
         raise CannotCheckError(str(error)) from None
 
 
@@ -107,7 +110,9 @@ def _span_text(span: Span) -> str:
     return f"can restore {times} (revision {span.revision} of cluster {span.cluster_id[:8]})"
 
 
-def _check_backup(path: str, form: str, opened: Callable[[], AbstractContextManager[BinaryIO]]) -> None:
+def _check_backup(
+    path: str, form: str, opened: Callable[[], AbstractContextManager[BinaryIO]], key: BackupKey | None, home: Target
+) -> None:
     from commands.backups.backup import report_of, summary, warn_of_marks
 
     if path == STDIO and sys.stdin is None:
@@ -115,7 +120,7 @@ def _check_backup(path: str, form: str, opened: Callable[[], AbstractContextMana
     name = "stdin" if path == STDIO else path
     try:
         with opened() as file:
-            backup = BackupReader(file, name)
+            backup = BackupReader(decrypted(file, name, key, home), name)
             backup.check()
     except NoBackupError as error:
         raise CannotCheckError(str(error)) from None

@@ -19,6 +19,8 @@ from transport.util.text import decoded_text
 KEY_TEXT: Final = "QUORATE_KEY_TEXT"
 """The variable that stands in for QUORATE_KEY."""
 
+KEY_TEXTS: Final = (KEY_TEXT, "QUORATE_BACKUP_KEY_TEXT", "QUORATE_OLD_BACKUP_KEY_TEXT")
+
 NOT_A_NAME: Final = f"this is the text of a key, not the name of a file: put it into {KEY_TEXT}"
 
 _VARIABLE: Final = re.compile(r"env:(\w+)", re.ASCII)

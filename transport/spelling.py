@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from transport.address import DEFAULT_PORT, parse_address
 from transport.errors import ConfigError
-from transport.key_text import KEY_TEXT, is_key_text, variable_of
+from transport.key_text import is_key_text, variable_of
 from transport.util.paths import expand_home
 from transport.util.text import shortened
 
@@ -132,8 +132,8 @@ def variable(name: str, read: Callable[[str], T]) -> T | None:
         raise SpellingError(f"{name}: {error}") from None
 
 
-def key_file() -> str | None:
-    """The key that the environment names.  QUORATE_KEY_TEXT also stands in for a file that only an image names."""
-    file = variable("QUORATE_KEY", path)
+def key_file(name: str = "QUORATE_KEY") -> str | None:
+    """The key that a variable names.  NAME_TEXT also stands in for a file that only an image names."""
+    file = variable(name, path)
     is_there = file and (variable_of(file) or os.path.lexists(file))
-    return f"env:{KEY_TEXT}" if unquoted(os.environ.get(KEY_TEXT, "")) and not is_there else file
+    return f"env:{name}_TEXT" if unquoted(os.environ.get(f"{name}_TEXT", "")) and not is_there else file

@@ -398,6 +398,8 @@ class MarkActor(Actor):
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
             self.context.ref("shipper").tell(Mistrust(f"{NAME} was missing, or another cluster's"))
         backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
+        if me.is_empty:
+            self._target.check_key()
         mark = claim(me, found, backups, place, is_stale=is_stale)
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
             raise MarkRefusedError(why)

@@ -1,4 +1,4 @@
-"""The messages of the actors `backups` and `shipper`."""
+"""The messages of the actors `backups`, `backup_key` and `shipper`."""
 
 from __future__ import annotations
 
@@ -48,6 +48,28 @@ class BackupStatus(Struct, frozen=True):
     unshipped_s: float = 0.0
     ship_error: str = ""
     upkeep_error: str = ""
+    key_warnings: list[str] = []
+
+
+@message("backup_key.request")
+class BackupKeysRequest(Struct, frozen=True):
+    """Ask a server for its BackupKeys."""
+
+
+@message("backup_key.keys")
+class BackupKeys(Struct, frozen=True):
+    """Fingerprints. own: of --backup-key, or "". known: of all keys that the server can use."""
+
+    own: str
+    known: list[str]
+
+
+@message("backup_key.news", retry=False)
+class KeyNews(Struct, frozen=True):
+    """For the leader's `backups`. outdated: the latest base or the log, if that is not under the key in use."""
+
+    warnings: list[str]
+    outdated: str = ""
 
 
 @message("shipper.ship_tail", retry=False)

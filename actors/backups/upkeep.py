@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
+from attrs import evolve
+
 from actors.backups.mark import NAME as MARK
 from actors.backups.mark import MarkRefusedError, decode
 from actors.config import BACKUP_KEEP_DEFAULT, BACKUP_RETAIN_DEFAULT_S, NodeConfig
@@ -159,6 +161,8 @@ class Upkeep:
             self._contents[part.name] = await in_thread(lambda: Content.of(segments_in(part.name, stored.data)))
         except LogError as error:
             self._contents[part.name] = Content(is_plain=False, damage=str(error))
+        if not stored.is_trusted:  # A merge would make the backup key vouch for it.
+            self._contents[part.name] = evolve(self._contents[part.name], is_plain=False)
         if part.first == part.last and len(stored.data) < SMALL_BYTES:
             self._unmerged[part.name] = stored.data
             if len(self._unmerged) > 2 * LEVELS[0]:

@@ -7,6 +7,7 @@ for this actor, so nothing here can delay gossip.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
@@ -34,6 +35,7 @@ from actors.gossip.messages import (
     QueryStarted,
 )
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
+from transport.key_text import KEY_TEXTS, variable_of
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -63,6 +65,7 @@ class EventsActor(Actor):
         identity: Identity,
         handlers: Iterable[Handler],
         key_file: Path | None = None,
+        backup_keys: Iterable[Path] = (),
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         super().__init__(context)
@@ -79,6 +82,8 @@ class EventsActor(Actor):
         self._coalesced_users = UserCoalescer()
         self._runner = Runner(lambda coro: context.spawn(coro, name="handler"), self._on_handler_end)
         self._key_file = key_file
+        # Scripts print their environment, so they inherit no key's text.
+        self._blanked = {name: "" for name in (*KEY_TEXTS, *map(variable_of, backup_keys)) if name in os.environ}
         self._tags = identity.tags
 
     async def on_start(self) -> None:
@@ -205,7 +210,7 @@ class EventsActor(Actor):
         return any(handler.wants(kind, name) for handler in self._handlers)
 
     def _run_all(self, kind: str, name: str, job: Job) -> None:
-        own = self_environment(self._identity.name, self._identity.address, self._key_file, self._tags)
+        own = self._blanked | self_environment(self._identity.name, self._identity.address, self._key_file, self._tags)
         for handler in self._handlers:
             if handler.wants(kind, name):
                 self._runner.submit(replace(job, command=handler.command, environment=own | job.environment))

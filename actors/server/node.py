@@ -41,7 +41,7 @@ from actors.server.container import ContainerWatch
 from actors.server.faults import LinkFaults
 from actors.server.status_types import Member, Status
 from actors.server.stopping import Stopping
-from actors.server.wiring import Wiring, import_etcd, import_http, import_rest
+from actors.server.wiring import Wiring, import_etcd, import_http, import_rest, load_backup_keys
 from storage.disk.data_dir import DataDir
 from storage.disk.keyring_file import read_keyring, remove_keyring
 from storage.disk.serf_db import SerfState
@@ -171,6 +171,7 @@ class Node:
         self._is_forked = False
         self._restarting = asyncio.Lock()
         key = self._file_key = load_cluster(config.key_file) if config.key_file else None
+        self._backup_keys = load_backup_keys(config, key)
         self._data_dir = DataDir.open(config.data_dir)
         self._is_open = self.is_starting = True
         try:
@@ -219,6 +220,7 @@ class Node:
             server=self,
             system=self.system,
             data_dir=self._data_dir,
+            backup_keys=self._backup_keys,
             keyring=self._keyring,
             app=self._app,
             machine=self._machine,

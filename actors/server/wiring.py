@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from attrs import define, evolve
 
+from actors.config import NodeConfig
 from actors.events.handlers import answers
 from actors.gossip.actor import GossipActor
 from actors.gossip.config import gossip_config
@@ -26,6 +27,8 @@ from actors.gossip.context import Wanted
 from actors.links import LinksActor
 from actors.persistence import PersistenceActor
 from actors.runtime.supervisor import ChildSpec, Strategy, Supervisor
+from transport.errors import KeyFileError
+from transport.keys import ClusterKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
     from actors.raft.apply.replays import Replays
     from actors.runtime.actor import Actor, Context
     from actors.runtime.system import System
+    from storage.backup.encrypted_target import EncryptedTarget, Keys
     from storage.disk.data_dir import DataDir
     from storage.state_machine import StateMachine
 
@@ -74,6 +78,21 @@ def import_etcd() -> ModuleType:
     return etcd
 
 
+def load_backup_keys(config: NodeConfig, cluster_key: ClusterKey | None) -> Keys | None:
+    """The keys for --backup-to; None without a target. Raises KeyFileError."""
+    if not config.backup_to:
+        return None
+    from storage.backup.encrypted_target import Keys
+    from storage.backup.encryption import load_backup_key
+
+    own = load_backup_key(config.backup_key) if config.backup_key else None
+    if own and cluster_key and own.fingerprint == cluster_key.fingerprint:
+        raise KeyFileError(
+            "--backup-key is the cluster's key, which a rotation discards: make another with `quorate keys generate`"
+        )
+    return Keys(own, load_backup_key(config.old_backup_key, "--old-backup-key") if config.old_backup_key else None)
+
+
 @define(kw_only=True, slots=False)
 class Wiring:
     """What the actors of one run are made with.
@@ -91,6 +110,7 @@ class Wiring:
     machine: Callable[[], StateMachine] | None
     process: Process
     on_escalate: Callable[[str], None]
+    backup_keys: Keys | None = None
     links: LinksActor | None = None
     replays: Replays | None = None
 
@@ -118,6 +138,7 @@ class Wiring:
 
             children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
         if self.server.config.backup_to:
+            children.append(ChildSpec("backup_key", self._backup_key))
             children += [ChildSpec("mark", self._mark), ChildSpec("backups", self._backups)]
             children.append(ChildSpec("shipper", self._shipper))
         return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
@@ -201,29 +222,45 @@ class Wiring:
         from actors.events.actor import EventsActor
 
         config = self.server.config
-        return EventsActor(context, identity=self.server.identity, handlers=config.handlers, key_file=config.key_file)
+        return EventsActor(
+            context,
+            identity=self.server.identity,
+            handlers=config.handlers,
+            key_file=config.key_file,
+            backup_keys=[path for path in (config.backup_key, config.old_backup_key) if path],
+        )
+
+    def _target(self, *, reads_plain: bool = True) -> EncryptedTarget:
+        from storage.backup.encrypted_target import EncryptedTarget, refuse_plain
+        from storage.backup.target import open_target
+
+        assert self.backup_keys is not None
+        inner, keys = open_target(self.server.config.backup_to), self.backup_keys
+        return EncryptedTarget(inner, keys) if reads_plain else EncryptedTarget(inner, keys, refuse_plain)
+
+    def _backup_key(self, context: Context) -> Actor:
+        from actors.backups.key_actor import BackupKeyActor
+
+        return BackupKeyActor(context, identity=self.server.identity, target=self._target())
 
     def _mark(self, context: Context) -> Actor:
         from actors.backups.mark_actor import MarkActor
-        from storage.backup.target import open_target
 
         identity, config = self.server.identity, self.server.config
-        target = open_target(config.backup_to)
+        target = self._target(reads_plain=config.restore_plain)
         return MarkActor(context, identity=identity, config=config, keyring=self.keyring, target=target)
 
     def _backups(self, context: Context) -> Actor:
         from actors.backups.actor import BackupsActor
-        from storage.backup.target import open_target
 
         config = self.server.config
-        return BackupsActor(context, identity=self.server.identity, config=config, target=open_target(config.backup_to))
+        return BackupsActor(context, identity=self.server.identity, config=config, target=self._target())
 
     def _shipper(self, context: Context) -> Actor:
         from actors.backups.shipper import ShipperActor
-        from storage.backup.target import open_target
 
         config = self.server.config
-        return ShipperActor(context, identity=self.server.identity, config=config, target=open_target(config.backup_to))
+        return ShipperActor(context, identity=self.server.identity, config=config, target=self._target())
 
     def _console(self, context: Context) -> Actor:
         from actors.console.actor import ConsoleActor

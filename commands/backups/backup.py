@@ -21,12 +21,14 @@ import click
 from msgspec import to_builtins
 
 from commands.backups.backup_source import Source
+from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.places import OutputPlace, backups_at, scratch_file, split, upload
 from commands.common.atomic_file import sync_name, whole_file
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import STDIO, Choice, Seconds
 from storage.backup.catalog import Backup, name_of
+from storage.backup.encryption import BackupKey, encrypt
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Staleness
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket
@@ -34,7 +36,7 @@ from storage.backup.target import Target, TargetError
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.protocol import LINEARIZABLE, STALE
-from transport.system.disk import drop_cached, full_sync, lock_file, sync
+from transport.system.disk import drop_cached, full_sync, lock_file, sync, temporary_file
 from transport.util.text import amount, counted, escaped
 
 RETRY_S: Final = 30.0
@@ -69,9 +71,16 @@ _DRAFT: Final = ".quorate-backup"
     help="linearizable: with every acknowledged write.  stale: the copy of the server at --address, which needs no "
     "quorum.  The command says what that may lack, and marks the file.",
 )
+@backup_key_option
 @remote_command()
 def backup(
-    remote: Remote, file: str | Bucket, every: float | None, keep: int | None, state: bool, consistency: str
+    remote: Remote,
+    file: str | Bucket,
+    every: float | None,
+    keep: int | None,
+    state: bool,
+    consistency: str,
+    backup_key: BackupKey | None,
 ) -> None:
     """Write all keys and their values to FILE (- for stdout).
 
@@ -93,15 +102,15 @@ def backup(
     before = signal.signal(signal.SIGTERM, stop)
     try:
         if every:
-            for pause_s in _rounds(remote, source, file, every, keep):
+            for pause_s in _rounds(remote, source, file, every, keep, backup_key):
                 if stopped.is_set():
                     break
                 time.sleep(pause_s)
         else:
             if isinstance(file, Bucket) or keep or (not is_file and os.path.isdir(file)):
-                made = _add(source, file, keep)
+                made = _add(source, file, keep, backup_key)
             else:
-                made = report_of(file, _write(source, file))
+                made = report_of(file, _write(source, file, backup_key))
             source.report_done()
             # The backup itself may be on stdout.
             remote.show(made, _line, err=file == STDIO)
@@ -109,15 +118,22 @@ def backup(
         signal.signal(signal.SIGTERM, before)
 
 
-def _write(source: Source, name: str) -> BackupWriter:
+def _write(source: Source, name: str, key: BackupKey | None = None) -> BackupWriter:
     with whole_file(name) as file:
-        written = source.write(file, is_pipe=name == STDIO)
+        if key:
+            # The source may begin again, which a stream cannot.
+            with temporary_file() as plain:
+                written = source.write(plain)
+                plain.seek(0)
+                file.writelines(encrypt(key, os.path.basename(name), plain))
+        else:
+            written = source.write(file, is_pipe=name == STDIO)
         if name != STDIO:
             file.flush()
             full_sync(file.fileno())
             drop_cached(file.fileno())
             file.seek(0)
-            BackupReader(file, f"what was written to {name}").check()
+            BackupReader(decrypted(file, name, key), f"what was written to {name}").check()
     _warn(source, written)
     return written
 
@@ -130,27 +146,41 @@ def _warn(source: Source, written: BackupWriter) -> None:
         say(f"the backup has only the keys of {source.left_out}: --state saves its whole snapshot", err=True)
 
 
-def _add(source: Source, place: str | Bucket, keep: int | None) -> dict[str, Any]:
+def _add(source: Source, place: str | Bucket, keep: int | None, key: BackupKey | None) -> dict[str, Any]:
     """Add a backup to a bucket or a folder, then remove the oldest."""
     if isinstance(place, Bucket):
-        target, name = split(place)
-        backups_at(target)  # so that a wrong URL fails before the store is read
-        with scratch_file() as file:
-            written = source.write(file)
-            name = name or name_of(written.head)
-            upload(target, name, file)
-        _warn(source, written)
-        _prune(target, written.head, keep)
-        return report_of(f"{target}/{name}", written)
+        bucket, name = split(place)
+        return _upload(source, _listed(bucket, key), name, keep)
     folder = Path(place)
     with _locked(folder):
+        target = _listed(FolderTarget(folder), key)
+        if key:
+            return _upload(source, target, "", keep)
         for unfinished in folder.glob(f".{_DRAFT}.*.part"):
             unfinished.unlink()
         written = _write(source, str(folder / _DRAFT))
         path = (folder / _DRAFT).replace(folder / name_of(written.head))
         sync(folder)
-        _prune(FolderTarget(folder), written.head, keep)
+        _prune(target, written.head, keep)
     return report_of(str(path), written)
+
+
+def _listed(place: Target, key: BackupKey | None) -> Target:
+    """The target with the key. A wrong URL or key fails here, before the store is read."""
+    target = with_key(place, key)
+    backups_at(target)
+    target.check_key()
+    return target
+
+
+def _upload(source: Source, target: Target, name: str, keep: int | None) -> dict[str, Any]:
+    with scratch_file() as file:
+        written = source.write(file)
+        name = name or name_of(written.head)
+        upload(target, name, file)
+    _warn(source, written)
+    _prune(target, written.head, keep)
+    return report_of(f"{target}/{name}", written)
 
 
 def _prune(target: Target, added: Head, keep: int | None) -> None:
@@ -171,7 +201,9 @@ def _alike(target: Target, cluster_id: str, *, is_stale: bool, is_in_doubt: bool
     return [one for one in own if (one.is_stale, one.is_in_doubt) == (is_stale, is_in_doubt)]
 
 
-def _rounds(remote: Remote, source: Source, place: str | Bucket, every_s: float, keep: int | None) -> Iterator[float]:
+def _rounds(
+    remote: Remote, source: Source, place: str | Bucket, every_s: float, keep: int | None, key: BackupKey | None
+) -> Iterator[float]:
     """Make backups for ever; yields the pauses between them."""
     newest = 0.0
     target = split(place)[0] if isinstance(place, Bucket) else FolderTarget(Path(place))
@@ -186,7 +218,7 @@ def _rounds(remote: Remote, source: Source, place: str | Bucket, every_s: float,
         due = time.monotonic() + every_s
         with suppress(OSError):  # the output may go to the disk that is full
             try:
-                added = _add(source, place, keep)
+                added = _add(source, place, keep, key)
                 source.report_done()
                 remote.show_row(added, _line)
             except QuorateError as error:

@@ -14,6 +14,7 @@ from typing import BinaryIO
 import click
 
 from commands.backups.backup import report_of, summary, warn_of_marks
+from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.moment import Moment
 from commands.backups.places import SUFFIX, InputPlace, downloaded, split, state_at
 from commands.backups.restore_batches import restore_batches
@@ -24,6 +25,7 @@ from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import STDIO
 from storage.backup.catalog import number_of
+from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket
@@ -49,8 +51,11 @@ from transport.system.disk import temporary_file
     type=Moment(),
     help="Restore the last state of DIR or URL up to this time, such as '10min ago' or '2026-03-01 14:05 UTC'.",
 )
+@backup_key_option
 @remote_command()
-def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool, at: float | None) -> None:
+def restore(
+    remote: Remote, place: str | Bucket, force: bool, replace: bool, at: float | None, backup_key: BackupKey | None
+) -> None:
     """Write the keys of a backup FILE into a store that is empty, or holds only locks.
 
     Of a folder, or of s3://BUCKET/PREFIX, it takes the latest backup and the changes that were shipped since.  A URL
@@ -62,7 +67,7 @@ def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool, at:
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
-    with _fetched(place, at) as (file, wanted):
+    with _fetched(place, at, backup_key) as (file, wanted):
         try:
             checked = BackupReader(wanted, _shown(file))
             warn_of_marks(checked.head)
@@ -94,34 +99,37 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 
 
 @contextmanager
-def _fetched(place: str | Bucket, at: float | None) -> Iterator[tuple[str, BinaryIO]]:
+def _fetched(place: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
     """The name of the backup that is meant, and its content."""
     with ExitStack() as opened:
         if isinstance(place, Bucket) and not place.prefix.endswith(SUFFIX):
-            target, _ = split(place)
+            target = with_key(split(place)[0], key)
             name, file = opened.enter_context(state_at(target, at))
             yield f"{target}/{name}", file or opened.enter_context(downloaded(target, name))
         elif isinstance(place, str) and place != STDIO and os.path.isdir(place):
-            name, file = opened.enter_context(state_at(FolderTarget(Path(place)), at))
+            target = with_key(FolderTarget(Path(place)), key)
+            name, file = opened.enter_context(state_at(target, at))
             path = os.path.join(place, name)
-            yield path, file or opened.enter_context(_read(path))
+            yield path, file or opened.enter_context(downloaded(target, name) if key else _read(path, None))
         elif at is not None:
             raise click.UsageError("--at needs the folder or the URL that the servers back up to, not one file")
         elif isinstance(place, Bucket):
-            target, name = split(place)
-            yield f"{target}/{name}", opened.enter_context(downloaded(target, name))
+            home, name = split(place)
+            file = decrypted(opened.enter_context(downloaded(home, name)), f"{home}/{name}", key, home)
+            yield f"{home}/{name}", file if file.seekable() else opened.enter_context(_copied(file))
         else:
-            yield place, opened.enter_context(_read(place))
+            yield place, opened.enter_context(_read(place, key))
 
 
 @contextmanager
-def _read(name: str) -> Iterator[BinaryIO]:
-    """The file, open for reading it twice.  A pipe is copied to a temporary file first."""
+def _read(name: str, key: BackupKey | None) -> Iterator[BinaryIO]:
+    """The file, open for reading it twice.  A pipe or an encrypted file is copied to a temporary file first."""
     if name == STDIO and sys.stdin is None:
         raise BackupError("cannot read the backup: stdin is closed")
     with ExitStack() as opened:
         try:
             file = sys.stdin.buffer if name == STDIO else opened.enter_context(open(name, "rb"))
+            file = decrypted(file, _shown(name), key, FolderTarget(Path(name).parent))
             if not file.seekable() or name == STDIO:
                 file = opened.enter_context(_copied(file))
         except OSError as error:

@@ -29,9 +29,9 @@ from transport.telemetry.logs import logger
 
 VARIABLE: Final = "QUORATE_RUN"
 _CHOOSE_THE_STORE: Final = frozenset(
-    {"data_dir", "bind", "peers", "bootstrap_expect", "key_file", "app", "backup_to", "cluster_name"}
+    {"data_dir", "bind", "peers", "bootstrap_expect", "key_file", "app", "backup_to", "backup_key", "cluster_name"}
 )
-"""The settings without which a program would work on other data than it means."""
+"""The settings without which a program would work on other data than it means, or store it in the clear."""
 _POLL_S: Final = 0.05
 _JOIN_S: Final = 20.0
 """How long a new guest waits for a server that is being restarted.  gunicorn gives a worker 30 s to boot."""

@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from quorate.settings.option_types import HostPort, Line, Name, NonEmptyPath, Place, Tags
 from transport import spelling
 from transport.address import DEFAULT_PORT
-from transport.key_text import KEY_TEXT, is_key_text
+from transport.key_text import KEY_TEXTS, is_key_text
 from transport.util.paths import expand_home
 from transport.util.text import shortened
 
@@ -126,12 +126,12 @@ class Setting(click.Option):
 
 
 class KeySetting(Setting):
-    """The option --key.  QUORATE_KEY_TEXT stands in for QUORATE_KEY, also for a file that only an image names."""
+    """An option for a key.  The variable NAME_TEXT stands in for NAME, also for a file that only an image names."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         """The name of the key file, or of the variable with the key."""
-        found = spelling.key_file()
-        return found if found == f"env:{KEY_TEXT}" else super().resolve_envvar_value(ctx)
+        found = spelling.key_file(str(self.envvar))
+        return found if found == f"env:{self.envvar}_TEXT" else super().resolve_envvar_value(ctx)
 
 
 def _assignment(text: str) -> str:
@@ -146,7 +146,7 @@ def _is_link(variable: str, value: str) -> bool:
 
 def unknown_variables(options: Iterable[str], likeness: float = 0.6) -> dict[str, str]:
     """The variables with Quorate's prefix that match no option, each with the closest valid name, or ""."""
-    known = [variable.removeprefix(PREFIX) for variable in (*map(environment, options), KEY_TEXT)]
+    known = [variable.removeprefix(PREFIX) for variable in (*map(environment, options), *KEY_TEXTS)]
     unknown = {}
     for variable, value in sorted(os.environ.items()):
         # An env file may leave a byte order mark, a blank or `export` in a name.

@@ -16,7 +16,7 @@ from click.types import StringParamType
 
 from storage.backup.location import LocationError, parse_location
 from transport.address import parse_address
-from transport.key_text import NOT_A_NAME, is_key_text
+from transport.key_text import KEY_TEXT, KEY_TEXTS, NOT_A_NAME, is_key_text
 from transport.system.users import user_name
 from transport.util.paths import expand_home, is_quoted
 from transport.util.text import is_utf8, shortened
@@ -208,7 +208,8 @@ class NonEmptyPath(PathType):
         if not path:
             self.fail(f"an empty path: name one{_or_leave_out(param)}", param, ctx)
         if is_key_text(path):
-            self.fail(NOT_A_NAME, param, ctx)
+            own = f"{param and param.envvar}_TEXT"
+            self.fail(NOT_A_NAME.replace(KEY_TEXT, own) if own in KEY_TEXTS else NOT_A_NAME, param, ctx)
         if is_quoted(path) and not os.path.lexists(path):
             self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
         if path.endswith("\r") and not os.path.lexists(path):

@@ -302,6 +302,22 @@ _OPTIONS: Final[list[click.Parameter]] = [
         help="Keep the changes of this time at --backup-to, and a backup of each day.  With 0, keep only what "
         "--backup-keep reaches.  [default: 7d, or 0 if --backup-keep is given]",
     ),
+    KeySetting(
+        ["--backup-key"],
+        envvar=environment("--backup-key"),
+        type=FILE,
+        help="Encrypt all data at --backup-to with this key from `keys generate`, once every server has it.  Without "
+        "a file, QUORATE_BACKUP_KEY_TEXT may hold the key itself.  It needs the extra s3.",
+    ),
+    KeySetting(
+        ["--old-backup-key"],
+        envvar=environment("--old-backup-key"),
+        type=FILE,
+        help="The key that --backup-key replaces, until every server has the new one.  Or QUORATE_OLD_BACKUP_KEY_TEXT.",
+    ),
+    _option(
+        "--restore-plain", is_flag=True, help="Let founders with --backup-key restore files that are not encrypted."
+    ),
     _option(
         "--event-handler",
         "event_handlers",

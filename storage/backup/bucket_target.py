@@ -172,6 +172,10 @@ class BucketTarget(Target):
             part_bytes = max(PART_BYTES, size // _PARTS_MAX + 1)
             self._transfers.put(name, call.pieces(file), chunk_size=part_bytes, max_concurrency=2)
 
+    def _peek(self, call: Call, name: str) -> bytes:
+        size = self._store.head(name)["size"]
+        return bytes(self._store.get_range(name, start=0, end=min(size, 1024))) if size else b""
+
     def _download(self, call: Call, name: str) -> Iterator[bytes]:
         # By ranges, since the timeout is for a whole request.
         size = self._store.head(name)["size"]

@@ -45,6 +45,10 @@ from transport.util.decoding import Decode, decoder
 MAGIC: Final = b"QUORATE BACKUP 1\n"
 STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
 DIGEST_MAGIC: Final = b"QUORATE BACKUP 3\n"
+ENCRYPTED_MAGIC: Final = b"QUORATE SECRET 1\n"
+FORGED: Final = b"QUORATE FORGED 1\n"
+"""What an encrypted file reads as if it fails authentication (encrypted_target.py). It is never stored."""
+WHY_FORGED: Final = "it fails authentication, so it was changed, cut short or renamed"
 BLOCK_BYTES_MAX: Final = 8 << 20
 """A block has a page of the store, which is under 3 MiB; a longer one is damage."""
 
@@ -59,6 +63,10 @@ Pair = tuple[str, bytes]
 
 class BackupError(QuorateError):
     """A backup cannot be made, read or restored; the text is one line for people."""
+
+
+class BackupKeyError(BackupError):
+    """The backup key is wrong or missing, or cannot vouch for a file. That is no damage."""
 
 
 class NoBackupError(BackupError):
@@ -270,6 +278,8 @@ class BackupReader:
         """The deadlines in the latest block of pairs, by key."""
         self._crc = 0
         magic = file.read(len(MAGIC))
+        if magic == FORGED:
+            raise self._damaged(WHY_FORGED)
         if magic not in _MAGICS:
             raise NoBackupError(f"{name} is no backup of this release: {_why_not_a_backup(magic)}")
         self._digest = _Digest() if magic == DIGEST_MAGIC else None

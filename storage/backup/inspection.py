@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.chain import NOTHING, Walk, first_number, last_number, moment_text
-from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.file_format import BackupError, BackupKeyError, BackupReader, Head
 from storage.backup.replay import LogReader, Scratch
 from storage.backup.segments import LogError, Segment, segments_in
 from storage.backup.target import Target, TargetError
@@ -75,6 +75,8 @@ async def _verified(target: Target, scratch: Scratch, backup: Backup, result: In
             if any(one.name == backup.name for one in await target.entries()):
                 raise
             return None  # it was pruned meanwhile
+        except BackupKeyError:
+            raise
         except BackupError as error:
             result.findings.append(str(error))
             return None

@@ -20,7 +20,7 @@ from zlib import crc32
 import msgspec
 from attrs import frozen
 
-from storage.backup.file_format import BackupError
+from storage.backup.file_format import FORGED, WHY_FORGED, BackupError
 from storage.backup.target import Entry
 from storage.kv.state.keyspace import Sweep
 from storage.kv.state.records import is_whole
@@ -151,6 +151,8 @@ def _numbers(name: str) -> range:
 
 
 def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
+    if data == FORGED:
+        raise LogError(f"{FOLDER}/{name} is damaged ({WHY_FORGED})")
     if re.match(rb"QUORATE LOG \d+\n", data) and not data.startswith(MAGIC):
         raise LogError(f"{FOLDER}/{name} has the format of a later release")
     view, start = memoryview(data), len(MAGIC)

@@ -18,7 +18,7 @@ from typing import BinaryIO, Final, TypeVar
 
 from attrs import frozen
 
-from storage.backup.file_format import BackupError
+from storage.backup.file_format import BackupError, BackupKeyError
 from storage.backup.location import parse_location
 
 PATIENCE_S: Final = 20.0
@@ -48,6 +48,8 @@ class Stored:
 
     data: bytes
     version: str
+    is_trusted: bool = True
+    """False if the target is encrypted, and its key does not vouch for this object."""
 
 
 @frozen
@@ -99,6 +101,18 @@ class Target(ABC):
     def why_no_first_start(self) -> str:
         """Why founders that find no backup here must not begin with an empty store, and what to do; "" if they may."""
         return ""
+
+    def check_key(self) -> None:
+        """Raise BackupKeyError if the target is known to need another backup key."""
+        return
+
+    def stored_size(self, size: int) -> int:
+        """The size in a listing of a file with so many bytes."""
+        return size
+
+    async def digest_for_name(self, digest: str) -> str:
+        """What a name may show in place of the digest of its content."""
+        return digest
 
     @abstractmethod
     def below(self, folder: str) -> Target:
@@ -164,7 +178,7 @@ class Target(ABC):
         def run() -> T:
             try:
                 return work(call)
-            except (LostRaceError, MemoryError):
+            except (LostRaceError, BackupKeyError, MemoryError):
                 raise
             except BaseException as error:  # A panic of obstore is no Exception.
                 raise TargetError(f"cannot {what} {self}: {self._explain(error)}") from None
@@ -192,6 +206,10 @@ class Target(ABC):
         return (error.strerror if isinstance(error, OSError) else "") or str(error)
 
     # These block, and raise what they like.
+
+    def _peek(self, call: Call, name: str) -> bytes:
+        """The beginning of an object."""
+        return next(self._download(call, name), b"")
 
     @abstractmethod
     def _read(self, name: str, bytes_max: int) -> Stored | None: ...

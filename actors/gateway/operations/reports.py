@@ -273,6 +273,7 @@ def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Js
         )
     if backups.upkeep_error and not error:
         warnings.append(backups.upkeep_error)
+    warnings += backups.key_warnings
     return health | {"warnings": warnings} | ({"unshipped_s": backups.unshipped_s} if backups.ships else {})
 
 

@@ -1,0 +1,186 @@
+"""The actor `backup_key`: its leader puts a new backup key into use once every server has it.
+
+It then asks for a base under that key, and warns of plain files and of servers without the key. It reads the listings
+that other actors make, so an idle cluster makes no request for it. storage/backup/encrypted_target.py encrypts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from actors.backups.mark import NAME as MARK
+from actors.backups.mark import MarkRefusedError, decode
+from actors.backups.messages import BackupKeys, BackupKeysRequest, KeyNews
+from actors.identity import Identity
+from actors.raft.core.messages import RaftStatusRequest
+from actors.runtime.actor import Actor, AskError, Context, Sender, handles
+from storage.backup.catalog import backups_in
+from storage.backup.encrypted_target import EncryptedTarget
+from storage.backup.encryption import BackupKey
+from storage.backup.file_format import BackupError
+from storage.backup.segments import FOLDER, SHIPS_FROM_LEVEL
+from storage.backup.target import Entry, TargetError
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
+
+LOOK_S: Final = 1.0
+RETRY_S: Final = 5.0
+ANSWER_S: Final = 0.5
+RAFT_TIMEOUT_S: Final = 10.0
+
+Servers = Mapping[str, BackupKeys | None]
+"""What each server has said, by address; None if it is silent."""
+
+_log = logger("quorate.backups")
+
+
+def why_not_yet(fingerprint: str, servers: Servers, level: int, *, is_new: bool) -> str:
+    """What keeps a key from coming into use; "" if nothing does.
+
+    is_new: the cluster has stored nothing at the target yet. A silent server must not make it begin with plain files.
+    """
+    if level < SHIPS_FROM_LEVEL:
+        return f"it needs level {SHIPS_FROM_LEVEL}, so upgrade every server"
+    if lacking := [address for address, keys in servers.items() if keys and keys.own != fingerprint]:
+        return f"give it to {', '.join(lacking)} too"
+    silent = [address for address, keys in servers.items() if keys is None]
+    return f"it waits for an answer from {', '.join(silent)}" if silent and not is_new else ""
+
+
+class BackupKeyActor(Actor):
+    """Says which backup keys this server has. With a key, it also does the leader's work."""
+
+    def __init__(self, context: Context, *, identity: Identity, target: EncryptedTarget) -> None:
+        super().__init__(context)
+        self._identity, self._keys = identity, target.keys
+        self._target, self._folder = target, target.below(FOLDER)
+        self._deciding = asyncio.Lock()
+        self._why_not = ""
+        self._listed_in_term = 0
+        self._fingerprints: dict[str, str] = {}
+        """Of the files that were looked at, by name."""
+        if self._keys.own:
+            self._keys.before_plain_write = self._before_plain_write
+
+    async def on_start(self) -> None:
+        """Begin, if there is a key."""
+        if self._keys.own:
+            self.context.spawn(self._keep(self._keys.own), name="keep")
+
+    @handles(BackupKeysRequest)
+    def _on_request(self, msg: BackupKeysRequest, sender: Sender) -> BackupKeys:
+        return BackupKeys(self._keys.own.fingerprint if self._keys.own else "", [*self._keys.known])
+
+    async def _before_plain_write(self) -> None:
+        if self._keys.own and not self._why_not:
+            try:
+                raft = await self._raft_status()
+                await self._decide(self._keys.own, raft, await self._ask_servers(raft))
+            except (AskError, MarkRefusedError) as error:
+                raise TargetError(f"cannot begin to encrypt: {error}") from None
+
+    async def _keep(self, own: BackupKey) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                raft = await self._raft_status()
+                if raft["established"] and not (raft["restoring"] or raft["sealed"]):
+                    self.context.ref("backups").tell(await self._look(own, raft))
+            except AskError:
+                pass  # Raft is starting
+            except (BackupError, MarkRefusedError) as error:
+                if self._keys.in_use != own.fingerprint:
+                    self.context.ref("backups").tell(KeyNews([_not_in_use(own, str(error))]))
+                self._listed_in_term = 0
+                await asyncio.sleep(RETRY_S)
+
+    async def _look(self, own: BackupKey, raft: dict[str, Any]) -> KeyNews:
+        keys = self._keys
+        if self._listed_in_term != raft["term"]:
+            await self._list()
+            self._listed_in_term = raft["term"]
+        if keys.in_use and keys.in_use not in keys.known:
+            return KeyNews([_not_in_use(own, f"to replace key {keys.in_use}, give that one as --old-backup-key")])
+        servers = await self._ask_servers(raft)
+        await self._decide(own, raft, servers)
+        if keys.in_use != own.fingerprint:
+            return KeyNews([_not_in_use(own, self._why_not) + ("" if keys.in_use else "; backups are plain")])
+        warnings = [
+            f"{address} lacks the backup key {keys.in_use}, and ships nothing if it leads: give it --backup-key"
+            for address, has in servers.items()
+            if has and keys.in_use not in has.known
+        ]
+        plain, outdated = await self._survey()
+        if plain:
+            warnings.append(
+                f"plain files remain at {self._target}, such as {plain}: they are not encrypted, and stay until they "
+                "are pruned or removed"
+            )
+        return KeyNews(warnings, outdated)
+
+    async def _decide(self, own: BackupKey, raft: dict[str, Any], servers: Servers) -> None:
+        """Put this server's key into use, or note why not. A record that has gone is written again."""
+        keys = self._keys
+        async with self._deciding:
+            if keys.in_use != own.fingerprint:
+                is_new = raft["restoring"] or not backups_in(Entry(name, 0, 0) for name in keys.names[""])
+                self._why_not = why_not_yet(own.fingerprint, servers, raft["level"], is_new=is_new)
+                if self._why_not:
+                    return
+            elif await self._has_record():
+                return
+            stored = await self._target.read(MARK)
+            if not stored or decode(stored.data, str(self._target)).cluster_id != self._identity.cluster_id:
+                raise MarkRefusedError(f"this cluster does not hold the mark at {self._target}")
+            await self._target.begin(own)
+            _log.info("backups to %s are encrypted with the backup key %s", self._target, own.fingerprint)
+
+    async def _has_record(self) -> bool:
+        name = self._keys.records[-1].name
+        if name not in self._keys.names[""]:
+            await self._target.entries()  # The last listing may have begun before the record was written.
+        return name in self._keys.names[""]
+
+    async def _survey(self) -> tuple[str, str]:
+        """A plain file, and the start of the latest state if that is not under the key in use. Each may be ""."""
+        names = self._keys.names
+        bases = sorted(name for name in names[""] if name.endswith(".backup"))
+        # Plain segments are never merged into encrypted ones, so the log's oldest part speaks for all.
+        oldest = min((name for name in names[f"{FOLDER}/"] if name[0].isdigit()), default="")
+        files = dict.fromkeys(bases, self._target) | ({oldest: self._folder} if oldest else {})
+        self._fingerprints = found = {name: key for name, key in self._fingerprints.items() if name in files}
+        for name, folder in files.items():
+            if name not in found:
+                found[name] = await folder.fingerprint_of(name)
+        plain = next((name for name in files if not found[name]), "")
+        series = [one.name for one in backups_in(Entry(name, 0, 0) for name in bases) if one.number]
+        latest = series[-1] if series else oldest
+        shown = f"{FOLDER}/{plain}" if plain and plain == oldest else plain
+        return escaped(shown), latest if latest and found[latest] != self._keys.in_use else ""
+
+    async def _list(self) -> None:
+        await self._target.entries()
+        await self._folder.entries()
+
+    async def _ask_servers(self, raft: dict[str, Any]) -> Servers:
+        async def ask(address: str) -> BackupKeys | None:
+            keys: BackupKeys | None = None
+            with suppress(AskError):
+                keys = await self.context.ref(self.context.name, address).ask(BackupKeysRequest(), timeout_s=ANSWER_S)
+            return keys
+
+        peers = raft["peers"] if raft["level"] >= SHIPS_FROM_LEVEL else ()
+        addresses = [peer["address"] for peer in peers if peer["id"] != self._identity.id]
+        return dict(zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True))
+
+    async def _raft_status(self) -> dict[str, Any]:
+        answer = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
+        status: dict[str, Any] = answer.value
+        return status
+
+
+def _not_in_use(key: BackupKey, why: str) -> str:
+    return f"the backup key {key.fingerprint} is not in use yet: {why}"

@@ -1,0 +1,89 @@
+"""The option --backup-key of `backup`, `restore` and `check`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import BinaryIO
+
+import click
+
+from commands.common.printing import say
+from quorate.settings.environment import KeySetting, environment
+from quorate.settings.option_types import FILE
+from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encryption import (
+    HEAD_BYTES,
+    BackupKey,
+    ForgedError,
+    as_file,
+    decrypt,
+    fingerprint_in,
+    load_backup_key,
+    wrong_key,
+)
+from storage.backup.file_format import WHY_FORGED, BackupError
+from storage.backup.target import PIECE_BYTES, Target, TargetError
+from transport.util.text import escaped
+
+
+def _load(ctx: click.Context, _param: click.Parameter, path: Path | None) -> BackupKey | None:
+    return load_backup_key(path) if path and not ctx.resilient_parsing else None
+
+
+backup_key_option = click.option(
+    "--backup-key",
+    cls=KeySetting,
+    envvar=environment("--backup-key"),
+    type=FILE,
+    callback=_load,
+    help="The key that encrypts the backups.  Or set QUORATE_BACKUP_KEY, or its text in QUORATE_BACKUP_KEY_TEXT.",
+)
+
+
+def with_key(target: Target, key: BackupKey | None) -> EncryptedTarget:
+    """The target as a command sees it. It warns of the first plain file that is read."""
+    plain: list[str] = []
+
+    def on_plain(place: str) -> None:
+        plain.append(place)
+        if plain[0] is place:
+            _warn_of_plain(place)
+
+    return EncryptedTarget(target, Keys(key), on_plain)
+
+
+def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | None = None) -> BinaryIO:
+    """The content of a file that the user has named, so it may have been renamed. It may not be seekable.
+
+    home: where the file lies, and with it the keys that `key` has replaced.
+    """
+    head = file.read(HEAD_BYTES)
+    if not (fingerprint := fingerprint_in(head)):
+        if key:
+            _warn_of_plain(shown)
+        if not file.seekable():
+            return as_file(chain([head], iter(lambda: file.read(PIECE_BYTES), b"")))
+        file.seek(file.tell() - len(head))
+        return file
+    fitting = key if key and key.fingerprint == fingerprint else None
+    if key and home and not fitting:
+        with suppress(TargetError):
+            fitting = asyncio.run(with_key(home, key).find_key(fingerprint))
+    if fitting is None:
+        raise wrong_key(shown, fingerprint, key)
+
+    def pieces() -> Iterator[bytes]:
+        try:
+            yield from decrypt(fitting, head, file)
+        except ForgedError:
+            raise BackupError(f"{shown} is damaged ({WHY_FORGED}): use another backup") from None
+
+    return as_file(pieces())
+
+
+def _warn_of_plain(place: str) -> None:
+    say(f"warning: {escaped(place)} is not encrypted, so the backup key does not vouch for it", err=True)

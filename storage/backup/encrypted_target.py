@@ -1,0 +1,305 @@
+"""A target that encrypts what it stores in another one. Only the mark stays plain.
+
+A *record*, the object `quorate.key-NUMBER-FINGERPRINT`, says that encryption has begun. The last record names the key
+for writing, and holds all earlier keys, encrypted with that one. So a new key reads the old files, and an old key reads
+no new ones. Every writer lists the target before its first write, so it learns of records at no cost.
+
+Servers without a key use this class too: it is what keeps them from writing or deleting beside a record.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from io import BytesIO
+from typing import BinaryIO, Final, NamedTuple, TypeVar, cast
+
+import msgspec
+
+from storage.backup.catalog import number_of
+from storage.backup.encryption import (
+    HEAD_BYTES,
+    BackupKey,
+    ForgedError,
+    as_file,
+    decrypt,
+    encrypt,
+    encrypted_size,
+    fingerprint_in,
+    head_of,
+    wrong_key,
+)
+from storage.backup.file_format import FORGED, BackupKeyError
+from storage.backup.target import (
+    PIECE_BYTES,
+    SMALL_BYTES_MAX,
+    TRANSFER_PATIENCE,
+    Call,
+    Entry,
+    LostRaceError,
+    Stored,
+    Target,
+)
+
+_MARK: Final = "quorate.mark"
+_RECORD: Final = re.compile(r"quorate\.key-([0-9]{8})-([0-9a-f]{16})")
+
+T = TypeVar("T")
+
+
+class KeyRecord(NamedTuple):
+    """A record, as its name describes it."""
+
+    number: int
+    fingerprint: str
+
+    @property
+    def name(self) -> str:
+        """Its name at the target."""
+        return f"quorate.key-{self.number:08d}-{self.fingerprint}"
+
+
+class Keys:
+    """The backup keys of one process, and what it has seen of one target. A server's actors share it."""
+
+    def __init__(self, own: BackupKey | None = None, old: BackupKey | None = None) -> None:
+        self.own = own
+        self.known = {key.fingerprint: key for key in (own, old) if key}
+        """Those that were given, and those from records."""
+        self.records: list[KeyRecord] = []
+        self.names: dict[str, set[str]] = {}
+        """By folder: the objects of the last whole listing that have not been deleted since."""
+        self.before_plain_write: Callable[[], Awaitable[None]] | None = None
+        """A server's chance to begin encryption. A command has none, and encrypts without a record."""
+
+    @property
+    def in_use(self) -> str:
+        """The fingerprint of the last record; "" if encryption has not begun."""
+        return self.records[-1].fingerprint if self.records else ""
+
+    @property
+    def for_writing(self) -> BackupKey | None:
+        """The key for new files; None if they are plain. Raises BackupKeyError."""
+        if not self.in_use:
+            return None if self.before_plain_write else self.own
+        if self.in_use not in self.known:
+            raise wrong_key("the target", self.in_use, self.own)
+        return self.known[self.in_use]
+
+    def note_listing(self, folder: str, names: set[str]) -> None:
+        """Take a whole listing. The record of a known key is not forgotten, so its removal cannot end encryption."""
+        self.names[folder] = names
+        if not folder:
+            listed = {KeyRecord(int(found[1]), found[2]) for found in map(_RECORD.fullmatch, names) if found}
+            self.records = sorted(listed | {one for one in self.records if one.fingerprint in self.known})
+
+
+class EncryptedTarget(Target):
+    """Its methods also raise BackupKeyError. An object that fails authentication reads as FORGED, which is damage.
+
+    on_plain: called with the place of each plain object that is read although there is a key. It may raise.
+    """
+
+    def __init__(self, inner: Target, keys: Keys, on_plain: Callable[[str], None] = lambda _: None) -> None:
+        super().__init__("")
+        self.keys, self._inner, self._on_plain = keys, inner, on_plain
+        self._top, self._folder = self, ""
+
+    def __str__(self) -> str:
+        return str(self._inner)
+
+    def why_no_first_start(self) -> str:
+        """As the inner target says."""
+        return self._inner.why_no_first_start()
+
+    def check_key(self) -> None:
+        """Raise BackupKeyError if the last listing has named a key that this process lacks."""
+        if self.keys.in_use and self.keys.in_use not in self.keys.known:
+            raise wrong_key(str(self._top), self.keys.in_use, self.keys.own)
+
+    def below(self, folder: str) -> EncryptedTarget:
+        """A folder with the same keys."""
+        below = EncryptedTarget(self._inner.below(folder), self.keys, self._on_plain)
+        below._top, below._folder = self._top, f"{self._folder}{folder}/"
+        return below
+
+    def stored_size(self, size: int) -> int:
+        """With what encryption adds."""
+        return encrypted_size(size) if self.keys.for_writing else size
+
+    async def digest_for_name(self, digest: str) -> str:
+        """A keyed digest: with a plain one, a reader of names could confirm a guess of the content."""
+        await self._prepare_write()
+        key = self.keys.for_writing
+        return key.derive(f"digest {digest}").hex()[: len(digest)] if key else digest
+
+    async def put(self, name: str, data: bytes, *, replaces: str | None) -> str:
+        """Encrypt and write a small object."""
+        if name != _MARK:
+            await self._prepare_write()
+        return await super().put(name, data, replaces=replaces)
+
+    async def upload(self, name: str, file: BinaryIO) -> None:
+        """Store a file, which is encrypted on its way."""
+        await self._prepare_write()
+        await super().upload(name, file)
+
+    async def download(self, name: str, file: BinaryIO) -> None:
+        """Write an object's content into an empty file, and rewind that."""
+
+        def copy(call: Call) -> None:
+            try:
+                for piece in self._download(call, name):
+                    call.step()
+                    file.write(piece)
+            except ForgedError:
+                file.seek(0)
+                file.truncate()
+                file.write(FORGED)
+            file.seek(0)
+
+        await self._run(f"download {name} from", copy, TRANSFER_PATIENCE)
+
+    async def entries(self, after: str = "") -> list[Entry]:
+        """The objects, with their sizes as they are stored."""
+        entries = await self._inner.entries(after)
+        if not after:
+            self.keys.note_listing(self._folder, {one.name for one in entries})
+        return entries
+
+    async def delete(self, *names: str) -> None:
+        """Remove objects, unless the target's key is lacking."""
+        if names:
+            await self._learn_key()
+            await super().delete(*names)
+            self.keys.names.get(self._folder, set()).difference_update(names)
+
+    async def fingerprint_of(self, name: str) -> str:
+        """The key that an object names; "" if it is plain."""
+        return fingerprint_in(await self._run(f"read {name} at", lambda call: self._inner._peek(call, name)))
+
+    async def find_key(self, fingerprint: str) -> BackupKey | None:
+        """A key that was given, or that a given one has replaced."""
+        await self.entries()
+        return await self._run("read the keys at", lambda _: self._find_key(fingerprint))
+
+    async def begin(self, key: BackupKey) -> None:
+        """Make this the key for writing, with a new record. Only the owner of the mark may."""
+        await self.entries()
+        self.check_key()
+        await self._run("read the keys at", lambda _: self._open_records())
+        record = KeyRecord(max((one.number for one in self.keys.records), default=0) + 1, key.fingerprint)
+        secrets = msgspec.msgpack.encode({name: one.secret for name, one in self.keys.known.copy().items()})
+        with suppress(LostRaceError):  # The name has the fingerprint, so that record is as good.
+            await self._inner.put(record.name, b"".join(encrypt(key, record.name, BytesIO(secrets))), replaces=None)
+        self.keys.note_listing("", self.keys.names[""] | {record.name})
+
+    async def _learn_key(self) -> None:
+        if "" not in self.keys.names:
+            await self._top.entries()
+        self.check_key()
+
+    async def _prepare_write(self) -> None:
+        await self._learn_key()
+        if not self.keys.in_use and self.keys.before_plain_write:
+            await self.keys.before_plain_write()
+
+    async def _run(self, what: str, work: Callable[[Call], T], patience: int = 1) -> T:
+        return await self._inner._run(what, work, patience)
+
+    # These run in the inner target's threads.
+
+    def _read(self, name: str, bytes_max: int) -> Stored | None:
+        stored = self._inner._read(name, encrypted_size(bytes_max))
+        if stored is None or name == _MARK:
+            return stored
+        is_trusted = not self.keys.in_use or bool(fingerprint_in(stored.data))
+        try:
+            return Stored(b"".join(self._content(name, BytesIO(stored.data))), stored.version, is_trusted)
+        except ForgedError:
+            return Stored(FORGED, stored.version, is_trusted=False)
+
+    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
+        if name != _MARK and (key := self.keys.for_writing):
+            data = b"".join(encrypt(key, self._folder + name, BytesIO(data)))
+        return self._inner._put(call, name, data, replaces)
+
+    def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
+        if key := self.keys.for_writing:
+            file = cast("BinaryIO", _Upload(key, self._folder + name, file))
+        self._inner._upload(call, name, file)
+
+    def _download(self, call: Call, name: str) -> Iterator[bytes]:
+        return self._content(name, as_file(self._inner._download(call, name)))
+
+    def _entries(self, after: str) -> list[Entry]:
+        return self._inner._entries(after)
+
+    def _delete(self, names: Sequence[str]) -> None:
+        self._inner._delete(names)
+
+    def _content(self, name: str, stored: BinaryIO) -> Iterator[bytes]:
+        head = stored.read(HEAD_BYTES)
+        if not (fingerprint := fingerprint_in(head)):
+            if self.keys.own:
+                self._on_plain(f"{self}/{name}")
+            yield head
+            yield from iter(lambda: stored.read(PIECE_BYTES), b"")
+            return
+        key = self._top._find_key(fingerprint)
+        if key is None:
+            recorded = {one.fingerprint for one in self.keys.records}
+            # Servers write only with recorded keys, so any other fingerprint in their files is damage.
+            if (
+                self.keys.in_use in self.keys.known
+                and fingerprint not in recorded
+                and (self._folder or number_of(name))
+            ):
+                raise ForgedError("it names an unknown key")
+            raise wrong_key(f"{self}/{name}", fingerprint, self.keys.own)
+        if head != head_of(key, self._folder + name):
+            raise ForgedError("it was stored under another name")
+        yield from decrypt(key, head, stored)
+
+    def _find_key(self, fingerprint: str) -> BackupKey | None:
+        if fingerprint not in self.keys.known:
+            self._open_records()
+        return self.keys.known.get(fingerprint)
+
+    def _open_records(self) -> None:
+        """Learn the earlier keys. If a record is damaged, the files that need its keys name them in their errors."""
+        for record in reversed(self.keys.records):
+            key = self.keys.known.get(record.fingerprint)
+            if key and (stored := self._inner._read(record.name, SMALL_BYTES_MAX)):
+                with suppress(ForgedError):
+                    content = b"".join(decrypt(key, head_of(key, record.name), BytesIO(stored.data[HEAD_BYTES:])))
+                    secrets = msgspec.msgpack.decode(content, type=dict[str, bytes])
+                    self.keys.known.update({name: BackupKey(name, secret) for name, secret in secrets.items()})
+
+
+class _Upload:
+    """A file in its encrypted form, which needs no disk. A target seeks its end for the size, or its beginning."""
+
+    def __init__(self, key: BackupKey, name: str, plain: BinaryIO) -> None:
+        self._key, self._name, self._plain = key, name, plain
+        self.seek(0)
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        assert offset == 0
+        if whence == os.SEEK_END:
+            return encrypted_size(self._plain.seek(0, whence))
+        self._encrypted = as_file(encrypt(self._key, self._name, self._plain))
+        return self._plain.seek(0)
+
+    def read(self, size: int = -1) -> bytes:
+        return self._encrypted.read(size)
+
+
+def refuse_plain(place: str) -> None:
+    """The `on_plain` of founders: anyone who can write to the target can make a plain file."""
+    raise BackupKeyError(
+        f"{place} is not encrypted, so --backup-key cannot vouch for it: if it is from before the key was added, "
+        "start once with --restore-plain (QUORATE_RESTORE_PLAIN=true)"
+    )

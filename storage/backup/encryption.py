@@ -1,0 +1,138 @@
+"""A backup key, and the format of an encrypted file. The cipher is libsodium's secretstream, through PyNaCl.
+
+    QUORATE SECRET 1\\n     the format and its version
+    fingerprint            of the key, 16 characters
+    SHA-256 of the name    under which it was stored at a target
+    the stream's header    random, so each file has a key of its own
+    messages               of 64 KiB each. The last is shorter, and tagged as final
+
+Each message also authenticates the first three fields. So a file cannot be changed, cut short, extended or put in the
+place of another unnoticed.
+"""
+
+from __future__ import annotations
+
+import hmac
+import io
+import re
+from collections.abc import Iterator
+from hashlib import sha256
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from attrs import field, frozen
+
+from storage.backup.file_format import ENCRYPTED_MAGIC, BackupError, BackupKeyError
+from transport.errors import KeyFileError
+from transport.key_text import variable_of
+from transport.keys import load
+
+MESSAGE_BYTES: Final = 64 << 10
+HEAD_BYTES: Final = len(ENCRYPTED_MAGIC) + 16 + 32
+
+_STREAM_HEADER_BYTES: Final = 24
+_TAG_BYTES: Final = 17
+_HEAD: Final = re.compile(re.escape(ENCRYPTED_MAGIC) + rb"([0-9a-f]{16})")
+
+
+class ForgedError(BackupError):
+    """A file is not as a holder of its key has written it."""
+
+
+@frozen
+class BackupKey:
+    """fingerprint: as `keys generate` shows it. secret: derived from the file's, and of no use as a cluster key."""
+
+    fingerprint: str
+    secret: bytes = field(repr=False)
+
+    def derive(self, purpose: str) -> bytes:
+        """32 bytes that tell nothing of the secret, or of those for another purpose."""
+        return hmac.digest(self.secret, purpose.encode(), sha256)
+
+
+def load_backup_key(path: Path, option: str = "--backup-key") -> BackupKey:
+    """The key in a file, or in the variable `env:NAME`. Raises KeyFileError."""
+    if find_spec("nacl") is None:
+        raise KeyFileError(f"{option} needs the extra s3: run pip install '.[s3]' in Quorate's checkout")
+    try:
+        key = load(path)
+    except KeyFileError as error:
+        raise KeyFileError(f"{option}: {error}") from None
+    if key.server is None:
+        raise KeyFileError(
+            f"{option}: {variable_of(path) or path} is a client's key file: `quorate keys generate` makes a whole one"
+        )
+    return BackupKey(key.fingerprint, hmac.digest(key.server.secret, b"quorate backups", sha256))
+
+
+def wrong_key(what: str, fingerprint: str, given: BackupKey | None) -> BackupKeyError:
+    """The error for something that the given key does not open."""
+    advice = f"--backup-key is {given.fingerprint}: give the right one" if given else "no --backup-key is given"
+    return BackupKeyError(f"{what} is encrypted with the backup key {fingerprint}, and {advice}")
+
+
+def fingerprint_in(head: bytes) -> str:
+    """The key that the beginning of a file names; "" for a plain file."""
+    found = _HEAD.match(head)
+    return found[1].decode() if found else ""
+
+
+def head_of(key: BackupKey, name: str) -> bytes:
+    """How a file of this name begins."""
+    return ENCRYPTED_MAGIC + key.fingerprint.encode() + sha256(name.encode()).digest()
+
+
+def encrypted_size(size: int) -> int:
+    """The bytes that so many plain ones become."""
+    return HEAD_BYTES + _STREAM_HEADER_BYTES + size + (size // MESSAGE_BYTES + 1) * _TAG_BYTES
+
+
+def encrypt(key: BackupKey, name: str, plain: BinaryIO) -> Iterator[bytes]:
+    """The encrypted file, in pieces."""
+    from nacl import bindings as sodium
+
+    head, state = head_of(key, name), sodium.crypto_secretstream_xchacha20poly1305_state()
+    yield head + sodium.crypto_secretstream_xchacha20poly1305_init_push(state, key.derive("files"))
+    while len(message := plain.read(MESSAGE_BYTES)) == MESSAGE_BYTES:
+        yield sodium.crypto_secretstream_xchacha20poly1305_push(state, message, head)
+    final = sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL
+    yield sodium.crypto_secretstream_xchacha20poly1305_push(state, message, head, final)
+
+
+def decrypt(key: BackupKey, head: bytes, rest: BinaryIO) -> Iterator[bytes]:
+    """The content of a file whose head was read. It is whole only if this ends without a ForgedError."""
+    from nacl import bindings as sodium
+    from nacl.exceptions import CryptoError
+
+    state, tag = sodium.crypto_secretstream_xchacha20poly1305_state(), None
+    try:
+        header = rest.read(_STREAM_HEADER_BYTES)
+        sodium.crypto_secretstream_xchacha20poly1305_init_pull(state, header, key.derive("files"))
+        while tag != sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL:
+            # The last message is short, so this reads any bytes after it too, and fails on them.
+            message = rest.read(MESSAGE_BYTES + _TAG_BYTES)
+            plain, tag = sodium.crypto_secretstream_xchacha20poly1305_pull(state, message, head)
+            yield plain
+    except CryptoError:
+        raise ForgedError("it fails authentication") from None
+
+
+def as_file(pieces: Iterator[bytes]) -> BinaryIO:
+    """A file for reading these pieces once."""
+    return io.BufferedReader(_Pieces(pieces))
+
+
+class _Pieces(io.RawIOBase):
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces, self._left = filter(None, pieces), memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        left = self._left or memoryview(next(self._pieces, b""))
+        size = min(len(buffer), len(left))
+        buffer[:size], self._left = left[:size], left[size:]
+        return size

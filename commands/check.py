@@ -28,7 +28,8 @@ from storage.backup.location import Bucket
 from storage.backup.segments import FOLDER
 from storage.backup.target import Target, TargetError
 from storage.disk.data_check import DataCheck, check_data_dir
-from storage.disk.data_dir import RAFT_DB, SERF_DB
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.errors import StorageError
 from transport.errors import QuorateError
 from transport.util.text import counted, escaped

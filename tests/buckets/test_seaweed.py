@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from io import BytesIO
 
 import pytest
@@ -75,6 +76,8 @@ def test_servers_and_commands_share_a_bucket(cluster, place):
     backed_up(server)
     server.put("seat", "Ann")
     assert server.cli("backup", f"{place}/ann.backup").code == 0
+    wait_until("it is shipped", lambda: not server.ask("backup.ship")["why_not"])
+    with_ann = time.time()
     server.put("seat", "Bob")
     latest = backed_up(server)
     assert server.cli("backup", f"{place}/by hand", "--keep", "1").code == 0
@@ -90,6 +93,9 @@ def test_servers_and_commands_share_a_bucket(cluster, place):
         assert new.cli("restore", f"{place}/{named}", "--force").code == 0
         assert new.get("seat") == seat
     assert "has no backup" in new.cli("restore", f"{place}/elsewhere").error
+    assert new.cli("restore", place, "--at", f"@{with_ann}", "--force").code == 0
+    assert new.get("seat") == b"Ann"
+    assert [run("check", place + rest).code for rest in ("", "/ann.backup", "/elsewhere")] == [0, 0, 2]
 
 
 def test_a_hanging_bucket_is_shown_and_holds_neither_writes_nor_the_stop(cluster, place, s3):

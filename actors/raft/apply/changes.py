@@ -15,7 +15,7 @@ from storage.kv.state.keyspace import Keyspace
 class Tap:
     """Cuts frames between two commands. hurry: called when a restore ends the history."""
 
-    def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], None]) -> None:
+    def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], object]) -> None:
         self._wall_time, self._hurry = wall_time, hurry
         self._tail: list[Frame] = []
         """The last changes before a restore."""

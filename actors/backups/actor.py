@@ -290,7 +290,8 @@ class BackupsActor(Actor):
         """Download and verify a backup, once.  Otherwise a damaged one of an idle store would stay the latest."""
         if backup != self._whole:
             async with self._copy.scratch_file() as file:
-                await self._target.download(backup.name, file)
+                async with self._target.transfer_of(backup.entry.size):
+                    await self._target.download(backup.name, file)
                 try:
                     await in_thread(lambda: BackupReader(file, backup.name).check())
                 except BackupError as error:
@@ -302,7 +303,8 @@ class BackupsActor(Actor):
     async def _upload(self, spool: Spool, number: int, log_from: int) -> Backup:
         name = name_of(spool.head, number, spool.digest, log_from=log_from)
         await in_thread(spool.check)
-        await self._target.upload(name, spool.file)
+        async with self._target.transfer_of(spool.size):
+            await self._target.upload(name, spool.file)
         stored = next((one for one in await self._list() if one.name == name), None)
         if stored is None or stored.entry.size != spool.size:
             raise TargetError(f"{self._target} has taken {name}, but does not list it with its {spool.size} bytes")

@@ -204,7 +204,8 @@ class _Replay:
             return BackupReader(file, f"{base.name} at {self._target}")
 
         if base and file:
-            await self._target.download(base.name, file)
+            async with self._target.transfer_of(base.entry.size):
+                await self._target.download(base.name, file)
         with _reading_base():
             reader = read_base()
         head = reader.head if reader else NOTHING

@@ -11,7 +11,7 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import BoundedSemaphore, Thread
 from typing import BinaryIO, Final, TypeVar
@@ -126,6 +126,10 @@ class Target(ABC):
                 yield
         except TimeoutError:
             raise TargetError(f"{self} has not answered for {limit_s:g} s") from None
+
+    def transfer_of(self, size: int) -> AbstractAsyncContextManager[None]:
+        """For an upload or a download: a small one gets the time of one request, and not minutes."""
+        return self.within(self.patience_s) if size <= SMALL_BYTES_MAX else nullcontext()
 
     async def read(self, name: str, bytes_max: int = SMALL_BYTES_MAX) -> Stored | None:
         """A small object; None only if it is certainly absent."""

@@ -2,7 +2,10 @@
 
 import pytest
 
+from storage.backup.encrypted_target import EncryptedTarget
+from storage.backup.target import Target
 from tests.simulation.life import faults
+from tests.simulation.life.bucket import Fate
 from tests.simulation.life.run import LifeRun
 from tests.simulation.life.service import Habits
 from tests.simulation.runner import run_seed
@@ -66,3 +69,22 @@ def test_old_hosts_that_return_leave_one_cluster(silence):
 @pytest.mark.slow
 def test_staging_does_not_take_over_while_production_restarts():
     live(faults.staging_copies_the_settings, faults.all_stop_and_return)
+
+
+@pytest.mark.slow
+def test_a_successor_that_is_lost_too_has_shipped_its_own_writes():
+    live(faults.all_are_lost, faults.all_are_lost, step=1000)
+
+
+@pytest.mark.slow
+def test_a_lost_download_of_a_small_backup_does_not_hold_founders_for_minutes(monkeypatch):
+    async def the_next_download_is_lost(life):
+        download = Target.download
+
+        async def lose(target, name, file):
+            monkeypatch.undo()
+            await download(life.bucket.target(lambda: Fate.LOST), name, file)
+
+        monkeypatch.setattr(EncryptedTarget, "download", lose)
+
+    live(faults.all_are_lost, the_next_download_is_lost)

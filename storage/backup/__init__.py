@@ -4,6 +4,7 @@
 - location.py, target.py: where backups are kept; folder_target.py, bucket_target.py: the two kinds of target
 - encryption.py, encrypted_target.py: the files of --backup-key, and a target that has them
 - catalog.py: the names of backups at a target, the latest, and those to prune
+- retention.py: which backups and segments are merged, kept and deleted
 - segments.py: the log of changes at a target; chain.py: how far it leads on from a backup
 - replay.py, overlay.py: a backup and the log, made into the backup of a later moment
 - inspection.py: verifying a whole target

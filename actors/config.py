@@ -132,7 +132,7 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
     int: ("a whole number", (int,)),
     int | None: ("a whole number", (int, NoneType)),
     float: ("a number", (float, int)),
-    float | None: ("a number", (float, int, type(None))),
+    float | None: ("a number", (float, int, NoneType)),
     Path: ("a path", (Path,)),
     Path | None: ("a path", (Path, NoneType)),
     tuple[str, ...]: ("texts", (tuple,)),

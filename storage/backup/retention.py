@@ -155,7 +155,7 @@ def prune(backups: Sequence[Backup], log: Log, cluster_id: str, policy: Policy, 
             parts.append(part)
         elif holder is not part and holder.name not in log.contents:
             to_read.append(holder)
-        elif holder is not part and not log.contents[holder.name].damage:
+        elif holder is not part and log.contents[holder.name].is_plain:
             parts.append(part)
     if to_read:
         return Plan(to_read=list(dict.fromkeys(to_read)))

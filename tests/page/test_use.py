@@ -291,7 +291,7 @@ def test_the_page_can_be_held_still(browser: Browser, shared: Cluster) -> None:
     browser.wait("that it goes on", lambda _: browser.run(uptime) != still)
 
 
-def test_the_page_shows_the_age_of_the_oldest_unshipped_write(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
+def test_the_page_shows_the_oldest_unshipped_write(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "backups").mkdir()
     server = cluster.add("--backup-to", str(tmp_path / "backups"))
     server.start()

@@ -106,10 +106,11 @@ def test_a_failing_target_is_shown_and_the_cluster_goes_on(cluster, folder):
 
 @pytest.mark.slow
 def test_a_hanging_target_holds_neither_a_write_nor_the_stop(cluster, folder):
-    """The lock of the folder is never released, so there is no final backup."""
+    """The locks of the folder and its log are never released, so the write does not get there."""
     server = start(cluster, folder, "--stop-timeout", "2")
-    with (folder / ".quorate-target.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with (folder / ".quorate-target.lock").open("ab") as top, (folder / "log/.quorate-target.lock").open("ab") as log:
+        for lock in top, log:
+            fcntl.flock(lock, fcntl.LOCK_EX)
         server.put("seat", "Ann")
         assert server.stop() == 74
 

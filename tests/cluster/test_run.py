@@ -271,11 +271,11 @@ def test_the_last_server_that_leaves_without_a_final_backup_is_not_restarted(hos
     """The exit code says that the backup is missing."""
     (target := host.folder / "backups").mkdir()
     program = (
-        "import quorate, time; quorate.hosted(timeout_s=60).start().kv.put('k', 'v'); print('put'); time.sleep(600)"
+        "import os, quorate, time; kv = quorate.hosted(timeout_s=60).start().kv; kv.get('k'); "
+        f"os.rename({str(target)!r}, 'unmounted'); kv.put('k', 'v'); print('put'); time.sleep(600)"
     )
     with host.running(*RUN, "--backup-to", str(target), "--", sys.executable, "-uc", program) as run:
         _logged(host, "put\n")
-        target.rename(host.folder / "unmounted")
         _typed(host, "-m", "quorate", "leave", "--address", host.address)
         wait_until("the server has ended", lambda: "restarting" in host.log or run.poll() is not None)
         assert run.poll() == 74

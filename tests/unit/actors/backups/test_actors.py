@@ -71,11 +71,11 @@ class Folder(FolderTarget):
     before_listing: Callable[[], None] | None = None
     listing_s = 0.0
 
-    async def entries(self) -> list[Entry]:
+    async def entries(self, after: str = "") -> list[Entry]:
         if self.before_listing:
             self.before_listing()
         await asyncio.sleep(self.listing_s)
-        return await super().entries()
+        return await super().entries(after)
 
 
 class Server:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
 from actors.backups.mark_messages import Hold, Permit, Record
-from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, ShipTail, Tail
+from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, KeyNews, ShipTail, Tail
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
 from actors.backups.upkeep import Upkeep, policy_of
@@ -64,6 +64,8 @@ class BackupsActor(Actor):
         self._is_leader_silent = False
         """As one without --backup-to is. This server then tells what it holds unshipped itself."""
         self._upkeep: tuple[Upkeep, asyncio.Task[None]] | None = None
+        self._outdated = ""
+        """A base that is not under the backup key in use."""
         self._sound_from = 0
         """The segment after the last hole that was found in the log."""
 
@@ -81,6 +83,8 @@ class BackupsActor(Actor):
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
         self._leader = msg
+        if msg.is_me and not self._config.backup_key:
+            self._status = replace(self._status, key_warnings=[])
         self._set_upkeep(leads=msg.ready)
         if not msg.ready:
             # The log leads on from a former leader's base too. Else one that outlasts each leader would never be made.
@@ -110,6 +114,13 @@ class BackupsActor(Actor):
     @property
     def _ships(self) -> bool:
         return self._identity.app == STORE and self._identity.level >= SHIPS_FROM_LEVEL
+
+    @handles(KeyNews)
+    def _on_key_news(self, msg: KeyNews, sender: Sender) -> None:
+        if sender.is_local:
+            self._status, self._outdated = replace(self._status, key_warnings=msg.warnings), msg.outdated
+            if msg.outdated and not (self._status.error or self._one_at_a_time.locked()):
+                self._is_due.set()
 
     @handles(BackupStatusRequest)
     def _on_status(self, msg: BackupStatusRequest, sender: Sender) -> BackupStatus:
@@ -264,6 +275,7 @@ class BackupsActor(Actor):
         # The number is taken before the store is read, so that a higher one has a later state. It is the mark's alone:
         # after a pause, the listing may show the backups of a successor.
         permit, backups = await self._ask_mark(Hold()), await self._list()
+        self._target.check_key()
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
         needed = max(tail.awaits_base, min(self._sound_from, tail.number + 1))
@@ -283,6 +295,9 @@ class BackupsActor(Actor):
 
     async def _holds(self, backup: Backup, position: Position, digest: str) -> bool:
         """Whether a new backup would add nothing to this one."""
+        if backup.name == self._outdated:
+            return False
+        digest = await self._target.digest_for_name(digest)
         is_alike = (backup.digest, backup.is_in_doubt, backup.is_final) == (digest, bool(position.doubt), False)
         return is_alike and backup.is_of(self._identity.cluster_id) and await self._is_whole(backup)
 
@@ -301,13 +316,14 @@ class BackupsActor(Actor):
         return True
 
     async def _upload(self, spool: Spool, number: int, log_from: int) -> Backup:
-        name = name_of(spool.head, number, spool.digest, log_from=log_from)
         await in_thread(spool.check)
+        name = name_of(spool.head, number, await self._target.digest_for_name(spool.digest), log_from=log_from)
+        size = self._target.stored_size(spool.size)
         async with self._target.transfer_of(spool.size):
             await self._target.upload(name, spool.file)
         stored = next((one for one in await self._list() if one.name == name), None)
-        if stored is None or stored.entry.size != spool.size:
-            raise TargetError(f"{self._target} has taken {name}, but does not list it with its {spool.size} bytes")
+        if stored is None or stored.entry.size != size:
+            raise TargetError(f"{self._target} has taken {name}, but does not list it with its {size} bytes")
         self._whole = stored
         _log.info("backed up revision %d, %s, to %s/%s", spool.head.revision, amount(spool.size), self._target, name)
         if spool.head.doubt:

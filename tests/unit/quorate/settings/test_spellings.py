@@ -24,6 +24,7 @@ VALUES = {
     **dict.fromkeys(("bind", "advertise", "http", "etcd", "address"), (ADDRESS, ADDRESS)),
     **dict.fromkeys(("peer", "http-host"), (ADDRESS, (ADDRESS,))),
     **dict.fromkeys(("data-dir", "key", "http-tokens"), ("my shop", Path("my shop"))),
+    **dict.fromkeys(("backup-key", "old-backup-key"), ("my shop", Path("my shop"))),
     **dict.fromkeys(("tls-cert", "tls-key", "tls-client-ca"), ("a#b.pem", Path("a#b.pem"))),
     **dict.fromkeys(("bootstrap-expect", "monitor-port", "max-voters", "min-voters"), ("7", 7)),
     **dict.fromkeys(("rate-limit", "snapshot-count", "backup-keep"), ("7", 7)),

@@ -1,0 +1,193 @@
+"""A backup key is added, replaced, forgotten and mistaken: stories of real servers in virtual time."""
+
+import asyncio
+import tempfile
+import time
+
+from attrs import evolve
+
+from actors.backups.mark import NAME
+from actors.backups.mark_messages import NewsRequest
+from actors.backups.messages import BackUp
+from storage.backup.catalog import backups_in
+from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encryption import fingerprint_in, load_backup_key
+from storage.backup.file_format import BackupReader
+from storage.backup.replay import replayed
+from tests.simulation.test_shipping import story
+from transport import keys
+
+
+def new_key(world, name):
+    keys.save(world.folder / name, keys.generate())
+    return world.folder / name
+
+
+def data_of(world):
+    return {name: data for name, data in world.bucket.objects.items() if name != NAME}
+
+
+def keys_used(world, since=()):
+    return {fingerprint_in(data) for name, data in data_of(world).items() if name not in since}
+
+
+async def restart(world, server, **settings):
+    host = server.host
+    server.kill()
+    host.config = evolve(host.config, **settings)
+    world.servers[world.servers.index(server)] = host.start()
+    await asyncio.sleep(3)
+    await world.write(f"after a restart at {world.now}")
+    await asyncio.sleep(3)
+
+
+async def warnings(world):
+    return "\n".join((await world.leader.ask("health"))["warnings"])
+
+
+async def restored(world, key, at=None):
+    target = EncryptedTarget(world.bucket.sound_target(), Keys(load_backup_key(key)))
+    async with replayed(target, tempfile.TemporaryFile, at=at) as found:
+        return {key: value for pairs in BackupReader(found.file, "it").pairs() for key, value in pairs}
+
+
+async def refusal(world, **settings):
+    """Why a founder with these settings does not serve."""
+    founder = world.add_host(f"refused{len(world.hosts)}", peers=(), **settings).start()
+    await asyncio.sleep(20)
+    news = await world.ask("mark", NewsRequest(), founder)
+    founder.host.switch_off()
+    assert not news.restored
+    return news.trouble
+
+
+@story
+async def test_a_new_cluster_stores_nothing_plain_and_only_its_key_brings_it_back(world):
+    key = new_key(world, "key")
+    await world.found(backup_key=key)
+    await asyncio.sleep(3)
+    assert keys_used(world) == {keys.load(key).fingerprint}
+    assert not await warnings(world)
+    world.lose_all()
+    await asyncio.sleep(1)
+    before = dict(world.bucket.objects)
+
+    assert "no --backup-key is given" in await refusal(world)
+    assert "give the right one" in await refusal(world, backup_key=new_key(world, "wrong"))
+    assert world.bucket.objects == before
+
+    await world.found(1, backup_key=key)
+    await asyncio.sleep(2)
+    assert await restored(world, key) == world.written
+
+
+@story
+async def test_encryption_begins_with_the_last_server_of_a_rolling_restart(world):
+    key = new_key(world, "key")
+    await world.found(backup_every=86_400)
+    last = world.leader
+    for server in [one for one in world.servers if one is not last]:
+        await restart(world, server, backup_key=key)
+    await world.change_leader()
+    await asyncio.sleep(3)
+    assert f"give it to {last.host.address} too" in await warnings(world)
+    assert keys_used(world) == {""}
+
+    await restart(world, last, backup_key=key)
+    assert "plain files remain" in await warnings(world)
+    world.lose_all()
+    await world.found(1, backup_key=key)
+    await asyncio.sleep(2)
+    assert await restored(world, key) == world.written
+
+
+@story
+async def test_the_warning_ends_when_the_plain_files_are_pruned(world):
+    await world.found(1, backup_keep=1)
+    await asyncio.sleep(2)
+    await restart(world, world.leader, backup_key=new_key(world, "key"))
+    assert "plain files remain" in await warnings(world)
+
+    await asyncio.sleep(200)
+    assert "" not in keys_used(world)
+    assert "plain" not in await warnings(world)
+
+
+@story
+async def test_a_leader_without_the_key_only_renews_the_mark(world):
+    key = new_key(world, "key")
+    await world.found(1, backup_key=key)
+    await world.write("for a second base")
+    await world.ask("backups", BackUp(final=False))
+    before = data_of(world)
+    del world.bucket.objects[NAME]
+
+    await restart(world, world.leader, backup_key=None, backup_keep=1, backup_every=1)
+    mark = world.bucket.objects[NAME]
+    await asyncio.sleep(10)
+    assert data_of(world) == before
+    assert world.bucket.objects[NAME] != mark
+    assert "no --backup-key is given" in await warnings(world)
+
+    await restart(world, world.leader, backup_key=key)
+    assert await restored(world, key) == world.written
+
+
+@story
+async def test_a_new_key_alone_reads_the_span_of_the_one_that_it_replaced(world):
+    old, new = new_key(world, "old"), new_key(world, "new")
+    await world.found(backup_key=old)
+    await asyncio.sleep(2)
+    then, written_then = time.time(), dict(world.written)
+    for server in [*world.servers]:
+        assert keys_used(world) == {keys.load(old).fingerprint}
+        await restart(world, server, backup_key=new, old_backup_key=old)
+    before = data_of(world)
+    world.lose_all()
+
+    await world.found(1, backup_key=new)
+    await asyncio.sleep(2)
+    assert keys_used(world, since=before) == {keys.load(new).fingerprint}
+    assert await restored(world, new) == world.written
+    assert await restored(world, new, at=then) == written_then
+
+
+@story
+async def test_a_key_that_is_merely_swapped_asks_for_the_old_one_and_prunes_nothing(world):
+    await world.found(1, backup_key=new_key(world, "old"))
+    await asyncio.sleep(2)
+    before = data_of(world)
+    await restart(world, world.leader, backup_key=new_key(world, "new"), backup_keep=1)
+    assert "--old-backup-key" in await warnings(world)
+    assert data_of(world) == before
+
+
+@story
+async def test_founders_with_a_key_restore_plain_files_only_when_told_to(world):
+    key = new_key(world, "key")
+    await world.found(1)
+    await asyncio.sleep(2)
+    world.lose_all()
+    before = data_of(world)
+    assert "--restore-plain" in await refusal(world, backup_key=key)
+
+    await world.found(1, backup_key=key, restore_plain=True)
+    await asyncio.sleep(3)
+    world.lose_all()
+    await world.found(1, backup_key=key)
+    await asyncio.sleep(2)
+    assert "" not in keys_used(world, since=before)
+    assert await restored(world, key) == world.written
+
+
+@story
+async def test_names_hide_the_digest_and_an_idle_store_is_still_skipped(world):
+    await world.found(1, backup_every=1)
+    await asyncio.sleep(3)
+    host, count = world.leader.host, len(world.bases)
+    world.leader.kill()
+    host.config = evolve(host.config, backup_key=new_key(world, "key"))
+    host.start()
+    await asyncio.sleep(10)
+    plain, encrypted = backups_in(await world.bucket.sound_target().entries())[count - 1 :]
+    assert plain.digest != encrypted.digest

@@ -2,7 +2,8 @@
 #
 #   docker build --file deploy/replicas/Dockerfile --tag bookings .
 #
-# For your own application, copy the last three lines, and install Quorate with the extra s3.
+# For your own application, copy the last four lines, and install Quorate with the extra s3.
+# To encrypt the backups, give each replica the secret QUORATE_BACKUP_KEY_TEXT, from `quorate keys generate --text`.
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS python
@@ -34,4 +35,5 @@ HEALTHCHECK --interval=10s --timeout=10s --start-period=120s CMD ["quorate", "he
 
 ENV QUORATE_BIND=0.0.0.0:7946 QUORATE_PEER=app.internal:7946 QUORATE_BOOTSTRAP_EXPECT=3
 ENV QUORATE_KEY=/run/secrets/quorate QUORATE_LEAVE_ON_STOP=true QUORATE_BACKUP_TO=s3://bucket/app
+ENV QUORATE_BACKUP_EVERY=1d
 CMD ["quorate", "run", "--", "gunicorn", "app:app"]

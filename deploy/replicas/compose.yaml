@@ -5,7 +5,7 @@
 #   docker compose up --wait --scale app=7
 #
 # `docker compose down` ends with a final backup, and the next `up` restores it. A first start needs three replicas.
-# `docker compose down --volumes` deletes the backups and the key too.
+# `docker compose down --volumes` deletes the backups and the keys too.
 name: bookings
 
 x-container: &container
@@ -16,10 +16,15 @@ x-container: &container
   security_opt: ["no-new-privileges:true"]
 
 services:
-  # Makes the cluster's key once, in a volume: the image's user could not read a private file of the host.
+  # Makes both keys once, in a volume: the image's user could not read a private file of the host.
   key:
     <<: *container
-    command: [sh, -ec, "test -e /run/secrets/quorate || quorate keys generate /run/secrets/quorate"]
+    command:
+      - sh
+      - -ec
+      - |
+        test -e /run/secrets/quorate || quorate keys generate /run/secrets/quorate
+        test -e /run/secrets/backup || quorate keys generate /run/secrets/backup
     volumes: ["key:/run/secrets"]
     network_mode: none
     healthcheck: {disable: true}
@@ -37,6 +42,10 @@ services:
       QUORATE_CLUSTER_NAME: ${COMPOSE_PROJECT_NAME}
       # A volume ends with this machine. For a bucket, give its URL here, with AWS_ACCESS_KEY_ID and so on.
       QUORATE_BACKUP_TO: /var/backups/bookings
+      # Keep a copy: docker compose cp app:/run/secrets/backup backup.key
+      QUORATE_BACKUP_KEY: /run/secrets/backup
+      # The volume may have backups from before the key. Remove this line with a bucket, to which others may write.
+      QUORATE_RESTORE_PLAIN: "true"
       # A little less than stop_grace_period.
       QUORATE_GRACE: "25"
     volumes: ["key:/run/secrets:ro", "backups:/var/backups/bookings"]

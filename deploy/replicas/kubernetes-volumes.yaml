@@ -1,9 +1,11 @@
 # Identical replicas of the booking example, with volumes that outlast their pods.
 # Push the Dockerfile's image to your registry, and put its name and
-# your bucket below. bucket.env has lines such as AWS_ACCESS_KEY_ID=... Keep cluster.key: the backups belong to it.
+# your bucket below. bucket.env has lines such as AWS_ACCESS_KEY_ID=... Keep both keys: the backups need them.
 #
 #   quorate keys generate cluster.key
+#   quorate keys generate --text backup.key
 #   kubectl create secret generic bookings-key --from-file=quorate=cluster.key
+#   kubectl create secret generic bookings-backup-key --from-file=QUORATE_BACKUP_KEY_TEXT=backup.key
 #   kubectl create secret generic bookings-bucket --from-env-file=bucket.env
 #   kubectl apply -f kubernetes-volumes.yaml
 #
@@ -103,6 +105,8 @@ spec:
             - {name: QUORATE_TAG, value: "zone=$(ZONE)"}
           envFrom:
             - secretRef: {name: bookings-bucket}
+            # Without it the backups are not encrypted.
+            - secretRef: {name: bookings-backup-key, optional: true}
           ports:
             - {name: http, containerPort: 8000}
             - {name: quorate, containerPort: 7946}

@@ -10,6 +10,8 @@ from pathlib import Path
 
 from tests.package.installing import install, run
 from tests.support.command import ROOT
+from transport import keys
+from transport.key_text import one_line
 
 RECIPES = ROOT / "deploy/replicas"
 
@@ -22,6 +24,8 @@ def instructions(name: str) -> list[str]:
 
 VARIABLES = dict(word.split("=", 1) for line in instructions("ENV") for word in shlex.split(line))
 COMMAND: list[str] = json.loads(instructions("CMD")[-1])
+SECRETS = {"QUORATE_BACKUP_KEY_TEXT": one_line(keys.generate())}
+"""What the Dockerfile's comment asks of the platform."""
 
 
 def build(folder: Path) -> dict[str, str]:
@@ -36,4 +40,4 @@ def build(folder: Path) -> dict[str, str]:
     # Otherwise all replicas would compile the same modules at once.
     modules = "app, gunicorn.app.wsgiapp, obstore.store, quorate.commands.run.server, uvicorn_worker"
     run(python, "-c", f"import {modules}", cwd=folder / "src")
-    return VARIABLES | {"PATH": f"{python.parent}:/usr/bin:/bin", "PYTHONPATH": str(folder / "src")}
+    return VARIABLES | SECRETS | {"PATH": f"{python.parent}:/usr/bin:/bin", "PYTHONPATH": str(folder / "src")}

@@ -32,3 +32,11 @@ def test_the_unit_has_the_variables_and_the_command_of_the_image() -> None:
         "QUORATE_GRACE": "25",
     }
     assert f"\nExecStart=/opt/bookings/bin/{shlex.join(COMMAND)}\n" in unit
+
+
+@pytest.mark.parametrize("file", ["kubernetes.yaml", "kubernetes-volumes.yaml"])
+def test_pods_take_the_backup_key_that_the_manifest_makes_and_start_without_it(file: str) -> None:
+    manifest = (RECIPES / file).read_text("utf-8")
+    (secret,) = re.findall(r"secret generic (\S+) --from-file=QUORATE_BACKUP_KEY_TEXT=", manifest)
+
+    assert f"secretRef: {{name: {secret}, optional: true}}" in manifest

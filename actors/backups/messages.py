@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from storage.backup.segments import Frame
 from transport.wire import message
 
 
@@ -114,35 +113,3 @@ class Mistrust(Struct, frozen=True):
     """The target may not be as this cluster has left it. Shipping needs the mark and a new base."""
 
     why: str
-
-
-@message("shipper.cut_now", retry=False)
-class CutNow(Struct, frozen=True):
-    """From Raft: the store was restored."""
-
-
-@message("raft.cut", retry=False)
-class CutRequest(Struct, frozen=True):
-    """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut."""
-
-    after: int | None
-
-
-class Cut(Struct, frozen=True):
-    """The latest changes of a server's store, and how that server stood at the same moment.
-
-    ships: as in Tail. serves: it ships, and founders have restored. leads: it has applied an entry of its own term.
-    doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
-    """
-
-    ships: bool = False
-    serves: bool = False
-    cluster_id: str = ""
-    term: int = 0
-    leads: bool = False
-    is_sealed: bool = False
-    doubt: str = ""
-    differences: int = 0
-    at: float = 0.0
-    revision: int = 0
-    frames: list[Frame] = []

@@ -13,11 +13,12 @@ from typing import Final
 
 from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
 from actors.backups.mark_messages import Hold, Permit
-from actors.backups.messages import Based, Cut, CutNow, CutRequest, Mistrust, ShipTail, Tail, TailRequest
+from actors.backups.messages import Based, Mistrust, ShipTail, Tail, TailRequest
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
 from actors.config import NodeConfig
 from actors.identity import Identity
+from actors.raft.apply.changes import Cut, CutNow, CutRequest
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import backups_in

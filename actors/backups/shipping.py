@@ -22,7 +22,8 @@ from typing import Final, NamedTuple
 from attrs import frozen
 from msgspec.structs import replace
 
-from actors.backups.messages import Cut, Tail
+from actors.backups.messages import Tail
+from actors.raft.apply.changes import Cut
 from storage.backup.segments import Frame, Segment
 from storage.kv.state.history import CHANGE_BYTES
 

@@ -14,13 +14,12 @@ from math import inf
 from typing import Any
 
 from actors.app import STORE
-from actors.backups.messages import Cut, CutNow, CutRequest
 from actors.config import NodeConfig
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.apply.backups import Views
-from actors.raft.apply.changes import Tap
+from actors.raft.apply.changes import Cut, CutNow, CutRequest, Tap
 from actors.raft.apply.comparison import Comparison
 from actors.raft.apply.differences import Compare, CompareWanted, Digests, Keep, RefillWanted, Verdict, Verify
 from actors.raft.apply.loading import Loading

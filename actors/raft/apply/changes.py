@@ -8,8 +8,44 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from msgspec import Struct
+
 from storage.backup.segments import Frame
 from storage.kv.state.keyspace import Keyspace
+from transport.wire import message
+
+
+@message("shipper.cut_now", retry=False)
+class CutNow(Struct, frozen=True):
+    """From Raft: the store was restored."""
+
+
+@message("raft.cut", retry=False)
+class CutRequest(Struct, frozen=True):
+    """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut."""
+
+    after: int | None
+
+
+class Cut(Struct, frozen=True):
+    """The latest changes of a server's store, and how that server stood at the same moment.
+
+    ships: it runs the plain store at level 5 or above. serves: it ships, and founders have restored.
+    leads: it has applied an entry of its own term.
+    doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
+    """
+
+    ships: bool = False
+    serves: bool = False
+    cluster_id: str = ""
+    term: int = 0
+    leads: bool = False
+    is_sealed: bool = False
+    doubt: str = ""
+    differences: int = 0
+    at: float = 0.0
+    revision: int = 0
+    frames: list[Frame] = []
 
 
 class Tap:

@@ -1,7 +1,7 @@
 """The rules of shipping that whole servers meet only after damage or a long pause."""
 
-from actors.backups.messages import Cut
 from actors.backups.shipping import SILENCE_S, Confirm, End, Find, Shipping
+from actors.raft.apply.changes import Cut
 from storage.backup.segments import Frame
 
 BACKLOG_BYTES = 100_000

@@ -14,7 +14,7 @@ from storage.backup.encrypted_target import EncryptedTarget, Keys
 from storage.backup.encryption import fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupReader
 from storage.backup.replay import replayed
-from tests.simulation.test_shipping import story
+from tests.simulation.life.story import story
 from transport import keys
 
 

@@ -10,7 +10,7 @@ from actors.console.views import health_view
 from actors.gateway.operations.metrics import backup_samples
 from storage.backup.target import Target
 from tests.simulation.life.bucket import Fate
-from tests.simulation.test_shipping import refuse, story
+from tests.simulation.life.story import refuse, story
 
 pytestmark = pytest.mark.slow
 

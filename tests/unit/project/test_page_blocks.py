@@ -93,6 +93,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/backups.md": {
         "Let the servers back up": ["cluster/test_backup_to.py::test_the_line_of_the_manual_backs_up"],
+        "Go back to a time": ["cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"],
         "Back up and restore": [OPERATORS],
         "Back up without a quorum": [SURVIVOR],
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],

@@ -47,6 +47,7 @@ SCALE = "scale.json"
 CALLS = "calls.json"
 WORK = "work.json"
 BACKUPS = "backups.json"
+BUCKET = "bucket.json"
 HEADLINE_CALLS: Sequence[tuple[str, float]] = (
     ("a query of one row", 2),
     ("a booking", 2),
@@ -70,6 +71,18 @@ class Timings(msgspec.Struct, frozen=True):
         """As the page shows them."""
         rows = [f"| {what} | {took_s} s |" for what, took_s in self.seconds.items()]
         return "\n".join([self.conditions, "", "| what | time |", "|---|---|", *rows])
+
+
+class Figures(msgspec.Struct, frozen=True):
+    """Rows that can be measured one by one, so each names its commit and how busy the machine was."""
+
+    conditions: str
+    rows: dict[str, tuple[str, str, str, str]]
+
+    def table(self) -> str:
+        """As the page shows them."""
+        heads = "what", "median (least to most)", "commit", "load average after it"
+        return f"{self.conditions}\n\n{_table(heads, [*self.rows.values()])}"
 
 
 def write(folder: Path) -> None:
@@ -238,6 +251,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make growth": (GROWTH, of_growth),
     "make scale": (SCALE, lambda path: largest_sizes(read(path, ScaleResult))),
     "python -m bench.backups": (BACKUPS, lambda path: read(path, Timings).table()),
+    "make bench-bucket": (BUCKET, lambda path: read(path, Figures).table()),
 }
 """By the command that measures: the file that keeps its result, and how that is shown."""
 

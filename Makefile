@@ -198,7 +198,7 @@ deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose a
 	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
 
 ##@ Benchmarks
-.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-work-before bench-million bench-serf failover distance growth scale snapshots gossip-scale
+.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-work-before bench-million bench-bucket bench-serf failover distance growth scale snapshots gossip-scale
 
 bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/performance.md
 	@$(RUN) -m bench.needs
@@ -230,6 +230,10 @@ bench-work-before: $(READY) ## Jobs and lookups a second beside 0.4.0's; it fail
 
 bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes)
 	@$(RUN) -m bench.million
+
+bench-bucket: MEGABYTES = 1000
+bench-bucket: $(READY) $(WEED) ## What shipping to a bucket saves and costs (7 minutes; micromamba), into docs/performance.md; MEGABYTES=1000; ROWS="lost stop" only prints some
+	@$(RUN) -m tests.buckets.costs --megabytes $(MEGABYTES) $(or $(ROWS),--out docs/results)
 
 bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/performance.md
 	@$(RUN) -m bench.serf --out docs/results

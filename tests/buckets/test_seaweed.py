@@ -8,7 +8,9 @@ from io import BytesIO
 import pytest
 from attrs import evolve
 
-from storage.backup.bucket_target import BucketTarget
+from storage.backup.bucket_target import PART_BYTES, BucketTarget
+from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encryption import BackupKey
 from storage.backup.location import parse_location
 from storage.backup.target import TargetError, open_target
 from tests.ports import free_ports
@@ -47,6 +49,16 @@ def target(place):
 
 class TestBucket(TargetPromises):
     """A bucket keeps the promises of every target."""
+
+
+async def test_an_encrypted_file_of_several_parts_comes_back(target):
+    key, data = BackupKey("0" * 16, os.urandom(32)), os.urandom(2 * PART_BYTES)
+    encrypted = EncryptedTarget(target, Keys(key))
+    await encrypted.upload("large", BytesIO(data))
+    await target.upload("short", BytesIO(b"x"))
+    await encrypted.download("large", back := BytesIO())
+    assert back.read() == data
+    assert [await encrypted.fingerprint_of(name) for name in ("large", "short")] == [key.fingerprint, ""]
 
 
 async def test_other_prefixes_are_not_listed(target, place):

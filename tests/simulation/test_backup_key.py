@@ -4,6 +4,7 @@ import asyncio
 import tempfile
 import time
 
+import pytest
 from attrs import evolve
 
 from actors.backups.mark import NAME
@@ -14,6 +15,7 @@ from storage.backup.encrypted_target import EncryptedTarget, Keys
 from storage.backup.encryption import fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupReader
 from storage.backup.replay import replayed
+from storage.backup.segments import FOLDER, parts_in
 from tests.simulation.life.story import story
 from transport import keys
 
@@ -81,6 +83,7 @@ async def test_a_new_cluster_stores_nothing_plain_and_only_its_key_brings_it_bac
     assert await restored(world, key) == world.written
 
 
+@pytest.mark.slow
 @story
 async def test_encryption_begins_with_the_last_server_of_a_rolling_restart(world):
     key = new_key(world, "key")
@@ -101,6 +104,7 @@ async def test_encryption_begins_with_the_last_server_of_a_rolling_restart(world
     assert await restored(world, key) == world.written
 
 
+@pytest.mark.slow
 @story
 async def test_the_warning_ends_when_the_plain_files_are_pruned(world):
     await world.found(1, backup_keep=1)
@@ -111,6 +115,21 @@ async def test_the_warning_ends_when_the_plain_files_are_pruned(world):
     await asyncio.sleep(200)
     assert "" not in keys_used(world)
     assert "plain" not in await warnings(world)
+
+
+@pytest.mark.slow
+@story
+async def test_only_encrypted_segments_are_merged(world):
+    async def parts_after(seconds):
+        for _ in range(seconds):
+            await world.write(f"at {world.now}")
+            await asyncio.sleep(1)
+        return parts_in(await world.bucket.sound_target().below(FOLDER).entries())
+
+    await world.found(1)
+    last_plain = (await parts_after(10))[-1].last
+    await restart(world, world.leader, backup_key=new_key(world, "key"))
+    assert min(one.first for one in await parts_after(130) if one.last > one.first) > last_plain
 
 
 @story
@@ -133,6 +152,7 @@ async def test_a_leader_without_the_key_only_renews_the_mark(world):
     assert await restored(world, key) == world.written
 
 
+@pytest.mark.slow
 @story
 async def test_a_new_key_alone_reads_the_span_of_the_one_that_it_replaced(world):
     old, new = new_key(world, "old"), new_key(world, "new")

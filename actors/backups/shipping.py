@@ -98,6 +98,10 @@ class Backlog:
         """When the oldest frame was cut; inf without one."""
         return self._waiting[0].since if self._waiting else inf
 
+    def first_at(self) -> float:
+        """The time of day of the oldest frame; inf without one."""
+        return self._waiting[0].frame.at if self._waiting else inf
+
     def add(self, frame: Frame, now: float) -> None:
         """Add the next frame."""
         self._waiting.append(_Waiting(frame, now, _size_of(frame)))
@@ -182,7 +186,7 @@ class Shipping:
             self.backlog.add(frame, now)
             self.revision = frame.revision
         if cut.doubt and self.revision is not None:
-            self._replace_backlog(now, Frame(cut.at, 0, self.revision, kind="break"))
+            self._replace_backlog(now, Frame(min(cut.at, self.backlog.first_at()), 0, self.revision, kind="break"))
             self._sending = None
         self.backlog.drop(self._shipped)
         if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
@@ -268,8 +272,11 @@ class Shipping:
         """Prepare the break."""
         end, server = self._end, self.server
         if end is not None and not server.doubt:
-            after = max(end.revision, 0) if end.cluster_id == server.cluster_id else 0
-            frame = Frame(server.at, after, server.revision, kind="break")
+            at, after = server.at, 0
+            if end.cluster_id == server.cluster_id:
+                # It is dated at the first change that it hides, so that a restore to any later time warns.
+                at, after = min(at, self.backlog.first_at()), max(end.revision, 0)
+            frame = Frame(at, after, server.revision, kind="break")
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
             self._break = End.of(self._sending)
 

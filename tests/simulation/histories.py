@@ -3,8 +3,8 @@
 A witness notes each state that a store passes through.  It reads the store's records, and nothing of shipping.
 
 1. A restore to a retained time works, and gives exactly the state of the revision that it names.
-2. That state has no later change, and lacks none that is `LAG_S` older, except during an election or a total loss.
-   From a user's restore until its base it may lack more, and must then say so.
+2. That state has no later change, and lacks none that is `LAG_S` older, unless the server that had to ship it was
+   away or cut off from commits then.  From a user's restore until its base it may lack more, and must say so.
 3. Founders begin with a state of the lost cluster that has all which it had reported as shipped.
 4. In the end the target has the last revision, and `check` finds no damage.
 """
@@ -18,7 +18,8 @@ from math import inf
 from typing import NamedTuple
 
 from actors.app import STORE
-from actors.backups.messages import BackupStatusRequest, CutNow
+from actors.backups.messages import BackupStatusRequest
+from actors.raft.apply.changes import CutNow
 from actors.raft.core.messages import TransferLeadership
 from actors.runtime.actor import AskError
 from storage.backup import staging
@@ -38,6 +39,7 @@ from storage.kv.state.records import deadline_of, key_value
 from storage.kv.state.timers import ELAPSED
 from storage.kv.store import KeyValueStore
 from tests.simulation.life.bucket import Fate
+from tests.simulation.life.loops import EPOCH_S
 from tests.simulation.life.service import leads, until
 from tests.simulation.life.world import World
 from tests.simulation.trace import SILENT
@@ -152,6 +154,9 @@ class Spans:
     def __contains__(self, at):
         return any(begin <= at <= end + LAG_S for begin, end in self._spans)
 
+    def add(self, begin, end):
+        self._spans.append([begin, end])
+
     @contextmanager
     def since(self, begin):
         """Add one that ends with the block."""
@@ -218,7 +223,7 @@ class History(World):
         super().__init__(seed, trace)
         self.seen = Counter()
         self._witness, self._servers = Witness(), []
-        self._leaderless, self._baseless = Spans(), Spans()
+        self._unwatched, self._baseless = Spans(), Spans()
         self._began_at, self._shipped_at = inf, -inf
         self._backup_every = self.rng.choice((7.0, 7.0, 25.0))
 
@@ -293,7 +298,7 @@ class History(World):
 
     async def _without_leader(self, fault, mend, seconds):
         leader = await self._leader()
-        with self._leaderless.since(time.time()):  # Its successor learns late of its last commits.
+        with self._unwatched.since(time.time()):  # Its successor learns late of its last commits.
             fault(leader)
             await self._leader()
         await asyncio.sleep(seconds)
@@ -321,6 +326,8 @@ class History(World):
             alive = {lease.id for state in self._witness.states for lease in state.leases.values()}
             begin, parts = upload_of_keys(BackupReader(found.file, "it"), survey, STORE, plan, alive=alive)
             steps = [begin, *(staging.Part(begin.upload, *part) for part in enumerate(parts))]
+        if self.rng.random() < 0.4:
+            await self._outage()
         leader = await self._leader()
         with self._baseless.since(time.time()):
             for step in (*steps, staging.Commit(begin.upload, replace=True)):
@@ -335,7 +342,7 @@ class History(World):
         for host in self._servers:
             host.switch_off()
         states, unshipped = [*self._witness.states], self._witness.after(shipped)
-        with self._leaderless.since(unshipped.at if unshipped else time.time()):
+        with self._unwatched.since(unshipped.at if unshipped else time.time()):
             await self._found()
         first = self._witness.after(states[-1].revision).rows
         require(any(one.rows == first for one in reversed(states) if one.revision >= shipped), "founders lack writes")
@@ -350,6 +357,8 @@ class History(World):
         while True:
             await asyncio.sleep(self.rng.uniform(0.5, 2.0))
             status = await self._status()
+            if EPOCH_S + (await self._leader()).runs_since + LAG_S > self._shipped_at:
+                self._unwatched.add(self._shipped_at, time.time())  # It cannot date what happened while it was away.
             unshipped = self._witness.after(status.shipped_revision)
             self._shipped_at = max(self._shipped_at, unshipped.at if unshipped else time.time())
             self.time.spawn(self._check(self._retained_time(), meets_faults=self.rng.random() < 0.2))
@@ -369,7 +378,7 @@ class History(World):
         require(states, f"{what} has revision {revision}, which no store had by then")
         differences = min((sorted(one.rows.items() ^ rows.items(), key=str) for one in states), key=len)
         require(not differences, f"{what} from {found.source} differs from revision {revision}: {differences[:4]}")
-        if at > time.time() - RETAIN_S and at not in self._leaderless and not (found.lacks and at in self._baseless):
+        if at > time.time() - RETAIN_S and at not in self._unwatched and not (found.lacks and at in self._baseless):
             lacked = self._witness.after(revision)
             require(not lacked or lacked.at >= due, f"{what} lacks a change of {lacked and lacked.at}; {found.lacks}")
             self.seen["timely"] += 1

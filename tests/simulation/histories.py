@@ -16,6 +16,7 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from math import inf
 from typing import NamedTuple
+from unittest.mock import patch
 
 from actors.app import STORE
 from actors.backups.messages import BackupStatusRequest
@@ -27,7 +28,7 @@ from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.inspection import inspect
 from storage.backup.replay import replayed
 from storage.backup.store_draft import Draft
-from storage.backup.target import TargetError
+from storage.backup.target import Target, TargetError
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
@@ -41,6 +42,7 @@ from storage.kv.store import KeyValueStore
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.loops import EPOCH_S
 from tests.simulation.life.service import leads, until
+from tests.simulation.life.story import refuse
 from tests.simulation.life.world import World
 from tests.simulation.trace import SILENT
 from transport.protocol import RESTORE_STEP
@@ -338,6 +340,13 @@ class History(World):
             await self._ship()
 
     async def _lose_all(self):
+        """Once or twice.  Bases are refused meanwhile, so the log alone must lead through the takeovers."""
+        with patch.object(Target, "upload", refuse):
+            for _ in range(self.rng.choice((1, 1, 2))):
+                await self._replace_cluster()
+                await asyncio.sleep(self.rng.uniform(1.0, 10.0))
+
+    async def _replace_cluster(self):
         shipped = (await self._status()).shipped_revision
         for host in self._servers:
             host.switch_off()
@@ -353,14 +362,17 @@ class History(World):
         """It stays retained for as long as a restore takes."""
         return self.rng.uniform(max(self._began_at, time.time() - RETAIN_S + 2.0), time.time())
 
+    def _note_shipped(self, revision):
+        unshipped = self._witness.after(revision)
+        self._shipped_at = max(self._shipped_at, unshipped.at if unshipped else time.time())
+
     async def _check_on(self):
         while True:
             await asyncio.sleep(self.rng.uniform(0.5, 2.0))
             status = await self._status()
             if EPOCH_S + (await self._leader()).runs_since + LAG_S > self._shipped_at:
                 self._unwatched.add(self._shipped_at, time.time())  # It cannot date what happened while it was away.
-            unshipped = self._witness.after(status.shipped_revision)
-            self._shipped_at = max(self._shipped_at, unshipped.at if unshipped else time.time())
+            self._note_shipped(status.shipped_revision)
             self.time.spawn(self._check(self._retained_time(), meets_faults=self.rng.random() < 0.2))
 
     async def _check(self, at, *, meets_faults=False):
@@ -401,7 +413,7 @@ class History(World):
         await self._ship()
         for host in self._servers:
             host.switch_off()
-        self._shipped_at = time.time()
+        self._note_shipped(last)
         async with replayed(self.bucket.sound_target(), tempfile.TemporaryFile) as found:
             require(found.head.revision >= last and not found.lacks, f"the target lacks the last writes; {found.lacks}")
         await asyncio.gather(*(self._check(self._retained_time()) for _ in range(30)))

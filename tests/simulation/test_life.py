@@ -1,5 +1,7 @@
 """A second failure needs no person, and leaves one cluster.  A story that fails prints all that its servers logged."""
 
+import asyncio
+
 import pytest
 
 from storage.backup.encrypted_target import EncryptedTarget
@@ -7,7 +9,7 @@ from storage.backup.target import Target
 from tests.simulation.life import faults
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.run import LifeRun
-from tests.simulation.life.service import Habits
+from tests.simulation.life.service import Habits, leads, until
 from tests.simulation.runner import run_seed
 from tests.simulation.trace import Trace
 
@@ -18,6 +20,14 @@ def live(first, second, *, step=0, seed=1, **habits):
     LifeRun(seed, Trace(print), faults=(first, second), step=step, habits=Habits(**habits)).run()
 
 
+@pytest.mark.parametrize("seed", [4, 82, 100])
+def test_a_life_with_two_faults_holds(seed):
+    outcome = run_seed(seed, scenario="life")
+
+    assert outcome.held, f"{outcome.invariant}: {outcome.message}; replay: {outcome.replay}"
+
+
+@pytest.mark.slow
 def test_a_seed_repeats_itself():
     assert run_seed(2, scenario="life") == run_seed(2, scenario="life")
 
@@ -46,7 +56,6 @@ def test_founders_pass_a_dead_address():
     live(faults.dns_keeps_a_dead_address, faults.all_stop_and_are_replaced)
 
 
-@known_fault
 @pytest.mark.slow
 def test_a_cluster_that_restarts_while_the_bucket_is_away_serves():
     live(faults.the_bucket_is_away, faults.all_stop_and_return)
@@ -88,3 +97,32 @@ def test_a_lost_download_of_a_small_backup_does_not_hold_founders_for_minutes(mo
         monkeypatch.setattr(EncryptedTarget, "download", lose)
 
     live(faults.all_are_lost, the_next_download_is_lost)
+
+
+@pytest.mark.slow
+def test_an_orderly_stop_loses_no_write_that_an_outage_has_held_back():
+    async def the_bucket_is_away_until_all_stop(life):
+        life.bucket.outage = Fate.REFUSED
+        await asyncio.sleep(8.0)
+        await faults.all_stop_and_are_replaced(life)
+        life.bucket.outage = None
+
+    async def it_returns_in_time(life):
+        await until(lambda: life.app.held_down)
+        await asyncio.sleep(5.0)
+        life.bucket.outage = None
+
+    live(the_bucket_is_away_until_all_stop, it_returns_in_time)
+
+
+@pytest.mark.long
+def test_a_leader_that_thaws_after_its_next_segment_was_merged_spoils_nothing():
+    async def the_leader_freezes_for_long(life):
+        leader = next(filter(leads, life.app.replicas)).process
+        assert await life.judge.write(leader, 1.0)
+        leader.loop.pause()
+        assert await until(lambda: any(".from-" in name for name in life.bucket.objects), 3600.0)
+        await asyncio.sleep(10.0)
+        leader.resume()
+
+    live(the_leader_freezes_for_long, faults.all_are_lost, step=10_000)

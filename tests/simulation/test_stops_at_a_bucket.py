@@ -57,7 +57,7 @@ class Shop(World):
 
     async def successor_has_the_booking(self):
         (new,) = await self.found(settle_s=0.0)
-        return decode_result(await new.call(lambda node: node.read(get("seat")))).value == b"ann"
+        return getattr(decode_result(await new.call(lambda node: node.read(get("seat")))), "value", None) == b"ann"
 
 
 @pytest.fixture

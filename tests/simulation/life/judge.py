@@ -152,6 +152,8 @@ class Judge:
         """How a restore from the target would differ from these keys, or ""."""
         try:
             async with replayed(self._world.bucket.sound_target(), tempfile.TemporaryFile) as found:
+                if found.file is None:
+                    return "it has nothing to restore"
                 restored = {key for pairs in BackupReader(found.file, "the target").pairs() for key, _ in pairs}
         except BackupError as error:
             return str(error)

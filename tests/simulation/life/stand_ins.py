@@ -130,7 +130,7 @@ def _system(*, server_id, address, rng):
         clock=world.time.read,
         boot_clock=world.time.read,
         wall_clock=world.time.wall,
-        limits=SystemLimits(lag_period_s=NEVER_S),
+        limits=SystemLimits(lag_period_s=2.0),
     )
 
 

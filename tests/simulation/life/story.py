@@ -62,6 +62,7 @@ class Story(World):
 
     async def at_target(self, at=None):
         async with replayed(self.bucket.sound_target(), tempfile.TemporaryFile, at=at) as found:
+            assert found.file, "the target has nothing to restore"
             return {key: value for pairs in BackupReader(found.file, "it").pairs() for key, value in pairs}
 
     async def is_shipped_after(self, wait_s):

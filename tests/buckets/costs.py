@@ -62,6 +62,7 @@ class Replicas:
     def start(self, *, ships=True):
         """Returns the seconds until all are ready."""
         options = ["--bootstrap-expect=3", "--leave-on-stop", *(f"--peer={one.address}" for one in self.servers)]
+        options += ["--profile=lan"]  # as in the recipes; on loopback the default is another
         if ships:
             options += [f"--backup-to={self.url}?endpoint={self.meter.endpoint}", "--backup-every=1d"]
             options += [f"--backup-key={self.bench.backup_key}"]

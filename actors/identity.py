@@ -1,6 +1,7 @@
 """The identity of this server, in one object that its actors share.  It holds data, and calls no actor."""
 
 from collections.abc import Mapping
+from typing import Literal
 
 from attrs import define, field
 
@@ -19,6 +20,9 @@ class Identity:
     is_sealed: whether the cluster is sealed for its final backup, as Raft last knew it (actors/backups/final.py).
     is_ending: whether this server has begun a stop that may lead to a final backup.
     cluster_name: as gossip knows it, given, stored or learned; "" for none.
+    stranded: what the target says while this server has no leader.  "free": nobody holds the mark.  "taken": another
+        cluster of this deployment does.  Both are said only of a server without data.  "recovered": that cluster was
+        recovered from this one.  A stranded server lets no empty one in, or they would draw each other back for ever.
     """
 
     id: str
@@ -32,6 +36,7 @@ class Identity:
     is_sealed: bool = False
     is_ending: bool = False
     cluster_name: str = ""
+    stranded: Literal["", "free", "taken", "recovered"] = ""
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""

@@ -7,6 +7,7 @@
 - upkeep.py: merging and pruning at the target
 - spool.py: writing this server's state into a file
 - mark.py, mark_actor.py: the mark, which says whose the target is, and the actor that holds it
+- lookout.py: what a server has seen of the mark, across its restarts
 - key_actor.py: putting a backup key into use
 - founding.py: founders restore the latest backup
 - messages.py, mark_messages.py: what the actors are asked

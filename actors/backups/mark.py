@@ -14,6 +14,8 @@ So of two that race one reads again, and a put whose answer was lost is found by
    all that its successor writes.
 6. A mark with a cluster's name passes only to a cluster that has this name, or renames it.
 7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the mark of a cluster that ships.
+8. A server with data shows its life in a mark that no leader renews.  That holds founders back, but no heir of rule 4.
+9. Founders that have watched the owner live in another deployment leave its mark alone (lookout.py).
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gossip.cluster_name import covers, present, ways_out
 from actors.gossip.member import NAME_CHARS_MAX
+from actors.raft.recovery import descends
 from storage.backup.catalog import Backup, next_number
+from transport.address import parse_address
 from transport.util.text import escaped, shortened
 
 NAME: Final = "quorate.mark"
@@ -55,6 +59,9 @@ class Mark(Struct, frozen=True):
     fences: the owner has probed the target, and seen it refuse puts whose conditions do not hold.
     ships: the latest writes are in the log.  shipped: a segment that it has reached.  It shows when the end has gone.
     served: the cluster that has served last, while founders restore.  It may have a log, but no backup of its own.
+    served_term: that cluster's term.
+    peers: the DNS names by which the owner's servers find each other.
+    leaderless_s: for how long survivors have seen no leader renew it.  Each sign of their life adds to it.
     """
 
     cluster_id: str
@@ -74,6 +81,9 @@ class Mark(Struct, frozen=True):
     ships: bool = False
     shipped: int = 0
     served: str = ""
+    served_term: int = 0
+    peers: tuple[str, ...] = ()
+    leaderless_s: float = 0.0
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
@@ -101,6 +111,7 @@ class Claimant:
     restored: str | None = None
     cluster_name: str = ""
     ships: bool = False
+    peers: tuple[str, ...] = ()
 
 
 class MarkRefusedError(Exception):
@@ -120,14 +131,19 @@ class Watch:
     def __init__(self, stale_s: float) -> None:
         self._stale_s = stale_s
         self._version: str | None = None
-        self._since = self._seen_at = -inf
+        self._since = self._seen_at = self._asked_at = -inf
+
+    @property
+    def unchanged_s(self) -> float:
+        """The time up to the latest read."""
+        return 0.0 if self._seen_at == -inf else max(0.0, self._asked_at - self._since)
 
     def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
         """Record a read; returns whether the mark has been unchanged for long enough.  version: None without a mark."""
         if version != self._version or answered_at - self._seen_at > self._stale_s / 2:
             self._version, self._since = version, answered_at
-        self._seen_at = answered_at
-        return asked_at - self._since >= self._stale_s
+        self._asked_at, self._seen_at = asked_at, answered_at
+        return self.unchanged_s >= self._stale_s
 
     def failed(self) -> None:
         """Begin the count anew, since the target has failed."""
@@ -146,6 +162,30 @@ def decode(data: bytes, place: str) -> Mark:
     raise MarkRefusedError(
         f"{NAME} at {place} is damaged: make sure that no other cluster backs up there, and remove it"
     )
+
+
+def dns_names(peers: Sequence[str], own: str) -> tuple[str, ...]:
+    """The DNS names among a server's peers.  Its own follows them, since the others' lists have that."""
+    addresses = [*map(parse_address, peers)]
+    if any(one.is_name for one in addresses):
+        addresses.append(parse_address(own))
+    return tuple(dict.fromkeys(one.host.lower().rstrip(".") for one in addresses if one.is_name))
+
+
+def are_apart(me: Claimant, found: Mark) -> bool:
+    """Whether the mark is of another deployment: by its cluster's name, or without one by the DNS names of peers."""
+    if found.cluster_name:
+        return not covers(me.cluster_name, found.cluster_name)
+    return bool(me.peers and found.peers) and {*me.peers}.isdisjoint(found.peers)
+
+
+def is_heir(me: Claimant, found: Mark) -> bool:
+    """Whether a cluster with data was recovered from the owner, or has the data that the owner has yet to restore."""
+    if found.restoring:
+        return found.served == me.cluster_id or descends(me.cluster_id, me.term, found.served, found.served_term)
+    # Below level 5 the ids tell nothing.  Only a recovery takes servers into another cluster, and it raises their term.
+    has_its_server = me.term > found.term and not {*me.servers}.isdisjoint(found.servers)
+    return has_its_server or descends(me.cluster_id, me.term, found.cluster_id, found.term)
 
 
 def needs_listing(me: Claimant, found: Mark | None) -> bool:
@@ -191,6 +231,9 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         ended=mark.ended and awaits_restore,
         ships=(mark.ships and me.app == STORE) or (me.ships and not awaits_restore),
         served=(mark.served if mark.restoring or is_own else mark.cluster_id) if awaits_restore else "",
+        served_term=(mark.served_term if mark.restoring or is_own else mark.term) if awaits_restore else 0,
+        peers=me.peers or (mark.peers if is_own else ()),
+        leaderless_s=0.0,
     )
 
 
@@ -283,13 +326,10 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> 
 
 def _check_inherited(me: Claimant, found: Mark, backups: Sequence[Backup], place: str, *, is_stale: bool) -> None:
     _check_name(me, found, place)
-    if found.restoring and found.ships:
-        may_take = found.served == me.cluster_id
-    elif found.restoring:
+    if found.restoring and not found.ships:
         may_take = not backups or backups[-1].is_of(me.cluster_id)
     else:
-        # Only a recovery takes servers into another cluster, and it raises their term.
-        may_take = me.term > found.term and not {*me.servers}.isdisjoint(found.servers)
+        may_take = is_heir(me, found)
     owner = _shown(found.cluster_id)
     if not may_take:
         raise MarkRefusedError(

@@ -19,15 +19,18 @@ from msgspec.structs import replace
 
 from actors.app import STORE
 from actors.backups.founding import end_restore, restore_latest
+from actors.backups.lookout import Lookout
 from actors.backups.mark import (
     NAME,
     Claimant,
     Mark,
     MarkRefusedError,
     MustWaitError,
-    Watch,
+    are_apart,
     claim,
     decode,
+    dns_names,
+    is_heir,
     needs_listing,
     numbered,
     recorded,
@@ -38,6 +41,7 @@ from actors.backups.messages import Mistrust, Tail
 from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
+from actors.raft.recovery import descends
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError
@@ -88,7 +92,10 @@ class MarkActor(Actor):
         """The last segment that the shipper knows of."""
         self._stale_s = STALE_S[config.timing_profile]
         self._renew_s = self._stale_s / RENEWALS
-        self._watch = Watch(self._stale_s)
+        self._watch = Lookout(self._stale_s, config.data_dir, str(target))
+        self._peers = dns_names(config.peers, identity.address)
+        self._watching: asyncio.Task[None] | None = None
+        self._was_led = True
         self._writing = asyncio.Lock()
         self._written: Stored | None = None
         """The mark as this server has last written it; None if it may have changed."""
@@ -128,7 +135,7 @@ class MarkActor(Actor):
         except (MarkRefusedError, BackupError) as error:
             self._news = News(str(error))  # gossip logs it
         else:
-            self._news = News()
+            self._news, self._identity.stranded = News(), ""
         self._news_until = self.context.now() + self._renew_s
         return FoundingAnswer(self._news.trouble)
 
@@ -137,13 +144,15 @@ class MarkActor(Actor):
         """Tell a founder whose the target is."""
         if self._reading.locked():
             return MarkOwner()  # the target hangs
+        me = self._claimant("", 0, (), is_empty=True)
         try:
-            async with self._reading:
-                stored = await self._target.read(NAME)
-            found = decode(stored.data, str(self._target)) if stored else None
+            found, _, is_free = await self._read(me)
         except (MarkRefusedError, BackupError):
             return MarkOwner()
-        return MarkOwner([found.cluster_id, *found.servers] if found else [])
+        self._identity.stranded = "free" if is_free else ""
+        if why_not := self._watch.why_not_found(me, found):
+            self._news, self._news_until = News(why_not), self.context.now() + self._stale_s / 2
+        return MarkOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
 
     @handles(Hold)
     async def on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -209,6 +218,59 @@ class MarkActor(Actor):
             return Permit(str(error), is_refused=True)
         return Permit("", mark.number)
 
+    # --- while no leader of this cluster holds the mark ---
+
+    def _stand_by(self, raft: dict[str, Any]) -> None:
+        """Look at the mark, unless a leader takes care of it.  A short election costs no request."""
+        was_led, self._was_led = self._was_led, raft["quorum"] or not self._identity.cluster_id
+        if raft["quorum"]:
+            self._identity.stranded = ""
+        is_due = not (was_led or self._was_led) or (raft["established"] and self._mark_trouble)
+        if is_due and (self._watching is None or self._watching.done()):
+            self._watching = self.context.spawn(self._watch_mark(raft), name="watch the mark")
+
+    async def _watch_mark(self, raft: dict[str, Any]) -> None:
+        identity, servers = self._identity, tuple(peer["id"] for peer in raft["peers"])
+        me = self._claimant(identity.cluster_id, raft["term"], servers, is_empty=raft["restoring"] or not servers)
+        try:
+            found, version, is_free = await self._read(me)
+            identity.stranded = ""
+            if found is None:
+                return
+            is_own = found.cluster_id == me.cluster_id
+            if not me.is_empty and (not raft["established"] if is_own else is_heir(me, found)):
+                await self._show_life(found, version)
+            elif self._was_led or not found.fences or are_apart(me, found):
+                return
+            elif descends(found.cluster_id, found.term, me.cluster_id, me.term) and not is_own:
+                identity.stranded = "recovered"
+            elif me.is_empty and is_free:
+                identity.stranded = "free"
+            elif me.is_empty and not (is_own or found.leaderless_s):
+                identity.stranded = "taken"
+        except (MarkRefusedError, BackupError, LostRaceError):
+            identity.stranded = ""
+
+    async def _show_life(self, found: Mark, version: str | None) -> None:
+        """Change a mark whose renewal is overdue, so that founders wait: this server may have unshipped writes."""
+        if not found.released and self._watch.unchanged_s >= self._renew_s:
+            data = replace(found, leaderless_s=round(found.leaderless_s + self._watch.unchanged_s, 3)).encode()
+            version = await self._insist(partial(self._target.put, NAME, data, replaces=version))
+            self._watch.is_stale(version, self.context.now(), self.context.now())
+
+    async def _read(self, me: Claimant) -> tuple[Mark | None, str | None, bool]:
+        """The mark, its version, and whether it is free at a target that has passed the probe."""
+        async with self._reading:
+            asked_at = self.context.now()
+            try:
+                stored = await self._insist(partial(self._target.read, NAME))
+            except TargetError:
+                self._watch.failed()
+                raise
+        found, version = (decode(stored.data, str(self._target)), stored.version) if stored else (None, None)
+        is_stale = self._watch.see(me, found, version, asked_at, self.context.now())
+        return found, version, bool(found and found.fences and (found.released or is_stale))
+
     # --- the leader's work ---
 
     async def _keep(self) -> None:
@@ -221,6 +283,7 @@ class MarkActor(Actor):
                     await self._wake.wait()
 
     async def _look(self, raft: dict[str, Any]) -> None:
+        self._stand_by(raft)
         if not raft["established"]:
             if self._restoring is not None:
                 self._restoring.cancel()
@@ -240,7 +303,7 @@ class MarkActor(Actor):
     async def _renew(self, me: Claimant, *, is_sealed: bool) -> None:
         began = self.context.now()
         try:
-            await self._write(me, keeps_release=is_sealed)
+            mark, _ = await self._write(me, keeps_release=is_sealed)
         except (MarkRefusedError, BackupError) as error:
             self._held, self._mark_trouble = None, str(error)
         else:
@@ -248,6 +311,8 @@ class MarkActor(Actor):
             if self._fences is None:
                 with suppress(TargetError):  # the next renewal tries again
                     await self._probe()
+                if self._fences and not mark.fences:
+                    self._held_at = -inf  # founders need the outcome, should this cluster be lost soon
 
     async def _probe(self) -> None:
         """Put the mark again as it is, under conditions that do not hold.  That needs no other object or right."""
@@ -353,7 +418,8 @@ class MarkActor(Actor):
         ring = self._keyring.ring
         keys = tuple(key.fingerprint for key in ring.accepted) if ring else ()
         retired, name = ring.retired if ring else (), self._config.cluster_name or self._identity.cluster_name
-        return Claimant(cluster_id, term, servers, keys, self._identity.app, retired, is_empty, cluster_name=name)
+        app, peers = self._identity.app, self._peers
+        return Claimant(cluster_id, term, servers, keys, app, retired, is_empty, cluster_name=name, peers=peers)
 
     async def _write(
         self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False
@@ -391,8 +457,12 @@ class MarkActor(Actor):
         if not (stored and self._fences) or me.is_empty or keeps_release:
             stored = await self._target.read(NAME)
         version = stored.version if stored else None
-        is_stale = self._watch.is_stale(version, asked_at, self.context.now())
         found = decode(stored.data, place) if stored else None
+        is_stale = self._watch.see(me, found, version, asked_at, self.context.now())
+        if found and not me.is_empty:
+            is_stale = found.leaderless_s + self._watch.unchanged_s >= self._stale_s
+        elif why := self._watch.why_not_found(me, found):
+            raise MarkRefusedError(why)
         if found and found.cluster_id == me.cluster_id and (not me.term or (found.released and keeps_release)):
             return found, []  # another founder was first, or the cluster is ending
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):

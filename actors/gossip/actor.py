@@ -356,7 +356,7 @@ class GossipActor(Actor):
             owner = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
         except AskError:
             owner = messages.MarkOwner()
-        self._carry_out(self._swim.mark_read(self.context.now(), owner.ids))
+        self._carry_out(self._swim.mark_read(self.context.now(), owner.ids, owner.why_not, is_free=owner.is_free))
         self._arm()
 
     async def _found(self, request: messages.FoundCluster) -> None:

@@ -8,8 +8,8 @@ The rules:
    that DNS has for it.  Founders that go by such a name also take in each other's addresses, and each founder that asks
    them, so hosts whose DNS differs come to one set.  They keep an address until nobody names it and it is silent.
 2. It plans a cluster only while every name has given an address, every address answers as a founder that expects as
-   many, and the set has at least N servers.  Neither silence nor a refused connection is ever passed over: a member of
-   a living cluster that is cut off or restarts looks just so.
+   many, and the set has at least N servers.  A silent or refusing address may be a member of a living cluster that is
+   cut off or restarts.  It is left out only while the mark is free, at a target that lets one cluster take it.
 3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
    and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster if
    its own peers or its target's mark vouch for that (kinship.py).  It ignores a neighbour, and waits while in doubt.
@@ -22,7 +22,7 @@ The rules:
 Why there is one cluster.  Suppose that a cluster X exists, and a set Y is founded.  By rule 4 each member of Y was
 ready for Y, and so had no cluster.  By rule 2 every address that a member of Y knew was answered by a member of Y.  So
 no name of any member of Y gave the address of a server of X, alive or down, and by rule 3 no server of X whose peers
-lead to them reached any of them while they listened.
+lead to them reached any of them while they listened.  Where an address was left out, the mark decides instead.
 
 X may be founded at the same moment, too: a server that gives up its plan for X keeps X's
 members in its set while they answer or are named, and one that has founded X says "ready for X" for ever, which holds Y
@@ -75,6 +75,7 @@ _IN_DOUBT = (
 class _Place(Struct):
     """An address from which a founder has to answer."""
 
+    first_named_at: float
     named_at: float
     """When this server's peers or another founder last gave it."""
     peer: str = ""
@@ -120,6 +121,9 @@ class Bootstrap:
         """A line for each of those that may be meant."""
         self._owner: list[str] | None = None
         """The ids in the target's mark; None until that has been read."""
+        self._is_mark_free = False
+        self._objection = ""
+        """Why the target is not for this server.  It is then never ready, which holds the other founders back too."""
         self._is_reading_mark = False
         self._began_at = inf
         self._planned = ""
@@ -220,7 +224,7 @@ class Bootstrap:
         if address in self._places:
             self._places[address].named_at = now
         elif address != self._shared.roster.own.address and len(self._places) < PLACES_MAX:
-            self._places[address] = _Place(now)
+            self._places[address] = _Place(now, now)
             self._ask(now, [address])
 
     def _answers(self, now: float, place: _Place) -> bool:
@@ -278,12 +282,14 @@ class Bootstrap:
             del self._calls_heard[next(iter(self._calls_heard))]
         self._consider(now)
 
-    def on_mark(self, now: float, owner: list[str] | None) -> None:
+    def on_mark(self, now: float, owner: list[str] | None, why_not: str, *, is_free: bool) -> None:
         """The backup target has said whose it is, or has failed."""
         self._is_reading_mark = False
         self._joiner.begins_at = -inf
         if owner is not None:
-            self._owner = owner
+            self._owner, self._objection = owner, why_not
+            # The plan stands when another founder has taken the mark for it.
+            self._is_mark_free = is_free or (self._is_mark_free and self._planned in owner)
         if self._is_on:
             self._prefer_owner(now)
             self._consider(now)
@@ -413,28 +419,33 @@ class Bootstrap:
         """This server and all at its places, by id; empty while something stands in the way."""
         if self._callers or any(self._gaps(now)):
             return []
-        members = self._members()
+        members = self._members(now)
         if fault := self._fault(members):
             if len(members) >= self._expect:
                 self._shared.note_once(WARNING, f"{fault}: no cluster is started")
             return []
         return members
 
-    def _members(self) -> list[Claim]:
-        ids = {place.member_id for place in self._places.values()}
+    def _members(self, now: float) -> list[Claim]:
+        ids = {place.member_id for place in self._places.values() if not self._is_passed(now, place)}
         others = [status.claim for member_id, status in self._heard.items() if member_id in ids]
         return sorted([self._shared.roster.own, *others], key=lambda member: member.id)
 
     def _gaps(self, now: float) -> Iterator[str]:
         """A line for each caller in doubt, each name without an address, and each address without a founder."""
-        yield from self._doubts
+        yield from filter(None, [self._objection, *self._doubts])
         for peer in self._peers:
             lookup = self._names.get(peer)
             if not lookup.addresses:
                 yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
+        are_enough = self._is_mark_free and len(self._members(now)) >= self._expect
         for address, place in self._others():
-            if gap := self._gap(now, place):
+            if (gap := self._gap(now, place)) and not (are_enough and self._is_passed(now, place)):
                 yield f"{_label(address, place)}: {gap}"
+
+    def _is_passed(self, now: float, place: _Place) -> bool:
+        was_asked = now - place.first_named_at >= 2 * self._config.join_timeout_s
+        return self._is_mark_free and was_asked and not self._answers(now, place)
 
     def _others(self) -> list[tuple[str, _Place]]:
         return [(address, one) for address, one in self._places.items() if one.member_id != self._shared.roster.own_id]
@@ -485,7 +496,7 @@ class Bootstrap:
         if self._gate:
             return [self._gate]
         if not self._planned:
-            return list(self._gaps(now)) or [*filter(None, [self._fault(self._members())])]
+            return list(self._gaps(now)) or [*filter(None, [self._fault(self._members(now))])]
         late = self._unconfirmed_names() if self._listens_until == inf else []
         return [
             f"{peer}: DNS does not confirm the name ({self._names.get(peer).error or 'no answer'})" for peer in late

@@ -274,10 +274,12 @@ class Swim:
         self._bootstrap.on_gate(now, cluster_id, why_not)
         return self._finish(now)
 
-    def mark_read(self, now: float, owner: list[str] | None) -> list[Effect]:
-        """The outcome of a ReadMark: the ids in a MarkOwner."""
+    def mark_read(
+        self, now: float, owner: list[str] | None, why_not: str = "", *, is_free: bool = False
+    ) -> list[Effect]:
+        """The outcome of a ReadMark: the fields of a MarkOwner."""
         now = self._wake(now)
-        self._bootstrap.on_mark(now, owner)
+        self._bootstrap.on_mark(now, owner, why_not, is_free=is_free)
         return self._finish(now)
 
     def observe_lag(self, lag_s: float) -> None:

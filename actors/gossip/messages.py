@@ -675,9 +675,15 @@ class ReadMark(Effect, frozen=True):
 
 @message("gossip.mark_owner")
 class MarkOwner(Struct, frozen=True):
-    """ids: of the cluster in the mark and of its servers; empty without a mark, None if it cannot be read."""
+    """ids: of the cluster in the mark and of its servers; empty without a mark, None if it cannot be read.
+
+    is_free: the mark is free, and the target lets only one cluster take it.
+    why_not: why this server must found no cluster on that target, whatever other founders have seen.
+    """
 
     ids: list[str] | None = None
+    is_free: bool = False
+    why_not: str = ""
 
 
 class Send(Effect, frozen=True):

@@ -7,7 +7,8 @@ Whether to recover at all only an operator can know (commands/recover.py). Rules
 2. The cluster id is another one. The servers that are not named may be alive after all, and a majority: under the old
    id they would go on with a different log. So they cannot meet. It is made of the old id and the new configuration,
    so that several survivors, recovered one by one with the same names, come to the same one; with other names they
-   come to different clusters, and never to one with two logs.
+   come to different clusters, and never to one with two logs. From level 5 on it keeps the second half of the
+   old id, so every later server of the cluster can tell where it comes from.
 3. The entry's term is above every term that anybody can have reached, and in the order of the last entries: of
    several survivors the one whose log is furthest is elected, as if there had been an election among them before.
 4. From level 3 on the configuration is marked as recovered, and the first leader begins a new epoch of the store
@@ -42,7 +43,10 @@ from transport.errors import QuorateError
 
 TERMS: Final = 1_000_000
 """More elections than any cluster holds between two recoveries."""
+LINEAGE_FROM_LEVEL: Final = 5
 _ID_BYTES: Final = 8
+_OWN_CHARS: Final = 8
+"""The first half of an id, which the names of backups show."""
 
 
 class RecoveryError(QuorateError):
@@ -86,13 +90,21 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
     # One survivor's log may hold a dispute, a seal or the end of the founders' restore that another's lacks.
     agreed = replace(new, dispute=None, seal="", restoring=False).encode()
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term
+    cluster_id = blake2b(loaded.cluster_id.encode() + agreed, digest_size=_ID_BYTES).hexdigest()
+    if new.level >= LINEAGE_FROM_LEVEL:
+        cluster_id = cluster_id[:_OWN_CHARS] + loaded.cluster_id[_OWN_CHARS:]
     return Recovery(
-        cluster_id=blake2b(loaded.cluster_id.encode() + agreed, digest_size=_ID_BYTES).hexdigest(),
+        cluster_id=cluster_id,
         term=(loaded.hard_state.term // TERMS + 1) * TERMS + last_term,
         entry=encode_configuration(new.encode()),
         configuration=new,
         lost=tuple(server for server in configuration.servers if new.get(server.id) is None),
     )
+
+
+def descends(cluster_id: str, term: int, other_id: str, other_term: int) -> bool:
+    """Whether two clusters have one origin, and the first has been through more recoveries."""
+    return cluster_id[_OWN_CHARS:] == other_id[_OWN_CHARS:] != "" and term // TERMS > other_term // TERMS
 
 
 def _configuration(loaded: RaftLoaded) -> Configuration:
@@ -149,6 +161,28 @@ class Standing(Struct, frozen=True):
     doubt: str = ""
     storage_error: str = ""
     disk_stuck_s: float = 0.0
+    restoring: bool = False
+    configuration_committed: bool = True
+    voters: tuple[str, ...] = ()
+    standbys: tuple[str, ...] = ()
+
+    @property
+    def has_data(self) -> bool:
+        """Whether its log may hold a client's write."""
+        return not (self.is_empty or self.restoring)
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether it has no vote, and no majority is known to have agreed to its place.
+
+        A leader that has just lost its majority still sends its log to a replacement.
+        """
+        return self.node not in self.voters and not self.configuration_committed
+
+    @property
+    def follows_recovery(self) -> bool:
+        """Whether it joins a recovered member by itself.  Release 0.4.0 does so only if it is empty."""
+        return self.is_empty or (self.level >= LINEAGE_FROM_LEVEL and (self.restoring or self.is_newcomer))
 
     @property
     def is_empty(self) -> bool:

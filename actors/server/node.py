@@ -485,7 +485,7 @@ class Node:
         before, self.is_starting = self.identity.cluster_id, True
         try:
             found_cluster = self._load_identity(self._file_key)
-            if self.identity.cluster_id != before:
+            if self.identity.cluster_id not in ("", before):
                 self._on_recovered(before, self.identity.cluster_id)
             await self._run(found_cluster)
         except BaseException as error:

@@ -4,7 +4,9 @@ A *survivor* asks all servers that it has heard of, and refuses if they give a r
 Then its actors stop, the recovery is written as by `recover` on a stopped server, and they start again.
 
 An *empty replacement* may have joined the old cluster's gossip, where no leader could add it.  It has no entry to lose,
-so it follows a member that has been recovered into the new cluster.
+so it follows a member that has been recovered into the new cluster.  If the backup target shows that its cluster is
+over, it begins anew, as at its first start.  So does a founder that has not restored.  A replacement that got a log
+from a leader without a majority follows a recovery too, and keeps a copy of its files.
 
 Other servers are asked as a client would: links carry nothing between two clusters.
 """
@@ -23,7 +25,8 @@ from msgspec import ValidationError, convert
 
 from actors.gossip.member import Status
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
-from storage.disk.recovery import move_empty_server, read_sound
+from storage.disk.data_dir import begin_anew
+from storage.disk.recovery import move_empty_server, read_sound, stamp_now
 from storage.disk.serf_db import KnownMember
 from transport.address import parse_address
 from transport.client.errors import ClientError
@@ -42,6 +45,8 @@ ASK_TIMEOUT_S: Final = 2.0
 ASKED_AT_ONCE: Final = 16
 FOLLOW_S: Final = 1.0
 """How often an empty server looks for a recovered member."""
+STRANDED_S: Final = 5.0
+"""How long it stays in a cluster that seems to be over: the others may be starting."""
 
 _log = logger("quorate.node")
 
@@ -51,6 +56,7 @@ class Host(Protocol):
 
     config: NodeConfig
     identity: Identity
+    _on_recovered: Callable[[str, str], None]
 
     def _key(self) -> ClusterKey | None: ...
 
@@ -67,6 +73,8 @@ class Survivor:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._tasks: set[asyncio.Task[None]] = set()
+        self._left = ""
+        """The cluster that this server has last left to begin anew."""
         self.is_recovering = False
         self.error = ""
         """Why the latest recovery has failed after it had begun."""
@@ -94,8 +102,8 @@ class Survivor:
         return {
             "own": own,
             "lost": [peer for peer in evidence.peers if peer.id != own.id],
-            "left_behind": sorted({one.node for one in others if not one.is_empty}),
-            "empty": sorted({one.node for one in others if one.is_empty}),
+            "left_behind": sorted({one.node for one in others if not one.follows_recovery}),
+            "empty": sorted({one.node for one in others if one.follows_recovery}),
         }
 
     async def recover(self, cluster_id: str, last_index: int) -> None:
@@ -151,14 +159,52 @@ class Survivor:
     # --- an empty replacement ---
 
     async def _follow(self) -> None:
+        loop = asyncio.get_running_loop()
+        hopeful_at = loop.time()
         while True:
             await asyncio.sleep(FOLLOW_S)
             with suppress(ClientError):  # The gateway is being restarted.
                 own = convert(await self._host._ask("status"), Standing)
-                if not own.is_empty:
-                    return
-                if own.cluster_id and not own.leader and (recovered := await self._find_recovered(own)):
+                is_lost = own.cluster_id and not (own.quorum or self.is_recovering)
+                if not (is_lost and self._host.identity.stranded):
+                    hopeful_at = loop.time()
+                if own.has_data and not own.is_newcomer:
+                    if own.node in (*own.voters, *own.standbys):
+                        return
+                elif is_lost and not own.leader and (recovered := await self._find_recovered(own)):
                     await self._move(own, recovered)
+                    hopeful_at = loop.time()
+                elif loop.time() - hopeful_at >= STRANDED_S and await self._may_begin_anew(own):
+                    await self._begin_anew(own)
+                    hopeful_at = loop.time()
+
+    async def _may_begin_anew(self, own: Standing) -> bool:
+        config, stranded = self._host.config, self._host.identity.stranded
+        if not (stranded and config.peers) or own.quarantine or (stranded == "free" and not config.bootstrap_expect):
+            return False
+        if stranded != "free" and own.cluster_id != self._left:
+            return True
+        # A survivor may be unable to reach the target.  This server would only join it again.
+        members = await self._host._ask("members")
+        heard = await self._ask_all({row["address"] for row in members if row["status"] == Status.ALIVE})
+        return not any(one is None or (one.cluster_id == own.cluster_id and one.has_data) for one in heard.values())
+
+    async def _begin_anew(self, own: Standing) -> None:
+        host = self._host
+        _log.warning("cluster %s has no leader, and does not hold the target: this server begins anew", own.cluster_id)
+        try:
+            await host._restart(partial(_empty, own))
+        except QuorateError as error:
+            _log.error("cannot begin anew: %s", error)
+            return
+        self._left = own.cluster_id
+        while True:
+            if host.identity.cluster_id:
+                break
+            await asyncio.sleep(FOLLOW_S / 10)
+        if host.identity.cluster_id != own.cluster_id:
+            host._on_recovered(own.cluster_id, host.identity.cluster_id)
+            self._audit("recover.follow", own.cluster_id, OK)
 
     async def _find_recovered(self, own: Standing) -> Standing | None:
         """A former member that serves another cluster under its old id.  To gossip it has failed, or left."""
@@ -172,8 +218,14 @@ class Survivor:
     async def _move(self, own: Standing, to: Standing) -> None:
         _log.warning("%s was recovered as cluster %s: this server has no data, and joins it", to.node, to.cluster_id)
         member = KnownMember(to.id, to.node, to.address, Status.FAILED, incarnation=0)
+
+        def move(path: Path) -> None:
+            if not own.is_empty:
+                _empty(own, path)
+            move_empty_server(path, to.cluster_id, member)
+
         try:
-            await self._host._restart(partial(move_empty_server, cluster_id=to.cluster_id, member=member))
+            await self._host._restart(move)
         except QuorateError as error:
             _log.error("cannot join the recovered cluster: %s", error)
         else:
@@ -206,6 +258,16 @@ def _ask(address: str, key: ClusterKey | None) -> tuple[bool, Standing | None]:
             return True, convert(client.call("status"), Standing)
     except (ClientError, ValidationError):
         return True, None
+
+
+def _empty(own: Standing, path: Path) -> None:
+    stopped = read_sound(path)
+    raft = stopped.raft
+    if raft.anchor_index + len(raft.entries) > own.last_index or raft.hard_state.term > own.term:
+        raise RecoveryError("its cluster has gone on meanwhile; nothing was changed")
+    if own.has_data:
+        _log.warning("the log that this server was sent is kept in %s", stopped.back_up(stamp_now()))
+    begin_anew(path)
 
 
 def _write_recovery(own: Standing, path: Path) -> Path:

@@ -176,7 +176,7 @@ class Wiring:
                 is_gated=bool(config.backup_to),
                 bind=config.bind,
                 has_key=config.key_file is not None,
-                may_end=lambda: identity.is_sealed or identity.is_ending,
+                may_end=lambda: identity.is_sealed or identity.is_ending or bool(identity.stranded),
                 cluster_name=config.cluster_name,
             ),
         )

@@ -7,6 +7,7 @@ raft.db is made first and serf.db last, each under its name only when it is whol
 - raft.db alone with content: refused. serf.db is lost, and with it the identity under which raft.db's votes were given.
 - serf.db alone: refused once the server belonged to a cluster. A server that forgot its votes and entries can make the
   cluster lose acknowledged writes. Before that there was nothing to forget.
+- The file `begin-anew`: replacing both by those of a new server was interrupted, and is done again.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_db import RaftDb
 from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import SerfDb, SerfState
-from storage.disk.sqlite_file import can_give_back, rewrite
+from storage.disk.sqlite_file import can_give_back, companions, rewrite
 from storage.errors import CorruptFile, DataDirError, InUseError, OtherAppError, StorageError
 from transport.system.disk import lock_file, sync, unlock_file
 from transport.system.forks import cover, tell_forks
@@ -123,6 +124,8 @@ def _holder_and_advice(lock: int) -> str:
 
 ID_BYTES = 8
 """The length of a server's id, which is random. It is short because most messages of gossip have several."""
+
+_ANEW_FILE: Final = "begin-anew"
 
 _WRITABLE_BY_NOBODY = frozenset({EROFS, ENOSPC, EDQUOT})
 """The disk takes no write from any user."""
@@ -263,7 +266,9 @@ class DataDir:
 
     def _make_files(self) -> None:
         raft, serf = self.path / RAFT_DB, self.path / SERF_DB
-        if not serf.exists():
+        if (self.path / _ANEW_FILE).exists():
+            begin_anew(self.path)
+        elif not serf.exists():
             if not raft.exists():
                 RaftDb.create(raft, secrets.token_hex(ID_BYTES))
             opened = self.open_raft()
@@ -291,6 +296,23 @@ class DataDir:
             if not can_give_back(path):
                 self.close_files()
                 rewrite(path)
+
+
+def begin_anew(path: Path) -> None:
+    """Replace the closed files by empty ones, under a new id: the old one may have voted. Raises StorageError."""
+    try:
+        (path / _ANEW_FILE).touch()
+        sync(path)
+        for file in (path / RAFT_DB, path / SERF_DB):
+            for part in (file, *companions(file)):
+                part.unlink(missing_ok=True)
+        server_id = secrets.token_hex(ID_BYTES)
+        RaftDb.create(path / RAFT_DB, server_id)
+        SerfDb.create(path / SERF_DB, server_id)
+        (path / _ANEW_FILE).unlink()
+        sync(path)
+    except OSError as error:
+        raise DataDirError(f"cannot write to data directory {path}: {error.strerror or error}") from error
 
 
 def close_db(db: RaftDb | SerfDb | None) -> None:

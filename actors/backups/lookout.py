@@ -1,0 +1,87 @@
+"""What one server has seen of the mark, kept across its restarts.
+
+An application that crashes for want of its data ends its server before the mark is free.  So the times that several
+processes have watched one version add up.  The time between them does not count: the target may have been away.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from actors.backups.mark import NAME, Claimant, Mark, Watch, are_apart
+from transport.util.text import escaped
+
+FILE_NAME: Final = "watched"
+KEPT_SHARE: Final = 0.9
+"""A new process watches the rest of the time itself, since the owner may have started with it."""
+
+
+class _Seen(Struct, frozen=True):
+    """living: the DNS names of another deployment, which has written the mark while this server watched."""
+
+    place: str
+    version: str | None = None
+    unchanged_s: float = 0.0
+    living: tuple[str, ...] = ()
+
+
+class Lookout(Watch):
+    """A watch with a file in the data directory.  If that file is lost, the watch begins anew."""
+
+    def __init__(self, stale_s: float, data_dir: Path, place: str) -> None:
+        super().__init__(stale_s)
+        self._path, self._place = data_dir / FILE_NAME, place
+        self._kept = self._load() or _Seen(place)
+        self._living = self._kept.living
+        self._is_first = True
+
+    def see(self, me: Claimant, found: Mark | None, version: str | None, asked_at: float, answered_at: float) -> bool:
+        """Record a read; returns whether the mark is stale."""
+        if found is None or not are_apart(me, found):
+            self._living = ()
+        elif version != self._version and not self._is_first:
+            self._living = found.peers
+        self.is_stale(version, asked_at, answered_at)
+        if self._is_first and me.is_empty and version and version == self._kept.version:
+            self._since -= self._kept.unchanged_s
+        self._is_first = False
+        if me.is_empty:
+            self._keep()
+        return self.unchanged_s >= self._stale_s
+
+    def why_not_found(self, me: Claimant, found: Mark | None) -> str:
+        """Why founders must leave even a free mark alone, or ""."""
+        if found is None or found.cluster_name or {*self._living}.isdisjoint(found.peers):
+            return ""
+        return (
+            f"the backups at {self._place} are of a cluster that has run under {escaped(found.peers[0][:253])} while "
+            f"this server waited under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
+            f"cluster for good and remove {NAME} there"
+        )
+
+    def failed(self) -> None:
+        """Begin the count anew, also for the next process."""
+        super().failed()
+        if self._kept.unchanged_s:
+            self._keep()
+
+    def _load(self) -> _Seen | None:
+        with suppress(OSError, ValueError):
+            seen = msgspec.json.decode(self._path.read_bytes(), type=_Seen)
+            return seen if seen.place == self._place else None
+        return None
+
+    def _keep(self) -> None:
+        unchanged_s = min(self.unchanged_s, KEPT_SHARE * self._stale_s) if self._version else 0.0
+        seen = _Seen(self._place, self._version if unchanged_s else None, unchanged_s, self._living)
+        if seen != self._kept:
+            self._kept, draft = seen, self._path.with_suffix(".new")
+            with suppress(OSError):
+                draft.touch(0o600)
+                draft.write_bytes(msgspec.json.encode(seen))
+                draft.replace(self._path)

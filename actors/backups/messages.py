@@ -113,3 +113,11 @@ class Mistrust(Struct, frozen=True):
     """The target may not be as this cluster has left it. Shipping needs the mark and a new base."""
 
     why: str
+
+
+@message("shipper.is_outrun", retry=False)
+class IsOutrun(Struct, frozen=True):
+    """Ask whether the target has writes that this server's Raft log lacks. The answer is a Json, false if unknown."""
+
+    last_term: int
+    last_index: int

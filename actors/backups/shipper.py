@@ -13,7 +13,7 @@ from typing import Final
 
 from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
 from actors.backups.mark_messages import Hold, Permit
-from actors.backups.messages import Based, Mistrust, ShipTail, Tail, TailRequest
+from actors.backups.messages import Based, IsOutrun, Mistrust, ShipTail, Tail, TailRequest
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
 from actors.config import NodeConfig
@@ -27,6 +27,7 @@ from storage.backup.segments import FOLDER, LogError, Segment, part_name, parts_
 from storage.backup.target import LostRaceError, Target, TargetError, in_thread
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
+from transport.wire import Json
 
 CUT_EVERY_S: Final = 1.0
 """Frames are at most this long whatever --ship-every is, so a restore can go to any second."""
@@ -109,6 +110,15 @@ class ShipperActor(Actor):
         self._core.hurry()
         self._step_is_due.set()
         return await answer
+
+    @handles(IsOutrun)
+    async def _on_is_outrun(self, msg: IsOutrun, sender: Sender) -> Json:
+        try:
+            end = await self._find(self._core.tail(self.context.boot_now()).number, None)
+            await self._cut()
+        except (BackupError, QuorateError, AskError):
+            return Json(False)
+        return Json(self._core.is_outrun(end, msg.last_term, msg.last_index))
 
     # --- the store's side ---
 

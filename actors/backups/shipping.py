@@ -72,12 +72,13 @@ class End(NamedTuple):
     term: int = 0
     revision: int = -1
     awaits_base: int = 0
+    index: int = 0
 
     @classmethod
     def of(cls, last: Segment) -> End:
         """The end of a log with this last segment."""
         revision = last.frames[-1].revision if last.frames else -1
-        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base)
+        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index)
 
 
 class _Waiting(NamedTuple):
@@ -234,7 +235,10 @@ class Shipping:
             if end.revision >= self._wanted:
                 return None
             if frames := self.backlog.following(end.revision):
-                self._sending = Segment(end.number + 1, server.cluster_id, server.term, frames, self._awaits_base)
+                index = server.applied_index if server.leads and frames[-1].revision == server.revision else 0
+                self._sending = Segment(
+                    end.number + 1, server.cluster_id, server.term, frames, self._awaits_base, index
+                )
                 return self._sending
             if not self._has_recalled:
                 return Recall(end.revision)
@@ -298,6 +302,14 @@ class Shipping:
         self.retry_at, self._pause_s = now + self._pause_s, min(2 * self._pause_s, RETRY_MAX_S)
 
     # --- how it stands ---
+
+    def is_outrun(self, end: End, last_term: int, last_index: int) -> bool:
+        """Whether the target has all that is committed in a Raft log with this last entry, and more."""
+        server = self.server
+        if end.cluster_id != server.cluster_id or end.awaits_base > self._base or end.revision <= server.revision:
+            return False
+        # The changes may be among the entries that this server has not applied.
+        return server.applied_index == last_index or (end.index > 0 and (last_term, last_index) < (end.term, end.index))
 
     def has_shipped(self, revision: int) -> bool:
         """Whether the log has got to a revision."""

@@ -501,6 +501,7 @@ class RaftActor(Actor):
             revision=keys.revision,
             frames=self._tap.cut(keys, msg.after),
             at=time.time(),
+            applied_index=self._applier.applied,
         )
         return Json(cut)
 

@@ -23,8 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import ValidationError, convert
 
+from actors.backups.messages import IsOutrun
 from actors.gossip.member import Status
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
+from actors.runtime.actor import AskError
 from storage.disk.data_dir import begin_anew
 from storage.disk.recovery import move_empty_server, read_sound, stamp_now
 from storage.disk.serf_db import KnownMember
@@ -39,6 +41,7 @@ from transport.telemetry.logs import logger
 if TYPE_CHECKING:
     from actors.config import NodeConfig
     from actors.identity import Identity
+    from actors.runtime.system import System
     from transport.keys import ClusterKey
 
 ASK_TIMEOUT_S: Final = 2.0
@@ -56,6 +59,7 @@ class Host(Protocol):
 
     config: NodeConfig
     identity: Identity
+    system: System
     _on_recovered: Callable[[str, str], None]
 
     def _key(self) -> ClusterKey | None: ...
@@ -136,9 +140,21 @@ class Survivor:
             answers={address: one for address, one in heard.items() if one is not None and one.id != own.id},
             silent={address for address, one in heard.items() if one is None},
         )
-        if why := why_not_recover(evidence):
+        if why := why_not_recover(evidence) or await self._why_target_is_better(own):
             raise RecoveryError(f"{own.node} is not recovered: {why}")
         return evidence
+
+    async def _why_target_is_better(self, own: Standing) -> str:
+        """A recovery would drop shipped writes.  A target that does not answer holds no recovery back."""
+        shipper = self._host.system.ref("shipper", owner="node")
+        question = IsOutrun(own.last_term or 0, own.last_index)
+        with suppress(AskError):
+            if self._host.config.backup_to and (await shipper.ask(question, timeout_s=ASK_TIMEOUT_S)).value:
+                return (
+                    "the backup target has later writes than this server. Stop it, keep its data directory, and start "
+                    "the servers on empty ones: they restore those writes. To give them up, run `recover --data-dir`"
+                )
+        return ""
 
     async def _recover(self, own: Standing) -> None:
         outcome = UNKNOWN

@@ -73,6 +73,8 @@ class Segment(msgspec.Struct, array_like=True, frozen=True):
     frames: list[Frame]
     awaits_base: int = 0
     """For the next leader: a break needs a base with at least this `log_from`. 0 if none does."""
+    index: int = 0
+    """An entry of this term in Raft's log, up to which all changes are shipped. 0 if that is not known."""
 
     def encode(self) -> bytes:
         """The content of its object."""

@@ -46,6 +46,7 @@ class Cut(Struct, frozen=True):
     at: float = 0.0
     revision: int = 0
     frames: list[Frame] = []
+    applied_index: int = 0
 
 
 class Tap:

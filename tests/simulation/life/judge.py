@@ -16,6 +16,7 @@ from attrs import frozen
 
 from actors.backups import mark
 from actors.raft.recovery import TERMS
+from actors.server.survivor import ASK_TIMEOUT_S
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.replay import replayed
 from storage.backup.segments import segments_in
@@ -121,6 +122,12 @@ class Judge:
             for segment in segments_in(name.removeprefix("log/"), data):
                 if not segment.awaits_base:
                     self._shipped.update(key.decode() for frame in segment.frames for key in frame.changes)
+
+    def recovers(self, process):
+        """A survivor that cannot ask the bucket may be behind it.  The operator has chosen that data."""
+        if self._world.now - process.troubled_at < 2 * ASK_TIMEOUT_S:
+            self._world.count("a survivor is recovered while the bucket fails")
+            self._shipped.clear()
 
     def loses_disk(self, host):
         """A server that has ended with exit code 0 promises that nothing depends on its disk."""

@@ -10,6 +10,8 @@ from math import inf
 
 from attrs import frozen
 
+from actors.raft.recovery import RecoveryError
+
 REPLICAS = 3
 GRACE_S = 10.0
 RESTART_S = 1.0
@@ -182,9 +184,22 @@ class Service:
         return 2 * len(left) <= len(voters)
 
     async def _recover(self, process):
-        if "`recover --address" in str(await process.ask("health")) and (plan := await process.ask("recover.plan")):
+        if "`recover --address" not in str(await process.ask("health")):
+            return
+        plan = await process.call(_plan_recovery, timeout_s=10.0)
+        if isinstance(plan, dict):
             self.world.count("the operator runs recover")
-            own = plan["own"]
-            await process.ask("recover.begin", cluster_id=own["cluster_id"], last_index=own["last_index"])
+            await process.ask("recover.begin", cluster_id=plan["own"].cluster_id, last_index=plan["own"].last_index)
+            self.world.judge.recovers(process)
             # The command names the servers that keep the old log, and have to start with empty disks.
             await self.retire([host for host in self.replicas if host.name in plan["left_behind"]])
+        elif "the backup target has later writes" in str(plan):
+            self.world.count("the operator replaces a survivor that is behind the target")
+            await self.retire([process.host])
+
+
+async def _plan_recovery(node):
+    try:
+        return await node.survivor.examine()
+    except RecoveryError as refusal:
+        return refusal

@@ -32,13 +32,11 @@ def test_a_seed_repeats_itself():
     assert run_seed(2, scenario="life") == run_seed(2, scenario="life")
 
 
-@known_fault
 @pytest.mark.slow
 def test_replicas_come_back_although_their_application_crashes_during_the_wait():
     live(faults.all_are_lost, faults.all_are_lost, needs_first_call=True)
 
 
-@known_fault
 @pytest.mark.slow
 def test_empty_replicas_begin_anew_when_the_survivor_that_they_met_is_lost():
     live(faults.a_majority_is_lost, faults.the_leader_is_lost, step=3)
@@ -50,7 +48,6 @@ def test_founders_wait_for_a_survivor_that_reaches_only_the_bucket():
     live(faults.a_survivor_is_hidden, faults.dns_keeps_a_dead_address, step=1000)
 
 
-@known_fault
 @pytest.mark.slow
 def test_founders_pass_a_dead_address():
     live(faults.dns_keeps_a_dead_address, faults.all_stop_and_are_replaced)
@@ -61,7 +58,6 @@ def test_a_cluster_that_restarts_while_the_bucket_is_away_serves():
     live(faults.the_bucket_is_away, faults.all_stop_and_return)
 
 
-@known_fault
 @pytest.mark.slow
 def test_backups_go_on_when_a_rollout_follows_a_recovery():
     live(faults.a_majority_is_lost, faults.a_rollout, step=3)
@@ -74,7 +70,6 @@ def test_old_hosts_that_return_leave_one_cluster(silence):
     live(silence, faults.dns_keeps_a_dead_address, step=1000)
 
 
-@known_fault
 @pytest.mark.slow
 def test_staging_does_not_take_over_while_production_restarts():
     live(faults.staging_copies_the_settings, faults.all_stop_and_return)

@@ -8,8 +8,12 @@ from contextlib import nullcontext
 from unittest.mock import patch
 
 from actors.backups.final import FinalActor
+from actors.backups.lookout import Lookout
 from actors.backups.mark_actor import MarkActor
+from actors.gossip.bootstrap import Bootstrap
+from actors.raft.recovery import Standing
 from actors.server.stopping import Stopping
+from actors.server.survivor import Survivor
 from storage.backup.target import Target
 from tests.simulation.mutations.table import Patch, Table
 
@@ -48,3 +52,45 @@ def a_successor_creates_no_segment() -> Patch:
 def small_transfers_wait_for_minutes() -> Patch:
     """a backup of a few bytes gets the time of a large one"""
     return patch.object(Target, "transfer_of", return_value=nullcontext())
+
+
+@_fails("replicas_come_back_although_their_application_crashes_during_the_wait")
+def each_process_watches_anew() -> Patch:
+    """a founder forgets at a restart for how long it has watched the mark"""
+    return patch.object(Lookout, "_load", return_value=None)
+
+
+@_fails("a_founder_that_loses_the_others_before_the_restore_begins_anew", "test_founders.py")
+def nobody_begins_anew() -> Patch:
+    """a server without data stays in a cluster that is over"""
+    return patch.object(Survivor, "_may_begin_anew", return_value=False)
+
+
+@_fails("founders_pass_a_dead_address")
+def founders_wait_for_a_dead_address() -> Patch:
+    """a silent address holds founders back although the mark is free"""
+    return patch.object(Bootstrap, "_is_passed", return_value=False)
+
+
+@_fails("founders_wait_while_a_hidden_survivor_lives", "test_founders.py")
+def a_survivor_shows_no_life() -> Patch:
+    """only a leader changes the mark"""
+    return patch.object(MarkActor, "_show_life", return_value=None)
+
+
+@_fails("a_cluster_that_was_recovered_twice_takes_the_mark_without_any_of_its_servers", "test_founders.py")
+def an_heir_needs_a_common_server() -> Patch:
+    """a recovered cluster's id does not count at the mark"""
+    return patch("actors.backups.mark.descends", return_value=False)
+
+
+@_fails("a_replacement_that_got_a_log_without_a_majority_follows_the_recovery", "test_founders.py")
+def any_log_makes_a_survivor() -> Patch:
+    """a replacement that no majority has added stays behind at a recovery"""
+    return patch.object(Standing, "is_newcomer", False)
+
+
+@_fails("staging_remembers_production_across_restarts_and_says_how_to_take_over", "test_founders.py")
+def staging_takes_a_free_mark() -> Patch:
+    """founders take over from a cluster that they have watched under another DNS name"""
+    return patch.object(Lookout, "why_not_found", return_value="")

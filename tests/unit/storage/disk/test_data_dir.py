@@ -256,3 +256,16 @@ class TestUnusableDirectories:
 
         with pytest.raises(StorageError, match=r"raft\.db"):
             DataDir.open(tmp_path)
+
+
+def test_a_new_beginning_that_was_interrupted_is_finished_under_a_new_id(tmp_path):
+    data_dir = DataDir.open(tmp_path)
+    before = data_dir.identify("s1").id
+    data_dir.close()
+    (tmp_path / "begin-anew").touch()
+    (tmp_path / "raft.db").unlink()
+    data_dir = DataDir.open(tmp_path)
+    after = data_dir.identify("s1").id
+    data_dir.close()
+    assert after != before
+    assert not (tmp_path / "begin-anew").exists()

@@ -1,0 +1,158 @@
+"""When founders go ahead after a second failure, and when they must not."""
+
+import asyncio
+
+import pytest
+
+from actors.backups.mark import NAME, decode
+from actors.backups.mark_actor import MarkActor
+from tests.simulation.life.bucket import Fate
+from tests.simulation.life.service import cluster_of, has_data, is_ready, until
+from tests.simulation.life.story import story
+
+pytestmark = pytest.mark.slow
+
+BEYOND_STALE_S = 30.0
+
+
+def start(world, count=3, service="app0", **settings):
+    return [world.add_host(service, bootstrap_expect=3, **settings).start() for _ in range(count)]
+
+
+def lose(world, servers):
+    for server in servers:
+        server.host.switch_off()
+        server.host.listed_until = world.now
+
+
+async def serve(world, **settings):
+    await world.found(**settings)
+    assert await world.is_shipped_after(3)
+    return sorted(world.servers, key=lambda server: server is not world.leader)
+
+
+async def come_back(world, servers):
+    world.servers = servers
+    await world.write("afterwards")
+    for _ in range(40):
+        if await world.is_shipped_after(1) and all([await is_ready(server.host) for server in servers]):
+            return
+    pytest.fail("the servers are not all ready, or the target lacks a write")
+
+
+async def stay_out(servers):
+    assert not await until(lambda: any(cluster_of(server.host) for server in servers), BEYOND_STALE_S)
+
+
+async def recover(server):
+    before = cluster_of(server.host)
+    for _ in range(30):
+        await asyncio.sleep(1)
+        if plan := await server.ask("recover.plan"):
+            await server.ask("recover.begin", cluster_id=before, last_index=plan["own"]["last_index"])
+            break
+    assert await until(lambda: cluster_of(server.host) != before, 10)
+
+
+@story
+async def test_founders_wait_while_a_hidden_survivor_lives(world):
+    *lost, survivor = await serve(world)
+    survivor.host.island = 1
+    lose(world, lost)
+    new = start(world)
+    await stay_out(new)
+    survivor.host.switch_off()
+    await come_back(world, new)
+
+
+@story
+async def test_founders_pass_no_address_at_a_target_that_was_not_probed(world):
+    world.patch(MarkActor, "_probe", lambda _: asyncio.sleep(0))
+    await serve(world)
+    world.lose_all()
+    await stay_out(start(world))
+
+
+@story
+async def test_founders_pass_an_address_that_a_neighbour_has_taken(world):
+    lose(world, await serve(world, cluster_name="shop"))
+    neighbour = world.add_host("app0", peers=(), backup_to="", cluster_name="blog").start()
+    await come_back(world, start(world, cluster_name="shop"))
+    assert cluster_of(neighbour.host) != cluster_of(world.leader.host)
+
+
+@story
+async def test_a_founder_that_loses_the_others_before_the_restore_begins_anew(world):
+    lose(world, await serve(world))
+    restore = MarkActor._restore
+    world.patch(MarkActor, "_restore", lambda _: asyncio.sleep(1))
+    last, *lost = world.servers = start(world)
+    assert await until(lambda: world.leader and has_data(last.host), 60)
+    await asyncio.sleep(2)
+    lose(world, lost)
+    await asyncio.sleep(5)
+    world.patch(MarkActor, "_restore", restore)
+    await come_back(world, [last, *start(world, 2)])
+
+
+@story
+async def test_a_replacement_that_got_a_log_without_a_majority_follows_the_recovery(world):
+    leader, *lost = await serve(world)
+    lose(world, lost)
+    (new,) = start(world, 1)
+    assert await until(lambda: has_data(new.host), 5)
+    await recover(leader)
+    await come_back(world, [leader, new])
+    assert any(new.host.config.data_dir.glob("before-recovery-*"))
+
+
+@story
+async def test_a_cluster_that_was_recovered_twice_takes_the_mark_without_any_of_its_servers(world):
+    *lost, survivor = await serve(world)
+    world.bucket.outage = Fate.REFUSED
+    for _ in range(2):
+        lose(world, lost)
+        await recover(survivor)
+        servers = [survivor, *start(world, 2)]
+        await asyncio.sleep(20)
+        *lost, survivor = servers
+    named = decode((await world.bucket.sound_target().read(NAME)).data, "it").servers
+    assert not any(server.node.identity.id in named for server in servers)
+    world.bucket.outage = None
+    await come_back(world, servers)
+
+
+@story
+async def test_an_empty_replica_that_has_missed_the_recovered_survivor_joins_its_cluster(world):
+    *lost, survivor = await serve(world)
+    lose(world, lost)
+    (late,) = start(world, 1)
+    assert await until(lambda: cluster_of(late.host), 10)
+    late.host.island = 1
+    await recover(survivor)
+    new = start(world, 2)
+    await come_back(world, [survivor, *new])
+    lose(world, [survivor])
+    late.host.island = 0
+    await come_back(world, [late, *new])
+
+
+@story
+async def test_staging_remembers_production_across_restarts_and_says_how_to_take_over(world):
+    production = await serve(world)
+    witness, *others = start(world, service="staging")
+    await asyncio.sleep(6)
+    lose(world, [*production, *others])
+    witness.kill()
+    staging = [witness.host.start(), *start(world, 2, "staging")]
+    await stay_out(staging)
+    assert f"stop that cluster for good and remove {NAME}" in str(await staging[0].ask("health"))
+    await world.bucket.sound_target().delete(NAME)
+    await come_back(world, staging)
+
+
+@story
+async def test_replicas_return_from_zero_under_a_new_dns_name(world):
+    lose(world, await serve(world))
+    await asyncio.sleep(1)
+    await come_back(world, start(world, service="moved"))

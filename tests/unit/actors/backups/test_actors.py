@@ -122,7 +122,7 @@ class Played(Actor):
     @handles(RaftStatusRequest)
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
         server = self._server
-        status = {"established": True, "term": 1, "level": LEVEL, "peers": [{"id": "me"}], "doubt": ""}
+        status = {"established": True, "quorum": True, "term": 1, "level": LEVEL, "peers": [{"id": "me"}], "doubt": ""}
         indexes = {"applied_index": server.index, "configuration_index": server.configuration_index}
         return Json(status | indexes | {"restoring": False, "sealed": bool(server.seal)})
 

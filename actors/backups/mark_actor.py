@@ -311,8 +311,8 @@ class MarkActor(Actor):
             if self._fences is None:
                 with suppress(TargetError):  # the next renewal tries again
                     await self._probe()
-                if self._fences and not mark.fences:
-                    self._held_at = -inf  # founders need the outcome, should this cluster be lost soon
+            if self._fences and not mark.fences:
+                self._held_at = -inf  # founders need the outcome, should this cluster be lost soon
 
     async def _probe(self) -> None:
         """Put the mark again as it is, under conditions that do not hold.  That needs no other object or right."""

@@ -42,7 +42,6 @@ def test_empty_replicas_begin_anew_when_the_survivor_that_they_met_is_lost():
     live(faults.a_majority_is_lost, faults.the_leader_is_lost, step=3)
 
 
-@known_fault
 @pytest.mark.slow
 def test_founders_wait_for_a_survivor_that_reaches_only_the_bucket():
     live(faults.a_survivor_is_hidden, faults.dns_keeps_a_dead_address, step=1000)
@@ -121,3 +120,20 @@ def test_a_leader_that_thaws_after_its_next_segment_was_merged_spoils_nothing():
         leader.resume()
 
     live(the_leader_freezes_for_long, faults.all_are_lost, step=10_000)
+
+
+@pytest.mark.slow
+def test_a_survivor_that_is_behind_the_target_is_not_recovered():
+    async def a_follower_falls_behind_and_survives(life):
+        survivor, other, leader = sorted(life.app.replicas, key=leads)
+        # It has this entry, but does not hear that it is committed.
+        assert await life.judge.write(leader.process, 1.0)
+        survivor.island = 1
+        assert await life.judge.write(leader.process, 1.0)
+        await asyncio.sleep(2.0)
+        life.app.destroy(other)
+        life.app.destroy(leader)
+        life.app.fill()
+        survivor.island = 0
+
+    live(a_follower_falls_behind_and_survives, faults.dns_keeps_a_dead_address)

@@ -94,3 +94,9 @@ def any_log_makes_a_survivor() -> Patch:
 def staging_takes_a_free_mark() -> Patch:
     """founders take over from a cluster that they have watched under another DNS name"""
     return patch.object(Lookout, "why_not_found", return_value="")
+
+
+@_fails("a_survivor_that_is_behind_the_target_is_not_recovered")
+def recover_ignores_the_target() -> Patch:
+    """a survivor is recovered although it lacks shipped writes"""
+    return patch("actors.backups.shipping.Shipping.is_outrun", return_value=False)

@@ -36,7 +36,7 @@ from actors.backups.mark import (
     recorded,
     released,
 )
-from actors.backups.mark_messages import Hold, News, NewsRequest, Permit, Record, Release
+from actors.backups.mark_messages import Hold, News, NewsRequest, Outlook, OutlookRequest, Permit, Record, Release
 from actors.backups.messages import Mistrust, Tail
 from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
@@ -109,6 +109,7 @@ class MarkActor(Actor):
         self._held_at = -inf
         self._restoring: asyncio.Task[None] | None = None
         self._mark_trouble = self._restore_trouble = ""
+        self._cannot_restore = False
         self._news = News()
         self._news_until = inf
         """When the trouble in it is out of date."""
@@ -154,6 +155,28 @@ class MarkActor(Actor):
             self._news, self._news_until = News(why_not), self.context.now() + self._stale_s / 2
         return MarkOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
 
+    @handles(OutlookRequest)
+    async def on_outlook_request(self, msg: OutlookRequest, sender: Sender) -> Outlook:
+        """Try a founder's claim as if the mark were free.  Nothing is written."""
+        me, place = self._claimant("", 0, (), is_empty=True), str(self._target)
+        try:
+            stored = await self._target.read(NAME)
+            found = decode(stored.data, place) if stored else None
+            backups = backups_in(await self._target.entries())
+            self._target.check_key()
+            former = claim(me, found, backups, place, is_stale=True).served
+            raft = await self._raft_status()
+        except (TargetError, AskError):
+            return Outlook()
+        except (MarkRefusedError, BackupError):
+            return Outlook(is_refused=True)
+        if self._watch.why_not_found(me, found) or self._news.cannot_restore:
+            return Outlook(is_refused=True)
+        if former and former == self._identity.cluster_id:
+            return Outlook(is_returning=raft["restoring"] and bool(backups))
+        version = stored.version if stored and found and not (found.restoring or found.released) else None
+        return Outlook(is_returning=bool(former or backups) and not raft["serves"], owner_version=version)
+
     @handles(Hold)
     async def on_hold(self, msg: Hold, sender: Sender) -> Permit:
         """Renew the mark, with the number of one more backup."""
@@ -185,7 +208,7 @@ class MarkActor(Actor):
     def on_news(self, msg: News, sender: Sender) -> None:
         """Take the leader's news."""
         restored = escaped(msg.restored) or self._news.restored
-        self._note(News(escaped(msg.trouble), restored, msg.is_whole, escaped(msg.warning)))
+        self._note(News(escaped(msg.trouble), restored, msg.is_whole, escaped(msg.warning), msg.cannot_restore))
         self._news_until = self.context.now() + self._stale_s
 
     @handles(Tail)
@@ -358,6 +381,7 @@ class MarkActor(Actor):
             return  # the next look begins again, if this server still leads
         except (MarkRefusedError, BackupError) as error:
             self._restore_trouble = str(error)
+            self._cannot_restore = not isinstance(error, TargetError | MustWaitError)
             # Another download of a large, damaged backup is dear.
             await asyncio.sleep(self._renew_s if isinstance(error, TargetError) else self._stale_s / 2)
 
@@ -382,13 +406,14 @@ class MarkActor(Actor):
                 "If-Match and If-None-Match"
             )
         self._note(replace(restored or before, trouble=self._mark_trouble or self._restore_trouble, warning=warning))
+        self._news = replace(self._news, cannot_restore=self._cannot_restore and bool(self._restore_trouble))
         self._news_until = inf
         if self._news != before or self._news.trouble or warning:
             self._tells_until = self.context.now() + self._stale_s  # a founder may join late
         if self.context.now() < self._tells_until:
             for peer in raft["peers"]:
                 if peer["id"] != self._identity.id:
-                    news = self._news if peer["id"] in self._founders else News(self._news.trouble, warning=warning)
+                    news = self._news if peer["id"] in self._founders else replace(self._news, restored="")
                     self.context.ref(self.context.name, peer["address"]).tell(news)
 
     def _note(self, news: News) -> None:

@@ -46,6 +46,25 @@ class Permit(Struct, frozen=True):
     is_refused: bool = False
 
 
+@message("mark.outlook_request", retry=False)
+class OutlookRequest(Struct, frozen=True):
+    """Will this server get its data from the target without a person?  Answered with `Outlook`."""
+
+
+@message("mark.outlook", retry=False)
+class Outlook(Struct, frozen=True):
+    """Neither flag is set at a first start, after the restore, or if the target fails.
+
+    is_returning: the server waits for the mark, for other founders or for the restore.
+    is_refused: the target needs a person.
+    owner_version: the mark's, if it is of another cluster that has served.  It changes while that one lives.
+    """
+
+    is_returning: bool = False
+    is_refused: bool = False
+    owner_version: str | None = None
+
+
 @message("mark.news_request", retry=False)
 class NewsRequest(Struct, frozen=True):
     """For `status` and `health`.  Answered with `News`."""
@@ -59,9 +78,11 @@ class News(Struct, frozen=True):
     restored: which backup the founders have restored, if this process has seen that.
     is_whole: whether that restore is known to have lost nothing.
     warning: what does not hold at this target, although backups go on.
+    cannot_restore: the restore has failed for a reason that needs a person.
     """
 
     trouble: str = ""
     restored: str = ""
     is_whole: bool = False
     warning: str = ""
+    cannot_restore: bool = False

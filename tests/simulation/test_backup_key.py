@@ -211,3 +211,20 @@ async def test_names_hide_the_digest_and_an_idle_store_is_still_skipped(world):
     await asyncio.sleep(10)
     plain, encrypted = backups_in(await world.bucket.sound_target().entries())[count - 1 :]
     assert plain.digest != encrypted.digest
+
+
+@pytest.mark.slow
+@story
+async def test_damaged_segments_bring_a_base_wherever_the_damage_is(world):
+    key = new_key(world, "key")
+    await world.found(1, backup_key=key, backup_every=86_400)
+    for offset in (0, 20, 40, -1):  # in the format's name, the fingerprint, the name's digest and the content
+        for number in range(3):
+            await world.write(f"{offset}/{number}")
+            await asyncio.sleep(2)
+        name = sorted(name for name in world.bucket.objects if name.startswith(FOLDER))[-2]
+        data = bytearray(world.bucket.objects[name])
+        data[offset] = ord("1" if data[offset] == ord("0") else "0")
+        world.bucket.objects[name] = bytes(data)
+        await asyncio.sleep(65)
+        assert await restored(world, key) == world.written

@@ -42,25 +42,25 @@ class Lookout(Watch):
 
     def see(self, me: Claimant, found: Mark | None, version: str | None, asked_at: float, answered_at: float) -> bool:
         """Record a read; returns whether the mark is stale."""
-        if found is None or not are_apart(me, found):
+        if found is None or me.cluster_id in filter(None, (found.cluster_id, found.served)) or not are_apart(me, found):
             self._living = ()
-        elif version != self._version and not self._is_first:
+        elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
             self._living = found.peers
         self.is_stale(version, asked_at, answered_at)
         if self._is_first and me.is_empty and version and version == self._kept.version:
             self._since -= self._kept.unchanged_s
         self._is_first = False
-        if me.is_empty:
+        if me.is_empty or self._living != self._kept.living:
             self._keep()
         return self.unchanged_s >= self._stale_s
 
     def why_not_found(self, me: Claimant, found: Mark | None) -> str:
-        """Why founders must leave even a free mark alone, or ""."""
+        """Why founders, or a recovered copy of the owner, must leave even a free mark alone, or ""."""
         if found is None or found.cluster_name or {*self._living}.isdisjoint(found.peers):
             return ""
         return (
             f"the backups at {self._place} are of a cluster that has run under {escaped(found.peers[0][:253])} while "
-            f"this server waited under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
+            f"this server ran under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
             f"cluster for good and remove {NAME} there"
         )
 

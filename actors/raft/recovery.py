@@ -162,8 +162,8 @@ class Standing(Struct, frozen=True):
     storage_error: str = ""
     disk_stuck_s: float = 0.0
     restoring: bool = False
-    configuration_committed: bool = True
-    voters: tuple[str, ...] = ()
+    is_newcomer: bool = False
+    """No majority is known to have added it.  A leader that has just lost its majority still sends it the log."""
     standbys: tuple[str, ...] = ()
 
     @property
@@ -172,17 +172,14 @@ class Standing(Struct, frozen=True):
         return not (self.is_empty or self.restoring)
 
     @property
-    def is_newcomer(self) -> bool:
-        """Whether it has no vote, and no majority is known to have agreed to its place.
-
-        A leader that has just lost its majority still sends its log to a replacement.
-        """
-        return self.node not in self.voters and not self.configuration_committed
+    def is_survivor(self) -> bool:
+        """Whether it has data, and its log has got as far as the entry that adds it."""
+        return self.has_data and (not self.is_newcomer or self.node in self.standbys)
 
     @property
     def follows_recovery(self) -> bool:
         """Whether it joins a recovered member by itself.  Release 0.4.0 does so only if it is empty."""
-        return self.is_empty or (self.level >= LINEAGE_FROM_LEVEL and (self.restoring or self.is_newcomer))
+        return self.is_empty or self.is_newcomer or (self.level >= LINEAGE_FROM_LEVEL and self.restoring)
 
     @property
     def is_empty(self) -> bool:

@@ -40,6 +40,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
         "log_entries": len(state.journal) - 1,
         "configuration_index": state.configurations.latest_index,
         "configuration_committed": state.configurations.latest_index <= state.engine.commit,
+        "is_newcomer": state.configurations.is_newcomer(state.self_id, state.engine.commit),
         "elections": core.election.campaigns,
         "established": core.leader.is_established,
         "voters": [s.name for s in configuration.servers if s.voter],

@@ -6,7 +6,8 @@ Then its actors stop, the recovery is written as by `recover` on a stopped serve
 An *empty replacement* may have joined the old cluster's gossip, where no leader could add it.  It has no entry to lose,
 so it follows a member that has been recovered into the new cluster.  If the backup target shows that its cluster is
 over, it begins anew, as at its first start.  So does a founder that has not restored.  A replacement that got a log
-from a leader without a majority follows a recovery too, and keeps a copy of its files.
+from a leader without a majority follows a recovery too, and one that got only a part of the log may begin anew.  Both
+keep a copy of their files.
 
 Other servers are asked as a client would: links carry nothing between two clusters.
 """
@@ -185,9 +186,8 @@ class Survivor:
                 if not (is_lost and self._host.identity.stranded):
                     hopeful_at = loop.time()
                 if own.has_data and not own.is_newcomer:
-                    if own.node in (*own.voters, *own.standbys):
-                        return
-                elif is_lost and not own.leader and (recovered := await self._find_recovered(own)):
+                    return
+                if is_lost and not own.leader and (recovered := await self._find_recovered(own)):
                     await self._move(own, recovered)
                     hopeful_at = loop.time()
                 elif loop.time() - hopeful_at >= STRANDED_S and await self._may_begin_anew(own):
@@ -203,7 +203,7 @@ class Survivor:
         # A survivor may be unable to reach the target.  This server would only join it again.
         members = await self._host._ask("members")
         heard = await self._ask_all({row["address"] for row in members if row["status"] == Status.ALIVE})
-        return not any(one is None or (one.cluster_id == own.cluster_id and one.has_data) for one in heard.values())
+        return not any(one is None or (one.cluster_id == own.cluster_id and one.is_survivor) for one in heard.values())
 
     async def _begin_anew(self, own: Standing) -> None:
         host = self._host

@@ -156,3 +156,38 @@ async def test_replicas_return_from_zero_under_a_new_dns_name(world):
     lose(world, await serve(world))
     await asyncio.sleep(1)
     await come_back(world, start(world, service="moved"))
+
+
+@story
+async def test_two_founders_that_name_each_other_restore_whichever_has_taken_the_mark(world):
+    lose(world, await serve(world))
+    await asyncio.sleep(1)
+    restore = MarkActor._restore
+    world.patch(MarkActor, "_restore", lambda _: asyncio.sleep(1))
+    pair = [world.add_host(own, peers=f"{other}.internal:7946", bootstrap_expect=2) for own, other in ("ab", "ba")]
+    world.servers = [host.start() for host in pair]
+    assert await until(lambda: world.leader, 60)
+    await asyncio.sleep(3)
+    await world.change_leader()
+    world.patch(MarkActor, "_restore", restore)
+    await come_back(world, world.servers)
+
+
+@story
+async def test_a_standby_keeps_a_write_that_a_recovery_lacks_although_a_replacement_was_being_added(world):
+    settings = {"backup_to": "", "max_voters": 3}
+    await world.found(**settings)
+    (standby,) = start(world, 1, **settings)
+    await asyncio.sleep(6)
+    leader, other, survivor = sorted(world.servers, key=lambda server: server is not world.leader)
+    survivor.host.island, survivor.host.listed_until = 1, world.now
+    await world.write("later")
+    lose(world, [other])
+    (new,) = start(world, 1, **settings)
+    assert await until(lambda: len(standby.raft.state.configuration.servers) == 5, 5)
+    await asyncio.sleep(1)
+    lose(world, [leader, standby, new])
+    await recover(survivor)
+    survivor.host.island = 0
+    standby.host.start()
+    assert not await until(lambda: cluster_of(standby.host) == cluster_of(survivor.host), 15)

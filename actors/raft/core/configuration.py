@@ -191,6 +191,10 @@ class ConfigurationLog:
         """The configuration in force at ``index``: what a snapshot of that index must carry."""
         return next((c for i, c in reversed(self._versions) if i <= index), self._versions[0][1])
 
+    def is_newcomer(self, server_id: str, commit: int) -> bool:
+        """Whether none of these gives a server a vote, and none that is committed gives it a place."""
+        return not any(server_id in c.voters or (i <= commit and c.get(server_id)) for i, c in self._versions)
+
     def append(self, entries: Iterable[Entry]) -> bool:
         """Note the configurations among appended entries; returns whether there was one."""
         found = False

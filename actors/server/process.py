@@ -78,7 +78,8 @@ def _shared_options(config: NodeConfig) -> Iterator[str]:
     """Options that have to be the same on all servers of a cluster, where they are not the default."""
     defaults = NodeConfig(data_dir=config.data_dir)
     of_store = "quota", "compact_after", "history_age", "history_size"
-    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", *of_store):
+    of_backups = "backup_to", "backup_every", "backup_keep", "backup_retain", "ship_every"
+    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", *of_store, *of_backups):
         value = getattr(config, name)
         if value != getattr(defaults, name):
             yield f" --{name.replace('_', '-')} {quote(str(value))}"
@@ -92,7 +93,7 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
         # Only the operator knows where the file of a newer key is.
         key_file = f"the file with key {newer_key}" if newer_key else str(config.key_file)
         yield f" --key {quote(key_file)}"
-    for name in ("http_tokens", "tls_cert", "tls_key", "tls_client_ca"):
+    for name in ("http_tokens", "tls_cert", "tls_key", "tls_client_ca", "backup_key", "old_backup_key"):
         if path := getattr(config, name):
             yield f" --{name.replace('_', '-')} {quote(str(path))}"
     if config.http == "off":

@@ -31,6 +31,7 @@ from transport.util.text import escaped
 
 
 def _load(ctx: click.Context, _param: click.Parameter, path: Path | None) -> BackupKey | None:
+    ctx.meta[__name__] = path
     return load_backup_key(path) if path and not ctx.resilient_parsing else None
 
 
@@ -42,6 +43,12 @@ backup_key_option = click.option(
     callback=_load,
     help="The key that encrypts the backups.  Or set QUORATE_BACKUP_KEY, or its text in QUORATE_BACKUP_KEY_TEXT.",
 )
+
+
+def backup_key_file() -> Path | None:
+    """The file of the running command's backup key."""
+    context = click.get_current_context(silent=True)
+    return context.meta.get(__name__) if context else None
 
 
 def with_key(target: Target, key: BackupKey | None) -> EncryptedTarget:

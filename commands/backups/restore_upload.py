@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import Struct, convert, structs
 
 from commands.backups.backup_source import Progress
+from commands.backups.key import backup_key_file
 from commands.common.printing import say
 from commands.common.remote import Remote
 from storage.backup.chain import moment_text
@@ -146,7 +147,10 @@ class Cluster:
         if before is None:
             return
         if not before.why_not:
-            words = "quorate", "restore", before.target, "--at", moment_text(before.at), "--replace"
+            words = ["quorate", "restore", before.target, "--at", moment_text(before.at), "--replace"]
+            for option, file in ("--key", self.server.key_file), ("--backup-key", backup_key_file()):
+                if file:
+                    words += option, str(file)
             say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
         if (after := self._ship()) and after.why_not:
             why = escaped(after.why_not)

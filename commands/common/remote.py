@@ -135,7 +135,8 @@ format_option = click.option(
 def _warn_of_misspelt_variables() -> None:
     """Warn of misspelt variables: without its intended address, a command would ask another server."""
     # Only near ones: the variables of `start` may be set as well, and to import it takes as long as a short command.
-    for variable, near in unknown_variables(CLIENT_OPTIONS, likeness=0.8).items():
+    like_a_key = "--backup-key", "--old-backup-key", "--backup-keep", "--backup-every"
+    for variable, near in unknown_variables([*CLIENT_OPTIONS, *like_a_key], likeness=0.8).items():
         if near:
             say(f"{variable} is not used: did you mean {near}?", err=True)
 

@@ -73,6 +73,18 @@ def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
     away.rename(target)
 
 
+def test_the_line_that_undoes_a_restore_names_the_backup_key(cluster, target, tmp_path):
+    key = str(tmp_path / "backup.key")
+    run("keys", "generate", key)
+    server = founder(cluster, target, "--backup-key", key)
+    wait_ready(server)
+    server.put("seat", "Ann")
+    shipped(server)
+    back = server.cli("restore", str(target), "--replace", "--backup-key", key, *PATIENTLY)
+    undo = shlex.split(back.err.partition("to undo it: quorate ")[2].splitlines()[0])
+    assert run(*undo, *PATIENTLY).code == 0
+
+
 def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(cluster, target, tmp_path):
     old = founder(cluster, target, program=program_of(tmp_path / "release", LEVEL_4))
     wait_ready(old)

@@ -76,6 +76,14 @@ def test_a_local_cluster_grows_by_another_command() -> None:
     assert "one more" not in banner(config, Identity("f" * 32, "one", "127.0.0.1:7946", boot=1))
 
 
+def test_one_more_server_backs_up_like_this_one() -> None:
+    """As a leader without the target or its key, it would ship nothing."""
+    config = NodeConfig(data_dir=Path("d"), backup_to="/mnt/shop", backup_key=Path("b.key"), backup_keep=2)
+    text = banner(config, Identity("f" * 32, "one", "127.0.0.1:7946", boot=1))
+
+    assert text.endswith(" --backup-key b.key --backup-to /mnt/shop --backup-keep 2")
+
+
 def test_the_line_can_be_pasted(monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder with a blank in its name is one word."""
     monkeypatch.setattr(banner_module, "second_port", lambda config, members: 7956)

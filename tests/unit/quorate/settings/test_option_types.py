@@ -191,6 +191,13 @@ def test_a_client_warns_of_a_misspelt_variable(play: Play) -> None:
     assert result.stderr == "QUORATE_ADRESS is not used: did you mean QUORATE_ADDRESS?\n"
 
 
+def test_a_client_takes_no_variable_of_backups_for_a_misspelt_one(play: Play) -> None:
+    play.answers["members"] = []
+    names = "BACKUP_TO", "BACKUP_KEY", "OLD_BACKUP_KEY", "BACKUP_KEEP", "BACKUP_EVERY", "BACKUP_RETAIN", "SHIP_EVERY"
+
+    assert play.run("members", env={f"QUORATE_{name}": "1" for name in names}).stderr == ""
+
+
 def test_a_folder_with_quotes_in_its_name_is_used_and_reported(
     play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
 ) -> None:

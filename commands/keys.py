@@ -67,9 +67,9 @@ def keys() -> None:
 def generate(
     file: Path | None, client_of: Path | None, role: Role | None, prefixes: tuple[str, ...], as_line: bool
 ) -> None:
-    """Make a cluster key, and write it to FILE, or to stdout.
+    """Make a cluster key or a backup key, and write it to FILE, or to stdout.
 
-    Only you can read FILE.  Copy it to every server, and start each with --key FILE.
+    Only you can read FILE.  Copy it to every server, and start each with --key FILE or --backup-key FILE.
     """
     if role is not None and client_of is None:
         raise click.UsageError("--role is for a client's key file: name the cluster's key file with --client-of KEY")

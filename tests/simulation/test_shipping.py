@@ -128,11 +128,27 @@ async def test_the_last_write_before_the_history_ends_is_shipped_and_a_base_foll
     await world.found(1, ship_every=3600)
     await asyncio.sleep(2)
     revision = await world.write("last")
-    await world.propose(encode(etcd.LoadRequest(after=revision, revision=1000, kvs=[etcd.KeyValue(key=b"last")])))
+    epoch = time.time_ns() // 1000
+    await world.propose(encode(etcd.LoadRequest(after=revision, revision=epoch, kvs=[etcd.KeyValue(key=b"last")])))
     ended_at = time.time()
     await asyncio.sleep(1)
     assert await world.at_target(ended_at) == world.written
     assert "last" not in await world.at_target()
+
+
+@story
+async def test_a_move_from_etcd_is_shipped_without_a_base(world):
+    await world.found(1)
+    await asyncio.sleep(2)
+    for number in range(12):
+        revision = await world.write(f"before {number}")
+        kvs = [etcd.KeyValue(b"moved %d" % number, 1, 2, 2, b"x"), etcd.KeyValue(b"moved %d" % (number - 5))]
+        await world.propose(encode(etcd.LoadRequest(after=revision, revision=revision + 9, kvs=kvs)))
+        world.written[f"moved {number}"] = b"x"
+        world.written.pop(f"moved {number - 5}", None)
+        await asyncio.sleep(0.3)
+    assert await world.is_shipped_after(1.2)
+    assert len(world.bases) == 1
 
 
 @story

@@ -160,8 +160,9 @@ class EtcdKv:
             rules.check_load(request, self.keys.value_bytes_max)
             for kv in request.kvs:
                 check_lease(self.keys, kv.lease)
-            self.keys.history.end()
-            self.keys.sweeps.clear()  # they would take loaded keys for old ones
+            if self.keys.sweeps:
+                self.keys.history.end()
+                self.keys.sweeps.clear()  # they would take loaded keys for old ones
             self.keys.load(request.revision, request.kvs)
         return etcd.LoadResponse(self._header())
 

@@ -195,9 +195,7 @@ class History:
             self._full_bytes -= block.size
             self.floor = block.revisions[-1]
             if self.floor > self._held_after:
-                self._held.append(block)
-                if sum(one.size for one in self._held) > HELD_BYTES_MAX:
-                    self._held, self._held_after = [], maxsize
+                self._hold_aside([block])
             removals += block.removals()
             if len(removals) >= REMOVALS_PER_STEP or self._full_count <= least:
                 break
@@ -275,6 +273,20 @@ class History:
         before_end, self._before_end = self._before_end, None
         if before_end is not None:
             before_end()
+
+    def anew(self, floor: int) -> History:
+        """An empty history. Unless this one has ended, it holds what the shipper has yet to read."""
+        new = History(floor, retention=self.retention)
+        if self._before_end is not None:
+            new.hold(self._held_after, self._before_end)
+            unread = [block for block in self._blocks if block.revisions[-1] > self._held_after]
+            new._hold_aside([*self._held, *unread, self._frozen_block()])
+        return new
+
+    def _hold_aside(self, blocks: list[Block]) -> None:
+        self._held += blocks
+        if sum(one.size for one in self._held) > HELD_BYTES_MAX:
+            self._held, self._held_after = [], maxsize
 
     @property
     def held_floor(self) -> int:

@@ -251,7 +251,9 @@ class Keyspace:
 
     def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
         """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
-        self.history.end()
+        if revision >= PLAUSIBLE_US.start:
+            # It is a restore, or follows one. A replay may have large deletes of the time before, which take old keys.
+            self.history.end()
         for kv in kvs:
             if kv.version:
                 record = record_of(kv)
@@ -262,7 +264,7 @@ class Keyspace:
             else:
                 self._remove(revision, kv.key)
         self.revision = self.compacted = revision
-        self.loaded_bytes, self.history = self.size, History(revision, retention=self.history.retention)
+        self.loaded_bytes, self.history = self.size, self.history.anew(revision)
         self._note_overdue()
 
     def begin_epoch(self, wall_us: int, reached: int = 0) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from io import BytesIO
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in, name_of
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.segments import SHIPS_FROM_LEVEL
-from storage.backup.target import Target, TargetError, in_thread
+from storage.backup.target import HEDGE_S, SMALL_BYTES_MAX, Target, TargetError, hedged, in_thread
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 from transport.util.text import amount
@@ -274,7 +275,7 @@ class BackupsActor(Actor):
         tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=MARK_TIMEOUT_S) if self._ships else Tail()
         # The number is taken before the store is read, so that a higher one has a later state. It is the mark's alone:
         # after a pause, the listing may show the backups of a successor.
-        permit, backups = await self._ask_mark(Hold()), await self._list()
+        permit, backups = await self._ask_mark(Hold()), await self._list(final=final)
         self._target.check_key()
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
@@ -320,8 +321,8 @@ class BackupsActor(Actor):
         name = name_of(spool.head, number, await self._target.digest_for_name(spool.digest), log_from=log_from)
         size = self._target.stored_size(spool.size)
         async with self._target.transfer_of(spool.size):
-            await self._target.upload(name, spool.file)
-        stored = next((one for one in await self._list() if one.name == name), None)
+            await (self._upload_final(name, spool) if spool.head.final else self._target.upload(name, spool.file))
+        stored = next((one for one in await self._list(final=spool.head.final) if one.name == name), None)
         if stored is None or stored.entry.size != size:
             raise TargetError(f"{self._target} has taken {name}, but does not list it with its {size} bytes")
         self._whole = stored
@@ -330,8 +331,25 @@ class BackupsActor(Actor):
             _log.warning("the backup is marked as in doubt: %s", spool.head.doubt)
         return stored
 
-    async def _list(self) -> list[Backup]:
-        backups = backups_in(await self._target.entries())
+    async def _upload_final(self, name: str, spool: Spool) -> None:
+        """A stop has no time to wait for a lost answer. So a small file is sent again, and a large one looked for."""
+        if spool.size <= SMALL_BYTES_MAX:
+            spool.file.seek(0)
+            data = await in_thread(spool.file.read)
+            await hedged(lambda: self._target.upload(name, BytesIO(data)))
+            return
+        upload = asyncio.create_task(self._target.upload(name, spool.file))
+        try:
+            while not (await asyncio.wait([upload], timeout=HEDGE_S))[0]:
+                with suppress(TargetError):
+                    if any(one.name == name for one in await hedged(self._target.entries)):
+                        return
+            upload.result()
+        finally:
+            upload.cancel()
+
+    async def _list(self, *, final: bool = False) -> list[Backup]:
+        backups = backups_in(await (hedged(self._target.entries) if final else self._target.entries()))
         name, made_at = (backups[-1].name, backups[-1].made_at) if backups else ("", 0.0)
         self._status = replace(self._status, target=str(self._target), latest=name, latest_at=made_at)
         if backups and backups[-1].is_good and not self._status.current_at:

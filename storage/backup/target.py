@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import BoundedSemaphore, Thread
@@ -30,6 +30,8 @@ SMALL_BYTES_MAX: Final = 1 << 20
 DELETES_MAX: Final = 1000
 """As many as S3 takes in one request."""
 THREADS_MAX: Final = 16
+HEDGE_S: Final = 1.0
+HEDGES_MAX: Final = 3
 
 T = TypeVar("T")
 
@@ -245,6 +247,21 @@ def open_target(text: str) -> Target:
 
     location = parse_location(text)
     return FolderTarget(location) if isinstance(location, Path) else BucketTarget(location)
+
+
+async def hedged(call: Callable[[], Coroutine[None, None, T]]) -> T:
+    """The first outcome of a call that is repeated while no answer comes. None is given up, as it may just be slow."""
+    calls: list[asyncio.Task[T]] = []
+    try:
+        while True:
+            wait_s = HEDGE_S * 2 ** len(calls) if len(calls) < HEDGES_MAX else None
+            calls.append(asyncio.create_task(call()))
+            done, _ = await asyncio.wait(calls, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            if done:
+                return done.pop().result()
+    finally:
+        for one in calls:
+            one.cancel()
 
 
 def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:

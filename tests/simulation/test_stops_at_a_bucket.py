@@ -117,6 +117,25 @@ def test_a_stop_gets_over_a_mishap_at_any_of_its_requests(shop, fate, nth):
         assert await shop.successor_has_the_booking()
 
 
+@SLOW
+@pytest.mark.parametrize(("fate", "is_large"), [(Fate.LOST, False), (Fate.ANSWER_LOST, True)])
+@pytest.mark.parametrize("nth", range(7))
+def test_a_stop_that_needs_a_base_gets_over_a_silence_at_any_request(shop, monkeypatch, fate, is_large, nth):
+    monkeypatch.setattr("actors.raft.actor.SHIPS_FROM_LEVEL", 99)
+    if is_large:
+        monkeypatch.setattr("actors.backups.actor.SMALL_BYTES_MAX", 0)
+
+    @shop.run
+    async def story():
+        servers = await shop.found()
+        await shop.book(servers[0])
+        fates = iter([Fate.ANSWERED] * nth + [fate])
+        shop.bucket.draw = lambda: next(fates, Fate.ANSWERED)
+        assert await shop.stop(servers) == [0]
+        assert shop.has_final_base
+        assert await shop.successor_has_the_booking()
+
+
 def test_a_stop_keeps_trying_a_bucket_that_refuses_for_some_seconds(shop):
     @shop.run
     async def story():

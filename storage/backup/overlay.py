@@ -10,11 +10,12 @@ import heapq
 import os
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from itertools import chain, groupby
+from itertools import chain
 from operator import itemgetter
 from typing import BinaryIO, Final, TypeAlias
 
-from msgspec.msgpack import decode, encode
+from msgspec.msgpack import Decoder, encode
+from msgspec.structs import replace
 
 from storage.backup.file_format import BackupReader, BackupWriter, Head, Pair
 from storage.backup.segments import Frame
@@ -22,8 +23,8 @@ from storage.kv.messages.keys import ALL_KEYS, all_key_bytes, key_text
 from storage.kv.state.keyspace import Sweep
 from storage.kv.state.leases import TTL_MIN_MS
 from storage.kv.state.records import (
+    IS_TIMED,
     deadline_of,
-    deadlines_in,
     first_head,
     lease_of,
     revision_of,
@@ -39,10 +40,11 @@ BLOCK_BYTES: Final = 1 << 20
 _RUN_BLOCK_BYTES: Final = 64 << 10
 _CHANGE_OVERHEAD_BYTES: Final = 200
 _KEY: Final = itemgetter(0)
-_VALUE: Final = itemgetter(1)
 
 Change: TypeAlias = tuple[bytes, bytes | None, int]
 """A key, its record or None, and the TTL of its lease or 0."""
+
+_decode_run_block: Final = Decoder(list[Change]).decode
 
 
 class Overlay:
@@ -62,8 +64,8 @@ class Overlay:
         """Take the next frame."""
         self.first_revision = self.first_revision or frame.revision
         if frame.kind == "takeover" or not self._ends:
-            self._ends.append(frame)
-        self._ends[-1] = Frame(frame.at, frame.after, frame.revision, sweeps=frame.sweeps, time_ms=frame.time_ms)
+            self._ends = [*(replace(end, changes={}) for end in self._ends), frame]
+        self._ends[-1] = frame
         for key, record in frame.changes.items():
             lease = lease_of(record) if record else 0
             self._held[key] = key, record, lease and frame.ttls_ms.get(lease, TTL_MIN_MS)
@@ -79,9 +81,14 @@ class Overlay:
     def changes(self) -> Iterator[Change]:
         """The last change of each key in order, and then one that is above all keys and does nothing."""
         latest_first: list[Iterable[Change]] = [self._sorted(), *map(self._read_run, reversed(self._runs))]
-        for _, of_key in groupby(heapq.merge(*latest_first, key=_KEY), _KEY):
-            key, record, ttl_ms = next(of_key)
-            yield key, self._with_time_left(record) if record and deadline_of(record) >= ELAPSED else record, ttl_ms
+        last = None
+        for key, record, ttl_ms in heapq.merge(*latest_first, key=_KEY):
+            if key != last:
+                last = key
+                if record and record[0] == IS_TIMED and deadline_of(record) >= ELAPSED:
+                    yield key, self._with_time_left(record), ttl_ms
+                else:
+                    yield key, record, ttl_ms
         yield ALL_KEYS[1], None, 0
 
     def _with_time_left(self, claim: bytes) -> bytes:
@@ -105,7 +112,7 @@ class Overlay:
     def _read_run(self, run: list[tuple[int, int]]) -> Iterator[Change]:
         for offset, length in run:
             self._spill.seek(offset)
-            yield from decode(self._spill.read(length), type=list[Change])
+            yield from _decode_run_block(self._spill.read(length))
 
 
 class Overlaid:
@@ -114,6 +121,7 @@ class Overlaid:
     def __init__(self, head: Head, base: BackupReader | None, overlay: Overlay) -> None:
         self.head = head
         self.keys = self.bytes = 0
+        """They are right once all pairs are read."""
         self.heads: list[bytes] = []
         self.ttls_ms: dict[str, int] = {}
         self.deadlines: dict[str, int] = {}
@@ -125,16 +133,23 @@ class Overlaid:
         """All pairs, in the order of the keys."""
         changes = self._overlay.changes()
         change = next(changes)
-        for pairs, heads, ttls_ms in self._blocks_of(self._base) if self._base else ():
-            keys, start = all_key_bytes([*map(_KEY, pairs)]), 0
-            while keys and change[0] <= keys[-1]:
-                at = bisect_left(keys, change[0], start)
-                self._keep(pairs[start:at], heads[start:at], ttls_ms)
-                if self._put(*change):
-                    yield from self._flush()
-                start, change = at + (keys[at] == change[0]), next(changes)
-            self._keep(pairs[start:], heads[start:], ttls_ms)
-            yield from self._flush()
+        if base := self._base:
+            for pairs in base.pairs():
+                heads, start = base.heads or self._new_heads(base, pairs), 0
+                keys = all_key_bytes([*map(_KEY, pairs)])
+                while keys and change[0] <= keys[-1]:
+                    at = bisect_left(keys, change[0], start)
+                    if at > start:
+                        self._keep(base, pairs[start:at], heads[start:at])
+                    if keys[at] == change[0]:
+                        self.bytes -= _size_of(pairs[at])
+                        at += 1
+                    if self._put(*change):
+                        yield from self._flush()
+                    start, change = at, next(changes)
+                self._keep(base, pairs[start:], heads[start:])
+                yield from self._flush()
+            self.bytes += base.bytes
         for later in chain([change], changes):
             if self._put(*later):
                 yield from self._flush()
@@ -148,17 +163,17 @@ class Overlaid:
         writer.end()
         file.seek(0)
 
-    def _blocks_of(self, base: BackupReader) -> Iterator[tuple[list[Pair], list[bytes], dict[str, int]]]:
-        new = first_head(self._overlay.first_revision)  # for a backup without revisions, as of release 0.2.0
-        for pairs in base.pairs():
-            heads = base.heads or [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
-            yield pairs, heads, base.ttls_ms
+    def _new_heads(self, base: BackupReader, pairs: list[Pair]) -> list[bytes]:
+        """For a backup without revisions, as of release 0.2.0."""
+        new = first_head(self._overlay.first_revision)
+        return [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
 
-    def _keep(self, pairs: list[Pair], heads: list[bytes], ttls_ms: dict[str, int]) -> None:
+    def _keep(self, base: BackupReader, pairs: list[Pair], heads: list[bytes]) -> None:
         self._pairs += pairs
         self.heads += heads
-        if ttls_ms:
-            self.ttls_ms |= {text: ttls_ms[text] for text, _ in pairs if text in ttls_ms}
+        if base.ttls_ms or base.deadlines:
+            self.ttls_ms |= _of_pairs(base.ttls_ms, pairs)
+            self.deadlines |= _of_pairs(base.deadlines, pairs)
 
     def _put(self, key: bytes, record: bytes | None, ttl_ms: int) -> bool:
         """Add a change to the block; returns whether that is full."""
@@ -168,6 +183,9 @@ class Overlaid:
             self.heads.append(record[: len(record) - len(value)])
             if ttl_ms:
                 self.ttls_ms[text] = ttl_ms
+            if record[0] == IS_TIMED:
+                self.deadlines[text] = deadline_of(record)
+            self.bytes += len(text.encode()) + len(value)
             self._added_bytes += len(key) + len(record) + _CHANGE_OVERHEAD_BYTES
         return self._added_bytes >= BLOCK_BYTES
 
@@ -178,12 +196,17 @@ class Overlaid:
             rows = enumerate(zip(all_key_bytes([*map(_KEY, pairs)]), self.heads, strict=True))
             kept = [at for at, row in rows if not any(sweep.takes(*row) for sweep in sweeps)]
             pairs, self.heads = [pairs[at] for at in kept], [self.heads[at] for at in kept]
-            self.ttls_ms = {text: self.ttls_ms[text] for text, _ in pairs if text in self.ttls_ms}
+            self.ttls_ms, self.deadlines = _of_pairs(self.ttls_ms, pairs), _of_pairs(self.deadlines, pairs)
+            self.bytes += sum(map(_size_of, pairs)) - sum(map(_size_of, self._pairs))
         if pairs:
-            texts = [*map(_KEY, pairs)]
             self.keys += len(pairs)
-            self.bytes += len("".join(texts).encode()) + sum(map(len, map(_VALUE, pairs)))
-            timed = zip(texts, map(deadline_of, self.heads), strict=True) if deadlines_in(self.heads) else ()
-            self.deadlines = {text: deadline for text, deadline in timed if deadline}
             yield pairs
-        self._pairs, self.heads, self.ttls_ms, self._added_bytes = [], [], {}, 0
+        self._pairs, self.heads, self.ttls_ms, self.deadlines, self._added_bytes = [], [], {}, {}, 0
+
+
+def _size_of(pair: Pair) -> int:
+    return len(pair[0].encode()) + len(pair[1])
+
+
+def _of_pairs(by_key: dict[str, int], pairs: list[Pair]) -> dict[str, int]:
+    return {text: by_key[text] for text, _ in pairs if text in by_key}

@@ -20,7 +20,8 @@ START = 1_700_000_000.0
 
 
 def _content(backup: BackupReader | Overlaid) -> list[object]:
-    return [(pairs, backup.heads, backup.ttls_ms, backup.deadlines, backup.bytes) for pairs in backup.pairs()]
+    blocks = [(pairs, backup.heads, backup.ttls_ms, backup.deadlines) for pairs in backup.pairs()]
+    return [*blocks, backup.keys, backup.bytes]
 
 
 @dataclass

@@ -35,5 +35,5 @@ HEALTHCHECK --interval=10s --timeout=10s --start-period=120s CMD ["quorate", "he
 
 ENV QUORATE_BIND=0.0.0.0:7946 QUORATE_PEER=app.internal:7946 QUORATE_BOOTSTRAP_EXPECT=3
 ENV QUORATE_KEY=/run/secrets/quorate QUORATE_LEAVE_ON_STOP=true QUORATE_BACKUP_TO=s3://bucket/app
-ENV QUORATE_BACKUP_EVERY=1d
+ENV QUORATE_BACKUP_EVERY=1d QUORATE_BACKUP_RETAIN=7d QUORATE_BACKUP_KEEP=2
 CMD ["quorate", "run", "--", "gunicorn", "app:app"]

@@ -44,8 +44,8 @@ services:
       QUORATE_BACKUP_TO: /var/backups/bookings
       # Keep a copy: docker compose cp app:/run/secrets/backup backup.key
       QUORATE_BACKUP_KEY: /run/secrets/backup
-      # The volume may have backups from before the key. Remove this line with a bucket, to which others may write.
-      QUORATE_RESTORE_PLAIN: "true"
+      # If the latest backup is from before that key, start once with: QUORATE_RESTORE_PLAIN=true docker compose up
+      QUORATE_RESTORE_PLAIN: ${QUORATE_RESTORE_PLAIN:-false}
       # A little less than stop_grace_period.
       QUORATE_GRACE: "25"
     volumes: ["key:/run/secrets:ro", "backups:/var/backups/bookings"]

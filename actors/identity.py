@@ -1,6 +1,7 @@
 """The identity of this server, in one object that its actors share.  It holds data, and calls no actor."""
 
 from collections.abc import Mapping
+from math import inf
 from typing import Literal
 
 from attrs import define, field
@@ -23,6 +24,8 @@ class Identity:
     stranded: what the target says while this server has no leader.  "free": nobody holds the mark.  "taken": another
         cluster of this deployment does.  Both are said only of a server without data.  "recovered": that cluster was
         recovered from this one.  A stranded server lets no empty one in, or they would draw each other back for ever.
+    cleared_until: with a target, until when this server may serve, by `boot_now` (actors/backups/tenure.py).
+    replaced: a line about the successor to which its cluster yields, or "".  It then lets no empty server in.
     """
 
     id: str
@@ -37,6 +40,8 @@ class Identity:
     is_ending: bool = False
     cluster_name: str = ""
     stranded: Literal["", "free", "taken", "recovered"] = ""
+    cleared_until: float = -inf
+    replaced: str = ""
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""

@@ -8,6 +8,7 @@
 - spool.py: writing this server's state into a file
 - mark.py, mark_actor.py: the mark, which says whose the target is, and the actor that holds it
 - lookout.py: what a server has seen of the mark, across its restarts
+- tenure.py: whether a cluster may serve, or has been replaced
 - key_actor.py: putting a backup key into use
 - founding.py: founders restore the latest backup
 - messages.py, mark_messages.py: what the actors are asked

@@ -23,7 +23,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from actors.backups import mark_messages
-from actors.backups.mark_messages import Hold, Permit, Release
+from actors.backups.mark_messages import Hold, Permit, Release, Sealed
 from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail
 from actors.gossip.member import Member, Status
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
@@ -155,6 +155,10 @@ class FinalActor(Actor):
             self._wanted_until = self.context.now() + WANTED_S
             self._limit_to(0.0 if self._is_lifting else WANTED_S)
         return self._progress
+
+    @handles(Sealed)
+    def _on_sealed(self, msg: Sealed, sender: Sender) -> None:
+        self._woken.set()
 
     def _limit_to(self, left_s: float) -> None:
         if self._limit is not None and not self._limit.expired():

@@ -52,10 +52,14 @@ class InterruptedRestoreError(AskError):
 
 @frozen
 class Restored:
-    """takeover: the segment that must be created before the cluster serves; None for a program's own state machine."""
+    """takeover: the segment that must be created before the cluster serves; None for a program's own state machine.
+
+    source: the cluster whose state it was, as for `Mark.formers`.
+    """
 
     news: News
     takeover: Segment | None
+    source: dict[str, int | None]
 
 
 async def check_first_start(place: str) -> None:
@@ -90,7 +94,7 @@ async def restore_latest(
             if not (found.base or found.is_replayed):
                 line = f"{target} has no backup: the cluster begins with an empty store"
                 news = News(restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks)
-                return Restored(news, _takeover(me, found, 0))
+                return Restored(news, _takeover(me, found, 0), {})
             shown = f"{found.source} at {target}"
             checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
@@ -107,7 +111,8 @@ async def restore_latest(
     except OSError as error:
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
     takeover = _takeover(me, found, revision_after(begin.plan)) if begin.plan else None
-    return Restored(_news(found, checked, shown, has_ended=has_ended), takeover)
+    source = {found.head.cluster_id: found.head.revision if takeover else None}
+    return Restored(_news(found, checked, shown, has_ended=has_ended), takeover, source)
 
 
 async def end_restore(raft: Ref, term: int) -> None:

@@ -16,6 +16,7 @@ So of two that race one reads again, and a put whose answer was lost is found by
 7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the mark of a cluster that ships.
 8. A server with data shows its life in a mark that no leader renews.  That holds founders back, but no heir of rule 4.
 9. Founders that have watched the owner live in another deployment leave its mark alone (lookout.py).
+10. The mark names its former owners, so that one which returns knows that it was replaced (tenure.py).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from transport.address import parse_address
 from transport.util.text import escaped, shortened
 
 NAME: Final = "quorate.mark"
+FORMERS_MAX: Final = 100
 
 _SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
 """Founders of 0.4.0 refuse the mark of another app, and show this name."""
@@ -62,6 +64,7 @@ class Mark(Struct, frozen=True):
     served_term: that cluster's term.
     peers: the DNS names by which the owner's servers find each other.
     leaderless_s: for how long survivors have seen no leader renew it.  Each sign of their life adds to it.
+    formers: the ids of the latest owners before, each with the revision of it that was restored, if that is known.
     """
 
     cluster_id: str
@@ -84,6 +87,7 @@ class Mark(Struct, frozen=True):
     served_term: int = 0
     peers: tuple[str, ...] = ()
     leaderless_s: float = 0.0
+    formers: dict[str, int | None] = {}
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
@@ -217,6 +221,8 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
     mark = found or Mark("", 0, (), (), "")
     if backups and not is_own and backups[-1].number >= mark.latest_number:
         mark = recorded(mark, backups[-1])
+    if found and not (is_own or found.restoring):
+        mark = with_formers(mark, {found.cluster_id: None})
     return replace(
         mark,
         cluster_id=me.cluster_id,
@@ -235,6 +241,11 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         peers=me.peers or (mark.peers if is_own else ()),
         leaderless_s=0.0,
     )
+
+
+def with_formers(mark: Mark, formers: dict[str, int | None]) -> Mark:
+    """The mark with more former owners."""
+    return replace(mark, formers=dict([*(mark.formers | formers).items()][-FORMERS_MAX:]))
 
 
 def numbered(mark: Mark, backups: Sequence[Backup]) -> Mark:

@@ -35,12 +35,24 @@ from actors.backups.mark import (
     numbered,
     recorded,
     released,
+    with_formers,
 )
-from actors.backups.mark_messages import Hold, News, NewsRequest, Outlook, OutlookRequest, Permit, Record, Release
+from actors.backups.mark_messages import (
+    Hold,
+    News,
+    NewsRequest,
+    Outlook,
+    OutlookRequest,
+    Permit,
+    Record,
+    Release,
+    Sealed,
+)
 from actors.backups.messages import Mistrust, Tail
 from actors.backups.shipping import BACKLOG_BYTES_MAX
+from actors.backups.tenure import Tenure, is_elsewhere, succeeds, why_replaced
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
-from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
+from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.raft.recovery import descends
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
@@ -60,6 +72,7 @@ STALE_S: Final = {"local": 12.0, "lan": 30.0, "wan": 30.0}
 RENEWALS: Final = 6
 """How often the leader renews it in that time."""
 LOOK_S: Final = 1.0
+UNCLEARED_LOOK_S: Final = 0.05
 RAFT_TIMEOUT_S: Final = 5.0
 RACES_MAX: Final = 4
 ANSWER_S: Final = 1.0
@@ -93,6 +106,11 @@ class MarkActor(Actor):
         self._stale_s = STALE_S[config.timing_profile]
         self._renew_s = self._stale_s / RENEWALS
         self._watch = Lookout(self._stale_s, config.data_dir, str(target))
+        self._tenure = Tenure(self._stale_s / 2)
+        self._leader_address = ""
+        self._leader_changed = asyncio.Event()
+        self._formers: dict[str, int | None] = {}
+        """The former owners to name if the mark is removed."""
         self._peers = dns_names(config.peers, identity.address)
         self._watching: asyncio.Task[None] | None = None
         self._was_led = True
@@ -122,6 +140,7 @@ class MarkActor(Actor):
         self.context.watch("raft")
         self.context.ref("raft").tell(WhoLeads(subscribe=True))
         self.context.spawn(self._keep(), name="keep the mark")
+        self.context.spawn(self._keep_cleared(), name="keep cleared")
 
     # --- asks ---
 
@@ -202,7 +221,14 @@ class MarkActor(Actor):
     @handles(NewsRequest)
     def on_news_request(self, msg: NewsRequest, sender: Sender) -> News:
         """What this server knows, or has lately heard from its leader."""
-        return self._news if self.context.now() < self._news_until else replace(self._news, trouble="", warning="")
+        news = self._news if self.context.now() < self._news_until else replace(self._news, trouble="", warning="")
+        return replace(
+            news,
+            trouble=self._identity.replaced or news.trouble,
+            is_cleared=self._is_cleared,
+            has_paused=self._tenure.has_paused,
+            yields=bool(self._identity.replaced),
+        )
 
     @handles(News)
     def on_news(self, msg: News, sender: Sender) -> None:
@@ -227,11 +253,14 @@ class MarkActor(Actor):
     @handles(LeaderChanged)
     def on_leader_changed(self, msg: LeaderChanged, sender: Sender) -> None:
         """A new leader renews the mark at once."""
+        self._leader_address = "" if msg.is_me else msg.address
+        self._leader_changed.set()
         self._wake.set()
 
     async def _permit(self, change: Change) -> Permit:
         try:
-            me = self._as_leader(await self._raft_status())
+            me = self._as_leader(raft := await self._raft_status())
+            await self._ask_voters(raft)
             if me.is_empty:
                 return Permit("this cluster has not restored its backup yet")
             mark, _ = await self._write(me, change)
@@ -240,6 +269,72 @@ class MarkActor(Actor):
         except (MarkRefusedError, BackupError) as error:
             return Permit(str(error), is_refused=True)
         return Permit("", mark.number)
+
+    # --- whether this server may serve ---
+
+    @property
+    def _is_cleared(self) -> bool:
+        return self._tenure.is_cleared(self.context.boot_now())
+
+    async def _keep_cleared(self) -> None:
+        """This is a task of its own, since a renewal may hang."""
+        while True:
+            self._leader_changed.clear()
+            is_led = False
+            with suppress(AskError):  # Raft is starting, or the leader is gone
+                raft = await self._raft_status()
+                is_led = raft["established"] or bool(self._leader_address and (raft["quorum"] or not raft["peers"]))
+                self._tenure.look(self.context.boot_now(), is_led=is_led)
+                self._share_tenure()
+                if self._leader_address and (self._tenure.has_paused or self._news.trouble):
+                    await self._ask_leader()
+            is_urgent = is_led and not (self._is_cleared or self._identity.replaced)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(UNCLEARED_LOOK_S if is_urgent else LOOK_S):
+                    await self._leader_changed.wait()
+
+    async def _ask_leader(self) -> None:
+        asked_at, address = self.context.boot_now(), self._leader_address
+        news: News = await self.context.ref(self.context.name, address).ask(NewsRequest(), timeout_s=LOOK_S)
+        if address == self._leader_address:
+            self._tenure.heard(asked_at, news)
+            if news.yields:
+                self._identity.replaced = escaped(news.trouble)
+            self._share_tenure()
+
+    async def _ask_voters(self, raft: dict[str, Any]) -> None:
+        """A leader's own restart is no pause of its cluster."""
+
+        async def ask(address: str) -> None:
+            asked_at = self.context.boot_now()
+            with suppress(AskError):
+                news = await self.context.ref(self.context.name, address).ask(NewsRequest(), timeout_s=LOOK_S / 2)
+                if news.is_cleared and not self._tenure.successor:
+                    self._tenure.heard(asked_at, news)
+                    self._share_tenure()
+
+        # A server of 0.4.0 always seems to be cleared.
+        if not (self._is_cleared or self._tenure.successor or raft["restoring"]) and raft["level"] >= SHIPS_FROM_LEVEL:
+            others = [one for one in raft["peers"] if one["id"] != self._identity.id and one["voter"]]
+            await asyncio.gather(*(ask(one["address"]) for one in others))
+
+    def _share_tenure(self) -> None:
+        self._identity.cleared_until = self._tenure.cleared_until
+        if self._is_cleared:
+            self._identity.replaced = ""
+
+    async def _yield_to(self, successor: Mark, me: Claimant) -> None:
+        store = (await self.context.ref("raft").ask(StoreRequest(), timeout_s=RAFT_TIMEOUT_S)).value
+        why = why_replaced(successor, me, store["revision"] if store else None, str(self._target))
+        self._identity.replaced = self._mark_trouble = why
+        if not (await self._raft_status())["sealed"] and self._tenure.is_replaced:
+            await self._seal(me.term)
+
+    async def _seal(self, term: int) -> None:
+        try:
+            await self.context.ref("raft").ask(SetSeal(term, "closed"), timeout_s=RAFT_TIMEOUT_S)
+        finally:
+            self.context.ref("final").tell(Sealed())
 
     # --- while no leader of this cluster holds the mark ---
 
@@ -258,6 +353,12 @@ class MarkActor(Actor):
         try:
             found, version, is_free = await self._read(me)
             identity.stranded = ""
+            if not (self._was_led or self._is_cleared):
+                identity.replaced = ""
+                if found and succeeds(found, me) and not is_heir(me, found):
+                    if not is_elsewhere(found, me):  # else the other servers may never have paused
+                        self._meet(found, me, self.context.boot_now())
+                    identity.replaced = why_replaced(found, me, None, str(self._target))
             if found is None:
                 return
             is_own = found.cluster_id == me.cluster_id
@@ -315,8 +416,11 @@ class MarkActor(Actor):
             self._held, self._restore_trouble = None, ""
             return
         me = self._as_leader(raft)
-        if me != self._held or self.context.now() >= self._held_at + self._renew_s:
+        await self._ask_voters(raft)
+        if me != self._held or self.context.now() >= self._held_at + self._renew_s or not self._is_cleared:
             await self._renew(me, is_sealed=bool(raft.get("sealed")))
+        if self._tenure.successor:
+            await self._yield_to(self._tenure.successor, me)
         if not me.is_empty:
             self._restore_trouble = ""
         elif self._held and not raft["sealed"] and (self._restoring is None or self._restoring.done()):
@@ -368,7 +472,8 @@ class MarkActor(Actor):
             done = await restore_latest(
                 raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended, reaches=mark.shipped
             )
-            await self._write(evolve(me, restored=backups[-1].name if backups else ""))
+            restored = evolve(me, restored=backups[-1].name if backups else "")
+            await self._write(restored, lambda mark, _: with_formers(mark, done.source))
             if me.ships and done.takeover and not await self._insist(partial(self._fence, done.takeover)):
                 _log.info("the log at %s has grown during the restore, which begins again", self._target)
                 return
@@ -476,7 +581,7 @@ class MarkActor(Actor):
     async def _try_write(
         self, me: Claimant, change: Change | None, *, keeps_release: bool
     ) -> tuple[Mark, list[Backup]]:
-        place, asked_at = str(self._target), self.context.now()
+        place, asked_at, began = str(self._target), self.context.now(), self.context.boot_now()
         stored, self._written = self._written, None
         # Where conditions hold, the put itself shows whether the mark has changed.
         if not (stored and self._fences) or me.is_empty or keeps_release:
@@ -485,6 +590,8 @@ class MarkActor(Actor):
         found = decode(stored.data, place) if stored else None
         is_stale = self._watch.see(me, found, version, asked_at, self.context.now())
         if found and not me.is_empty:
+            if found.cluster_id != me.cluster_id:
+                self._meet(found, me, began)
             is_stale = found.leaderless_s + self._watch.unchanged_s >= self._stale_s
         elif why := self._watch.why_not_found(me, found):
             raise MarkRefusedError(why)
@@ -502,6 +609,19 @@ class MarkActor(Actor):
         mark = replace(mark, shipped=self._shipped or mark.shipped)
         if self._fences is not None:
             mark = replace(mark, fences=self._fences)
+        if found is None:
+            mark = with_formers(mark, self._formers)
         data = mark.encode()
         self._written = Stored(data, await self._target.put(NAME, data, replaces=version))
+        self._formers = mark.formers
+        if me.term:
+            self._tenure.renewed(began)
+            self._share_tenure()
         return mark, backups
+
+    def _meet(self, other: Mark, me: Claimant, asked_at: float) -> None:
+        self._tenure.found(asked_at, self.context.boot_now(), me, other)
+        self._share_tenure()
+        if succeeds(other, me):
+            # If this cluster takes the target back, the other is the one that was replaced.
+            self._formers = other.formers | {other.cluster_id: None}

@@ -67,7 +67,7 @@ class Outlook(Struct, frozen=True):
 
 @message("mark.news_request", retry=False)
 class NewsRequest(Struct, frozen=True):
-    """For `status` and `health`.  Answered with `News`."""
+    """For `status` and `health`, and from a follower that is not cleared.  Answered with `News`."""
 
 
 @message("mark.news", retry=False)
@@ -79,6 +79,7 @@ class News(Struct, frozen=True):
     is_whole: whether that restore is known to have lost nothing.
     warning: what does not hold at this target, although backups go on.
     cannot_restore: the restore has failed for a reason that needs a person.
+    is_cleared, has_paused: as in tenure.py.  yields: the trouble is a successor.
     """
 
     trouble: str = ""
@@ -86,3 +87,11 @@ class News(Struct, frozen=True):
     is_whole: bool = False
     warning: str = ""
     cannot_restore: bool = False
+    is_cleared: bool = True
+    has_paused: bool = False
+    yields: bool = False
+
+
+@message("mark.sealed", retry=False)
+class Sealed(Struct, frozen=True):
+    """To the actor `final`: the cluster was sealed since it has a successor.  Lift that once it has the mark again."""

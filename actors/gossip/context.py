@@ -61,6 +61,8 @@ class Wanted(Struct, frozen=True):
     """Where this server listens.  It tells which family of a name's addresses its equals have."""
     may_end: Callable[[], bool] = bool
     """Whether the cluster may be about to end for good.  A new server would then wait in it for ever."""
+    is_replaced: Callable[[], bool] = bool
+    """Whether the cluster has a successor.  Its calls would then hold back the founders of the next one."""
     cluster_name: str = ""
 
 

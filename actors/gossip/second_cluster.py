@@ -60,7 +60,7 @@ class FounderCalls:
         peers = [peer for peer in wanted.peers if peer != own] if wanted.expect else []
         # Fewer peers are names for several servers, whose own addresses come and go.
         self._configured = [*peers, own] if len(peers) == wanted.expect - 1 else peers
-        self._peers = wanted.peers
+        self._peers, self._is_replaced = wanted.peers, wanted.is_replaced
         self._addresses: dict[str, _Address] = {}
         self._given: dict[str, _Address] = {}
         """What the names among them give here and now.  These are not passed on."""
@@ -135,9 +135,12 @@ class FounderCalls:
             one.called_at = now
             self.call(now, address, one.nonce)
 
+    def _may_call(self) -> bool:
+        return self._roster.own.intent is not Intent.LEFT and not self._is_replaced()
+
     def call(self, now: float, address: str, nonce: int = 0) -> None:
         """Tell the server at this address that a cluster exists."""
-        if self._roster.own.intent is not Intent.LEFT:
+        if self._may_call():
             self._shared.counts["calls to founders"] += 1
             self._shared.send(address, self.join(now, nonce))
 

@@ -217,6 +217,8 @@ class RaftActor(Actor):
             self._identity.id, loaded, self._timing, self.context.rng, now, incarnation=self.context.incarnation
         )
         self._core.changes.wall_us = lambda: time.time_ns() // 1000
+        if self._has_target:
+            self._core.state.is_cleared = self._is_cleared
         self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing, self._keyspace)
         self._chunks = ChunkSender(self.context, self._core, self._send)
         self._evidence = loaded.evidence
@@ -254,6 +256,10 @@ class RaftActor(Actor):
             # The first configuration is in no entry yet.  After a restart its level comes with the snapshot.
             self._applier.enter(LEVEL)
         self.context.me.tell(Tick())
+
+    def _is_cleared(self) -> bool:
+        """The clock is read for each batch: after a freeze, clients may be heard before any timer."""
+        return self.context.boot_now() < self._identity.cleared_until or self._core.state.configuration.restoring
 
     async def on_stop(self) -> None:
         """Close the mark's file."""
@@ -422,8 +428,14 @@ class RaftActor(Actor):
 
     @handles(Configure)
     def _on_configure(self, msg: Configure, sender: Sender) -> Json:
+        if msg.kind == "add_standby" and self._keeps_newcomers_out():
+            return Json({"ok": False, "reason": "this cluster may have been replaced"})
         reason = self._core.configure(self.context.now(), msg)
         return Json({"ok": not reason, "reason": reason})
+
+    def _keeps_newcomers_out(self) -> bool:
+        """An empty server can go over to a successor.  One that has got the log cannot."""
+        return self._has_target and not self._is_cleared()
 
     @handles(SetSeal)
     def _on_set_seal(self, msg: SetSeal, sender: Sender) -> Json:
@@ -770,7 +782,8 @@ class RaftActor(Actor):
     def _age_ms(self) -> int:
         self._sleeps.look()
         fresh_at = self._core.leader.fresh_at()
-        if fresh_at == -inf or self._core.state.configuration.seal:  # a successor may have served for any time
+        # A successor may have served for any time.
+        if fresh_at == -inf or self._core.state.configuration.seal or self._identity.replaced:
             return AGE_UNKNOWN_MS
         return max(0, int((self.context.now() - fresh_at + self._sleeps.since(fresh_at)) * 1000))
 

@@ -198,7 +198,7 @@ class Proposals:
             return
         state = self._core.state
         # Under a seal the gateways try again, as without a leader: a brief one fails no write.
-        if not state.engine.is_leader or self._core.handover.is_under_way or state.configuration.seal:
+        if not state.engine.is_leader or self._core.handover.is_under_way or state.is_closed:
             self._applier.refuse([key for key, _ in self.waiting], _NOT_LEADER)
             self.waiting = []
             return

@@ -102,9 +102,14 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
     )
 
 
+def have_one_origin(cluster_id: str, other_id: str) -> bool:
+    """Whether two clusters are the same but for recoveries."""
+    return cluster_id[_OWN_CHARS:] == other_id[_OWN_CHARS:] != ""
+
+
 def descends(cluster_id: str, term: int, other_id: str, other_term: int) -> bool:
     """Whether two clusters have one origin, and the first has been through more recoveries."""
-    return cluster_id[_OWN_CHARS:] == other_id[_OWN_CHARS:] != "" and term // TERMS > other_term // TERMS
+    return have_one_origin(cluster_id, other_id) and term // TERMS > other_term // TERMS
 
 
 def _configuration(loaded: RaftLoaded) -> Configuration:

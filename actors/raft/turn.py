@@ -56,7 +56,7 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
 def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
     """Answer with this server's term. A leader adds its voters and what its state is at the present commit index."""
     state = core.state
-    if core.leader.is_established and not state.configuration.seal and core.reads.present_index() is not None:
+    if core.leader.is_established and not state.is_closed and core.reads.present_index() is not None:
         attestation = Attestation(state.self_id, state.engine.term, sorted(state.configuration.voters))
         applier.read_at(state.engine.commit, query, encode_attestation(attestation))
     else:

@@ -176,7 +176,8 @@ class Wiring:
                 is_gated=bool(config.backup_to),
                 bind=config.bind,
                 has_key=config.key_file is not None,
-                may_end=lambda: identity.is_sealed or identity.is_ending or bool(identity.stranded),
+                may_end=lambda: any((identity.is_sealed, identity.is_ending, identity.stranded, identity.replaced)),
+                is_replaced=lambda: bool(identity.replaced),
                 cluster_name=config.cluster_name,
             ),
         )

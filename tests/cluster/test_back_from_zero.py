@@ -326,7 +326,7 @@ def test_an_owner_that_was_paused_writes_nothing_over_its_successor(cluster, tar
     new.kill()
     before = mark_at(target), max(target.glob("*.backup"))
     old.resume()
-    old.put("seat", "eve")
+    old.has_no_leader_for("target", lambda client: client.propose(put("seat", b"eve")))
     wait_alarm(old, "belongs to cluster")
     old.stop()
     assert (mark_at(target), max(target.glob("*.backup"))) == before

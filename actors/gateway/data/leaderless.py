@@ -39,15 +39,17 @@ _ADVICE_BESIDE_ANOTHER: Final = (
 )
 
 SEALED: Final = (
-    "the cluster answers only stale reads, since its last quorum began to stop and sealed it for a final backup; it "
+    "the cluster answers only stale reads, since it was sealed for a final backup or for a successor; it "
     "serves again when a majority of its voters runs and it holds the mark at the backup target (docs/backups.md)"
 )
+NOT_CLEARED: Final = "after a start or a silence, the leader first asks the backup target whether there is a successor"
 
 
 class Leaderless:
     """Answers requests that found no leader, with the reason."""
 
-    def __init__(self, context: Context, identity: Identity) -> None:
+    def __init__(self, context: Context, identity: Identity, *, has_target: bool = False) -> None:
+        self._has_target = has_target
         self._context = context
         self._identity = identity
         self._answers: list[Answer] = []
@@ -77,8 +79,13 @@ class Leaderless:
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
             return f"{self._identity.name} cannot say why ({error})"
+        if replaced := self._identity.replaced:
+            return f"the cluster is sealed: {replaced}" if raft.value["sealed"] else replaced
         if raft.value["quorum"] and not raft.value.get("serves", True) and raft.value["voters"]:
             return f"{NOT_RESTORED}: `health` says how that stands"
+        is_cleared = not self._has_target or self._context.boot_now() < self._identity.cleared_until
+        if raft.value["quorum"] and not (is_cleared or raft.value["sealed"]):
+            return NOT_CLEARED
         return why_no_quorum(self._identity.name, raft.value, view)
 
 

@@ -361,7 +361,7 @@ class Operations:
             report = with_backups(report, backups, self._server.config.ship_every)
         if (news := await self._mark()).warning:
             report["warnings"].append(news.warning)
-        return with_mark(report, news.trouble)
+        return with_mark(report, news.trouble, is_cleared=news.is_cleared)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""

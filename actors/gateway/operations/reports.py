@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import asdict
 
 from actors.gateway.data.histogram import BOUNDS_S
-from actors.gateway.data.leaderless import SEALED, why_no_quorum, why_unjoined
+from actors.gateway.data.leaderless import NOT_CLEARED, SEALED, why_no_quorum, why_unjoined
 from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
@@ -277,8 +277,11 @@ def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Js
     return health | {"warnings": warnings} | ({"unshipped_s": backups.unshipped_s} if backups.ships else {})
 
 
-def with_mark(health: Json, trouble: str) -> Json:
+def with_mark(health: Json, trouble: str, *, is_cleared: bool = True) -> Json:
     """The answer to `health` with what the mark at --backup-to keeps this cluster from, unless an alarm has that."""
+    if health["ready"] and not is_cleared:
+        check = _check("target", ok=False, detail=trouble or NOT_CLEARED)
+        health = health | {"ready": False, "checks": [*health["checks"], check]}
     is_new = trouble and not any(trouble in alarm for alarm in health["alarms"])
     return health | {"alarms": [*health["alarms"], trouble]} if is_new else health
 
@@ -437,7 +440,7 @@ def _disk_check(raft: Raft) -> Json:
 def _why_no_quorum(identity: Identity, raft: Raft, view: MembersView) -> str:
     if not identity.cluster_id:
         return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
-    return "" if raft["quorum"] else why_no_quorum(identity.name, raft, view)
+    return "" if raft["quorum"] else identity.replaced or why_no_quorum(identity.name, raft, view)
 
 
 def _quorum_check(raft: Raft, why_none: str) -> Json:

@@ -98,7 +98,7 @@ class Reads:
         """Whether this server's state may answer a local read now (rule 7)."""
         state, freshness = self._state, self._state.freshness
         configuration = state.configuration
-        if state.why_no_reads or state.dispute or configuration.seal:
+        if state.why_no_reads or state.dispute or state.is_closed:
             return False
         # A recovery's epoch begins with the configuration that follows it.
         if configuration.recovered or freshness.applied_index < state.configurations.latest_index:
@@ -137,7 +137,7 @@ class Reads:
 
     def _needs_no_round(self, peer: str) -> bool:
         """Whether a peer's request in this leader's term confirms its reads (rule 6)."""
-        return self._leader.is_established and self._state.is_quorum([peer]) and not self._state.configuration.seal
+        return self._leader.is_established and self._state.is_quorum([peer]) and not self._state.is_closed
 
     def on_reply(self, reply: ReadIndexReply) -> None:
         """The leader answered a request of ours."""
@@ -199,11 +199,11 @@ class Reads:
         if done is None or not self._state.is_quorum(self._leader.acked(done.number)):
             return
         index = done.index if self.clock is None else self.clock.read_index(done.index, done.began_at)
-        self.is_held = index is None and not self._state.configuration.seal
+        self.is_held = index is None and not self._state.is_closed
         if self.is_held:
             return
         self._round = None
-        if index is None or self._state.configuration.seal:
+        if index is None or self._state.is_closed:
             self.failed.extend(done.reads.tokens)
             self._refuse(done.reads.asked)
             return

@@ -113,7 +113,8 @@ class Judge:
         for one in self._of(self.latest) if write.cluster_id and self.latest != self._released else ():
             well_since = max(one.runs_since, one.troubled_at + NOTICE_S)
             has_data = one.raft and one.raft.state.is_voter and not one.raft.state.configuration.restoring
-            if has_data and self._world.now - well_since > SHOWS_LIFE_S:
+            # A follower leaves the bucket to its leader, so it meets no fault there.
+            if has_data and one.host.reaches_bucket and self._world.now - well_since > SHOWS_LIFE_S:
                 violated(Invariant.ONE_CLUSTER, f"{process.host.name} founds a cluster, and {one.host.name} lives")
 
     def stored(self, name, data):

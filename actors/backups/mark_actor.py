@@ -227,7 +227,7 @@ class MarkActor(Actor):
             trouble=self._identity.replaced or news.trouble,
             is_cleared=self._is_cleared,
             has_paused=self._tenure.has_paused,
-            yields=bool(self._identity.replaced),
+            yields=bool(self._tenure.successor and self._identity.replaced),
         )
 
     @handles(News)

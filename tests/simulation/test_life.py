@@ -13,8 +13,6 @@ from tests.simulation.life.service import Habits, leads, until
 from tests.simulation.runner import run_seed
 from tests.simulation.trace import Trace
 
-known_fault = pytest.mark.xfail(reason="a known fault", strict=False)
-
 
 def live(first, second, *, step=0, seed=1, **habits):
     LifeRun(seed, Trace(print), faults=(first, second), step=step, habits=Habits(**habits)).run()
@@ -62,7 +60,6 @@ def test_backups_go_on_when_a_rollout_follows_a_recovery():
     live(faults.a_majority_is_lost, faults.a_rollout, step=3)
 
 
-@known_fault
 @pytest.mark.slow
 @pytest.mark.parametrize("silence", [faults.hosts_lose_power, faults.hosts_freeze, faults.hosts_are_cut_off])
 def test_old_hosts_that_return_leave_one_cluster(silence):

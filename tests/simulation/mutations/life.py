@@ -10,7 +10,10 @@ from unittest.mock import patch
 from actors.backups.final import FinalActor
 from actors.backups.lookout import Lookout
 from actors.backups.mark_actor import MarkActor
+from actors.backups.tenure import Tenure
 from actors.gossip.bootstrap import Bootstrap
+from actors.gossip.second_cluster import FounderCalls
+from actors.raft.actor import RaftActor
 from actors.raft.recovery import Standing
 from actors.server.stopping import Stopping
 from actors.server.survivor import Survivor
@@ -100,3 +103,33 @@ def staging_takes_a_free_mark() -> Patch:
 def recover_ignores_the_target() -> Patch:
     """a survivor is recovered although it lacks shipped writes"""
     return patch("actors.backups.shipping.Shipping.is_outrun", return_value=False)
+
+
+@_fails("a_leader_that_thaws_answers_no_call_that_has_waited_for_it", "test_replaced.py")
+def a_cluster_serves_before_it_asks() -> Patch:
+    """a leader takes writes at once after a silence"""
+    return patch.object(RaftActor, "_is_cleared", return_value=True)
+
+
+@_fails("old_disks_count_what_is_lacking_and_stay_stopped_without_the_bucket", "test_replaced.py")
+def a_restart_forgets_the_successor() -> Patch:
+    """a replaced cluster does not seal itself"""
+    return patch.object(MarkActor, "_seal", return_value=None)
+
+
+@_fails("a_silent_bucket_delays_a_start_by_seconds_and_no_change_of_leader", "test_replaced.py")
+def a_start_waits_for_the_bucket() -> Patch:
+    """a cluster serves only once the target has answered"""
+    return patch.object(Tenure, "_has_waited", return_value=False)
+
+
+@_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")
+def a_running_cluster_yields_to_staging() -> Patch:
+    """every successor stops a cluster that has never paused"""
+    return patch("actors.backups.tenure.is_elsewhere", return_value=False)
+
+
+@_fails("replicas_return_from_zero_although_a_replaced_cluster_is_in_their_name", "test_replaced.py")
+def a_replaced_cluster_calls_founders() -> Patch:
+    """founders wait to join a cluster that was replaced"""
+    return patch.object(FounderCalls, "_may_call", return_value=True)

@@ -1,0 +1,170 @@
+"""A cluster that was replaced stops, and no other does."""
+
+import asyncio
+from math import inf
+
+import pytest
+from attrs import evolve
+
+from actors.backups.mark import NAME
+from storage.kv.messages.protocol import list_keys, put
+from tests.simulation.life.bucket import Fate
+from tests.simulation.life.service import cluster_of, is_ready, until
+from tests.simulation.life.story import story
+
+pytestmark = pytest.mark.slow
+
+
+async def serve(world, **settings):
+    await world.found(**settings)
+    assert await world.is_shipped_after(3)
+    return [server.host for server in world.servers]
+
+
+async def replace(world, old, service="app0", **settings):
+    for host in old:
+        host.listed_until = world.now
+    world.servers = [world.add_host(service, bootstrap_expect=3, **settings).start() for _ in range(3)]
+    await world.write("seat")
+    await asyncio.sleep(3)
+    return [server.host for server in world.servers]
+
+
+def cut_off(hosts):
+    for host in hosts:
+        host.island, host.reaches_bucket = 1, False
+
+
+async def reach_bucket(hosts):
+    for host in hosts:
+        host.reaches_bucket = True
+    await asyncio.sleep(25)
+
+
+async def restart(hosts):
+    for host in hosts:
+        host.switch_off()
+        host.start()
+    await until(lambda: all(host.process.has_started for host in hosts))
+
+
+async def writes(host, within_s=12):
+    return await host.process.call(lambda node: node.propose(put("seat", b"x"), timeout_s=within_s), within_s)
+
+
+async def assert_stopped(hosts):
+    reads = [host.process.call(lambda node: node.read(list_keys(), timeout_s=12), 12) for host in hosts]
+    assert not any(await asyncio.gather(*map(writes, hosts), *reads))
+    assert not any([await is_ready(host) for host in hosts])
+
+
+async def alarms(host):
+    return str((await host.process.ask("health"))["alarms"])
+
+
+@story
+async def test_old_disks_count_what_is_lacking_and_stay_stopped_without_the_bucket(world):
+    old = await serve(world)
+    cut_off(old)
+    await world.write("one")
+    await world.write("two")
+    world.lose_all()
+    await replace(world, old)
+    await reach_bucket(old)
+    await restart(old)
+    await assert_stopped(old)
+    for host in old:
+        assert "lacks 2 writes" in await alarms(host)
+    cut_off(old)
+    await restart(old)
+    await assert_stopped(old)
+
+
+@story
+async def test_a_leader_that_thaws_answers_no_call_that_has_waited_for_it(world):
+    (old,) = await serve(world, size=1)
+    old.process.loop.pause()
+    await replace(world, [old])
+    world.time.loop.call_later(0.5, old.process.resume)
+    await assert_stopped([old])
+
+
+@story
+async def test_a_replaced_cluster_takes_the_target_back_and_then_its_successor_is_the_replaced_one(world):
+    old, servers = await serve(world), world.servers
+    cut_off(old)
+    await world.write("unshipped")
+    new = await replace(world, old)
+    await reach_bucket(old)
+    await assert_stopped(old)
+    world.lose_all()
+    await world.bucket.sound_target().delete(NAME)
+    world.servers = servers
+    await world.write("seat", b"ours")
+    assert await world.is_shipped_after(10)
+    await restart(new)
+    await assert_stopped(new)
+
+
+@story
+async def test_a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused(world):
+    old = await serve(world)
+    cut_off(old)
+    await replace(world, [], "staging")
+    await reach_bucket(old)
+    for host in old:
+        await restart([host])
+        await asyncio.sleep(8)
+        assert await writes(host)
+        assert "belongs to cluster" in await alarms(host)
+    await restart(old)
+    await assert_stopped(old)
+
+
+@story
+async def test_a_running_cluster_yields_to_its_namesake_under_another_dns_name(world):
+    old = await serve(world, cluster_name="shop")
+    cut_off(old)
+    await replace(world, [], "moved", cluster_name="shop")
+    await reach_bucket(old)
+    await assert_stopped(old)
+
+
+@story
+async def test_a_cluster_that_is_pointed_at_a_strangers_target_serves_on(world):
+    (owner,) = await serve(world, size=1)
+    await world.found(size=1, backup_to="")
+    host = world.leader.host
+    host.config = evolve(host.config, backup_to=owner.config.backup_to)
+    await restart([host])
+    assert await writes(host)
+    assert await is_ready(host)
+
+
+@story
+async def test_a_silent_bucket_delays_a_start_by_seconds_and_no_change_of_leader(world):
+    hosts = await serve(world)
+    world.bucket.outage = Fate.LOST
+    await restart(hosts)
+    assert await writes(hosts[0])
+    world.servers = [host.process for host in hosts]
+    await asyncio.sleep(20)
+    await world.change_leader()
+    assert await writes(world.leader.host, 0.5)
+    world.leader.host.switch_off()
+    await until(lambda: world.leader)
+    assert await writes(world.leader.host, 0.5)
+
+
+@story
+async def test_replicas_return_from_zero_although_a_replaced_cluster_is_in_their_name(world):
+    old = await serve(world)
+    world.lose_all()
+    new = await replace(world, old)
+    for host in old:
+        host.listed_until = inf
+    await restart(old)
+    world.lose_all()
+    third = await replace(world, new)
+    assert cluster_of(old[0]) not in map(cluster_of, third)
+    await assert_stopped(old)

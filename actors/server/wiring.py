@@ -176,11 +176,17 @@ class Wiring:
                 is_gated=bool(config.backup_to),
                 bind=config.bind,
                 has_key=config.key_file is not None,
-                may_end=lambda: any((identity.is_sealed, identity.is_ending, identity.stranded, identity.replaced)),
+                may_end=self._may_end,
                 is_replaced=lambda: bool(identity.replaced),
                 cluster_name=config.cluster_name,
             ),
         )
+
+    def _may_end(self) -> bool:
+        identity = self.server.identity
+        # Empty servers that restart would otherwise draw each other back into a cluster that has ended.
+        has_heard_no_leader = bool(self.server.config.backup_to) and not identity.level
+        return any((identity.is_sealed, identity.is_ending, identity.stranded, identity.replaced, has_heard_no_leader))
 
     def _raft(self, context: Context, *, found_cluster: bool) -> Actor:
         from actors.raft.actor import RaftActor

@@ -9,7 +9,7 @@ from storage.backup.target import Target
 from tests.simulation.life import faults
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.run import LifeRun
-from tests.simulation.life.service import Habits, leads, until
+from tests.simulation.life.service import Habits, cluster_of, leads, until
 from tests.simulation.runner import run_seed
 from tests.simulation.trace import Trace
 
@@ -134,3 +134,18 @@ def test_a_survivor_that_is_behind_the_target_is_not_recovered():
         survivor.island = 0
 
     live(a_follower_falls_behind_and_survives, faults.dns_keeps_a_dead_address)
+
+
+@pytest.mark.slow
+def test_an_empty_server_lets_no_other_into_a_cluster_that_may_have_ended():
+    async def the_survivor_is_lost_too(life):
+        assert await until(lambda: all(map(cluster_of, life.app.replicas)), 10.0)
+        await faults.the_leader_is_lost(life)
+        assert not await until(lambda: cluster_of(life.app.replicas[-1]), 8.0)
+
+    async def only_a_follower_is_left(life):
+        for host in sorted(life.app.replicas, key=leads)[1:]:
+            life.app.destroy(host)
+        life.app.fill()
+
+    live(only_a_follower_is_left, the_survivor_is_lost_too)

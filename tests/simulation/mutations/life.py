@@ -133,3 +133,9 @@ def a_running_cluster_yields_to_staging() -> Patch:
 def a_replaced_cluster_calls_founders() -> Patch:
     """founders wait to join a cluster that was replaced"""
     return patch.object(FounderCalls, "_may_call", return_value=True)
+
+
+@_fails("an_empty_server_lets_no_other_into_a_cluster_that_may_have_ended")
+def empty_servers_draw_each_other_back() -> Patch:
+    """a server that has heard no leader lets others in"""
+    return patch("actors.server.wiring.Wiring._may_end", lambda self: bool(self.server.identity.stranded))

@@ -15,7 +15,7 @@ So of two that race one reads again, and a put whose answer was lost is found by
 6. A mark with a cluster's name passes only to a cluster that has this name, or renames it.
 7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the mark of a cluster that ships.
 8. A server with data shows its life in a mark that no leader renews.  That holds founders back, but no heir of rule 4.
-9. Founders that have watched the owner live in another deployment leave its mark alone (lookout.py).
+9. Founders and heirs that have watched the owner live in another deployment leave its mark alone (lookout.py).
 10. The mark names its former owners, so that one which returns knows that it was replaced (tenure.py).
 """
 
@@ -58,7 +58,7 @@ class Mark(Struct, frozen=True):
     latest, latest_number: the backup that was recorded last.  They show when it has gone.
     ended: no cluster has served since the mark was released, so the target lacks no write.
     cluster_name: the owner's; absent if it has none.  A leader of 0.4.0 drops it.
-    fences: the owner has probed the target, and seen it refuse puts whose conditions do not hold.
+    fences: the owner is at level 5 or above, and has seen the target refuse puts whose conditions do not hold.
     ships: the latest writes are in the log.  shipped: a segment that it has reached.  It shows when the end has gone.
     served: the cluster that has served last, while founders restore.  It may have a log, but no backup of its own.
     served_term: that cluster's term.
@@ -328,6 +328,11 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> 
             "same, or another --backup-to"
         )
     if not (found.released or is_stale):
+        if found.leaderless_s:
+            raise MustWaitError(
+                f"cluster {_shown(found.cluster_id)} holds the mark at {place}, and a server with its data has shown "
+                "life without a leader: if this lasts, see `health` there, which says when to run `recover`"
+            )
         joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
         raise MustWaitError(
             f"cluster {_shown(found.cluster_id)} holds the mark at {place}: waiting until it has stopped renewing "

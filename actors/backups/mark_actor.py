@@ -353,13 +353,15 @@ class MarkActor(Actor):
         try:
             found, version, is_free = await self._read(me)
             identity.stranded = ""
+            if found and found.ships and identity.id not in servers and raft["is_newcomer"]:
+                me = evolve(me, is_empty=True)  # it was still catching up, and `recover` refuses it
             if not (self._was_led or self._is_cleared):
                 identity.replaced = ""
                 if found and succeeds(found, me) and not is_heir(me, found):
                     if not is_elsewhere(found, me):  # else the other servers may never have paused
                         self._meet(found, me, self.context.boot_now())
                     identity.replaced = why_replaced(found, me, None, str(self._target))
-            if found is None:
+            if found is None or self._watch.why_not_found(me, found):
                 return
             is_own = found.cluster_id == me.cluster_id
             if not me.is_empty and (not raft["established"] if is_own else is_heir(me, found)):
@@ -438,8 +440,13 @@ class MarkActor(Actor):
             if self._fences is None:
                 with suppress(TargetError):  # the next renewal tries again
                     await self._probe()
-            if self._fences and not mark.fences:
+            if self._lets_founders_pass and not mark.fences:
                 self._held_at = -inf  # founders need the outcome, should this cluster be lost soon
+
+    @property
+    def _lets_founders_pass(self) -> bool:
+        """A survivor of 0.4.0 shows no life in the mark, so below level 5 a free mark does not prove it dead."""
+        return bool(self._fences) and self._identity.level >= SHIPS_FROM_LEVEL
 
     async def _probe(self) -> None:
         """Put the mark again as it is, under conditions that do not hold.  That needs no other object or right."""
@@ -593,8 +600,7 @@ class MarkActor(Actor):
             if found.cluster_id != me.cluster_id:
                 self._meet(found, me, began)
             is_stale = found.leaderless_s + self._watch.unchanged_s >= self._stale_s
-        elif why := self._watch.why_not_found(me, found):
-            raise MarkRefusedError(why)
+        self._check_watched(me, found, place)
         if found and found.cluster_id == me.cluster_id and (not me.term or (found.released and keeps_release)):
             return found, []  # another founder was first, or the cluster is ending
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
@@ -608,7 +614,7 @@ class MarkActor(Actor):
         mark = change(mark, backups) if change else mark
         mark = replace(mark, shipped=self._shipped or mark.shipped)
         if self._fences is not None:
-            mark = replace(mark, fences=self._fences)
+            mark = replace(mark, fences=self._lets_founders_pass)
         if found is None:
             mark = with_formers(mark, self._formers)
         data = mark.encode()
@@ -618,6 +624,13 @@ class MarkActor(Actor):
             self._tenure.renewed(began)
             self._share_tenure()
         return mark, backups
+
+    def _check_watched(self, me: Claimant, found: Mark | None, place: str) -> None:
+        """Raise MarkRefusedError if what this server has seen earlier speaks against its claim."""
+        if found and (me.is_empty or is_heir(me, found)) and (why := self._watch.why_not_found(me, found)):
+            raise MarkRefusedError(why)
+        if found is None and self._tenure.is_replaced and self._watch.unchanged_s < self._stale_s / 2:
+            raise MustWaitError(f"{place} has no {NAME}: waiting to see if the successor lives and writes it")
 
     def _meet(self, other: Mark, me: Claimant, asked_at: float) -> None:
         self._tenure.found(asked_at, self.context.boot_now(), me, other)

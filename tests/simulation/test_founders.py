@@ -1,11 +1,14 @@
 """When founders go ahead after a second failure, and when they must not."""
 
 import asyncio
+from functools import partial
 
 import pytest
+from attrs import evolve
 
 from actors.backups.mark import NAME, decode
 from actors.backups.mark_actor import MarkActor
+from actors.raft.core.core import RaftCore
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, until
 from tests.simulation.life.story import story
@@ -61,6 +64,9 @@ async def test_founders_wait_while_a_hidden_survivor_lives(world):
     lose(world, lost)
     new = start(world)
     await stay_out(new)
+    survivor.host.listed_until = world.now
+    await asyncio.sleep(20)
+    assert "`recover`" in str(await new[0].ask("health"))
     survivor.host.switch_off()
     await come_back(world, new)
 
@@ -191,3 +197,74 @@ async def test_a_standby_keeps_a_write_that_a_recovery_lacks_although_a_replacem
     survivor.host.island = 0
     standby.host.start()
     assert not await until(lambda: cluster_of(standby.host) == cluster_of(survivor.host), 15)
+
+
+@story
+async def test_replicas_come_back_when_all_are_lost_while_one_catches_up(world):
+    old = await serve(world)
+    for number in range(24):
+        await world.write("large", bytes([number]) * 500_000)
+    assert await world.is_shipped_after(3)
+    (late,) = start(world, 1)
+    for _ in range(10_000):
+        await asyncio.sleep(0.001)
+        if has_data(late.host) and not late.raft.state.configuration.restoring:
+            break
+    lose(world, old)
+    await asyncio.sleep(1)
+    assert has_data(late.host)
+    assert not late.raft.state.configuration.get(late.node.identity.id), "`recover` refuses such a server"
+    await come_back(world, [late, *start(world, 2)])
+    assert any(late.host.config.data_dir.glob("before-recovery-*"))
+
+
+@story
+async def test_founders_pass_no_address_of_a_cluster_that_may_have_servers_of_an_older_release(world):
+    world.patch("actors.gossip.bootstrap.LEVEL", 4)
+    world.patch("actors.raft.actor.RaftCore", partial(RaftCore, known_level=4))
+    world.patch(MarkActor, "_show_life", lambda *_: asyncio.sleep(0))
+    await world.found()
+    await asyncio.sleep(5)
+    *lost, survivor = world.servers
+    assert survivor.node.identity.level == 4
+    survivor.host.island = 1
+    lose(world, lost)
+    await stay_out(start(world))
+
+
+@story
+async def test_a_copy_that_was_recovered_in_staging_leaves_the_target_to_production(world):
+    *production, copy = await serve(world)
+    lose(world, [copy])
+    copy.host.island, copy.host.config = 1, evolve(copy.host.config, peers="staging.internal:7946")
+    copy.host.start()
+    await asyncio.sleep(1)
+    await recover(copy.host.process)
+    await world.write("later")
+    assert await world.is_shipped_after(8)
+    lose(world, [*production, copy.host.process])
+    await asyncio.sleep(1)
+    copy.host.start()
+    await asyncio.sleep(5)
+    await come_back(world, start(world))
+
+
+@story
+async def test_a_replaced_cluster_does_not_take_a_removed_mark_from_its_living_successor(world):
+    old = await serve(world)
+    lose(world, old)
+    new = start(world)
+    await come_back(world, new)
+    for server in old:
+        server.host.start()
+    await asyncio.sleep(10)
+    for server in new:
+        server.host.reaches_bucket = False  # so that the old cluster looks first
+    await world.bucket.sound_target().delete(NAME)
+    await asyncio.sleep(2)
+    for server in new:
+        server.host.reaches_bucket = True
+    await asyncio.sleep(10)
+    assert not any([await is_ready(server.host) for server in old])
+    await world.write("still")
+    assert await world.is_shipped_after(10)

@@ -1,6 +1,7 @@
 """The identity of this server, in one object that its actors share.  It holds data, and calls no actor."""
 
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Literal
 
@@ -26,6 +27,7 @@ class Identity:
         recovered from this one.  A stranded server lets no empty one in, or they would draw each other back for ever.
     cleared_until: with a target, until when this server may serve, by `boot_now` (actors/backups/tenure.py).
     replaced: a line about the successor to which its cluster yields, or "".  It then lets no empty server in.
+    time_of_day: tells the cluster's time in seconds since 1970, by which backups and shipped changes are dated.
     """
 
     id: str
@@ -42,6 +44,7 @@ class Identity:
     stranded: Literal["", "free", "taken", "recovered"] = ""
     cleared_until: float = -inf
     replaced: str = ""
+    time_of_day: Callable[[], float] = field(factory=lambda: time.time, eq=False, repr=False)
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""

@@ -179,8 +179,8 @@ class BackupsActor(Actor):
                 if await self._copy.is_held_back():
                     wait_s, is_new = HELD_BACK_S, True
                 elif is_new:
-                    latest = next(reversed(await self._list()), None)
-                    wait_s = first_wait_s(latest, self._identity.cluster_id, every_s, time.time(), ships=self._ships)
+                    latest, now = next(reversed(await self._list()), None), self._identity.time_of_day()
+                    wait_s = first_wait_s(latest, self._identity.cluster_id, every_s, now, ships=self._ships)
                     # The last leader's attempt may have failed at a step that a listing does not try.
                     wait_s, is_new = 0.0 if self._status.error or self._awaited_base else wait_s, False
                 else:

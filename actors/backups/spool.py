@@ -135,8 +135,8 @@ class OwnCopy:
             revision, app, time_ms = page.index, self._identity.app, page.time_ms
         else:
             revision, app, time_ms = page.revision, "", 0
-        cluster_id = self._identity.cluster_id
-        head = Head(revision, cluster_id, time.time(), __version__, app, time_ms, None, position.doubt, final)
+        cluster_id, made_at = self._identity.cluster_id, self._identity.time_of_day()
+        head = Head(revision, cluster_id, made_at, __version__, app, time_ms, None, position.doubt, final)
         async with self.scratch_file() as file:
             spool = Spool(file, head)
             await in_thread(partial(spool.add, page))

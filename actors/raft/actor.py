@@ -233,8 +233,9 @@ class RaftActor(Actor):
         self._loading = Loading(self._core, self._applier, now)
         self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
         self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
-        self._tap = Tap(time.time, lambda: self.context.ref("shipper").tell(CutNow()))
         self._wall_clock = WallClock(self._core, self._applier, lambda: time.time_ns() // 1_000_000, self.context.now)
+        self._identity.time_of_day = lambda: time.time() - self._wall_clock.error_s()
+        self._tap = Tap(self._identity.time_of_day, lambda: self.context.ref("shipper").tell(CutNow()))
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)
@@ -512,7 +513,7 @@ class RaftActor(Actor):
             differences=self._tap.differences,
             revision=keys.revision,
             frames=self._tap.cut(keys, msg.after),
-            at=time.time(),
+            at=self._identity.time_of_day(),
             applied_index=self._applier.applied,
         )
         return Json(cut)

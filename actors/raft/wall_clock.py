@@ -14,6 +14,7 @@ from math import inf
 from typing import Final
 
 from actors.raft.apply.applier import Applier
+from actors.raft.core.clocks import AGREED_MS
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import wall_of
 
@@ -111,6 +112,14 @@ class WallClock:
                 self._lead_s, self._lead_since, self._skew_s = lead_s, now, 0.0
             elif now >= self._lead_since + SKEW_MAX_S:
                 self._skew_s = lead_s
+
+    def error_s(self) -> float:
+        """How far this clock is ahead of the cluster's time. In doubt it is less, so nothing is dated too early."""
+        state, clocks = self._core.state, self._clocks
+        if state.engine.is_leader:
+            return clocks.errors_ms()[state.self_id] / 1000 if clocks.time_ms() else 0.0
+        # A heartbeat that comes late looks like a fast clock.
+        return min(clocks.lead_ms() / 1000, self._skew_s if self._skew_s * 1000 > AGREED_MS else 0.0)
 
     def warnings(self) -> list[str]:
         """For `status` and `health`."""

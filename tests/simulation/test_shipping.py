@@ -7,7 +7,7 @@ import pytest
 from attrs import evolve
 
 from actors.backups.mark import NAME
-from actors.backups.messages import BackupStatusRequest, ShipTail
+from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
 from actors.raft.core.messages import TransferLeadership
 from storage.backup.target import Target
 from storage.kv.messages import etcd_protocol as etcd
@@ -54,6 +54,42 @@ async def test_changes_keep_their_seconds_and_their_age_through_an_outage_and_a_
     assert {at: await world.at_target(at) for at in moments} == moments
     status = await world.status()
     assert (status.unshipped_s, status.ship_error) == (0, "")
+
+
+async def check_moments_with_a_wrong_clock(world, error_s):
+    """One server has it while it follows during an outage, and then ships and backs up as the leader."""
+    await world.found()
+    wrong, moments = next(one for one in world.servers if one is not world.leader), {}
+
+    def clock():
+        return world.time.wall() + error_s * (asyncio._get_running_loop() is wrong.loop)
+
+    async def write(key):
+        await world.write(key)
+        await asyncio.sleep(2.1)
+        moments[time.time()] = dict(world.written)
+
+    world.time.replace({"time.time": clock, "time.time_ns": lambda: int(clock() * 1e9)})
+    await asyncio.sleep(10)
+    world.bucket.outage = Fate.REFUSED
+    await write("first")
+    await write("second")
+    assert (await world.ask("raft", TransferLeadership(wrong.host.name))).value["ok"]
+    world.bucket.outage = None
+    await write("third")
+    await write("fourth")
+    assert not (await world.ask("backups", BackUp(final=False), wrong)).value
+    assert {at: await world.at_target(at) for at in moments} == moments
+
+
+@story
+async def test_a_slow_clock_brings_no_later_change_into_a_moment(world):
+    await check_moments_with_a_wrong_clock(world, -8)
+
+
+@story
+async def test_a_fast_clock_keeps_no_change_out_of_a_moment(world):
+    await check_moments_with_a_wrong_clock(world, 3600)
 
 
 @story

@@ -132,6 +132,10 @@ class Clocks:
 
     # --- a follower -----------------------------------------------------------------------------------------------
 
+    def lead_ms(self) -> int:
+        """How far this server's clock is ahead of the time that it was last told, with that message's delay."""
+        return 0 if self._offset is None else self.own_ms() - self._now_ms() - self._offset
+
     def answer(self, question: ClockQuestion) -> ClockAnswer:
         """Take the leader's time, and tell this server's clock."""
         if question.time_ms:

@@ -85,6 +85,7 @@ class Tail(Struct, frozen=True):
     revision: the last one in the target's log.
     needs_base: the log has a break, and only a whole backup helps.
     unshipped_s: as in BackupStatus. number: of the last segment that is known, or 0. awaits_base: as in a Segment.
+    before_break: the time of the last change before the last break that this server has written, or 0.
     """
 
     ships: bool = False
@@ -94,6 +95,7 @@ class Tail(Struct, frozen=True):
     unshipped_s: float = 0.0
     number: int = 0
     awaits_base: int = 0
+    before_break: float = 0.0
 
 
 @message("shipper.tail_request")

@@ -33,6 +33,8 @@ SEGMENT_BYTES: Final = 4 << 20
 """A segment takes no further frame once it has this size."""
 FRAME_BYTES: Final = 600
 """About what a frame takes in memory beside its changes."""
+BREAK_APART_S: Final = 0.002
+"""So a time in whole milliseconds can name the state right before a break."""
 SILENCE_S: Final = 30.0
 RETRY_MIN_S: Final = 0.25
 RETRY_MAX_S: Final = 2.0
@@ -73,12 +75,13 @@ class End(NamedTuple):
     revision: int = -1
     awaits_base: int = 0
     index: int = 0
+    at: float = 0.0
 
     @classmethod
     def of(cls, last: Segment) -> End:
         """The end of a log with this last segment."""
-        revision = last.frames[-1].revision if last.frames else -1
-        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index)
+        revision, at = (last.frames[-1].revision, last.frames[-1].at) if last.frames else (-1, 0.0)
+        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index, at)
 
 
 class _Waiting(NamedTuple):
@@ -172,6 +175,7 @@ class Shipping:
         self._base = self._awaited_base = 0
         """The `log_from` of the latest good backup, and the least that would mend the last break."""
         self._broken_at = inf
+        self._before_break = 0.0
 
     # --- what happens at this server ---
 
@@ -280,6 +284,7 @@ class Shipping:
             if end.cluster_id == server.cluster_id:
                 # It is dated at the first change that it hides, so that a restore to any later time warns.
                 at, after = min(at, self.backlog.first_at()), max(end.revision, 0)
+                at, self._before_break = max(at, end.at + BREAK_APART_S), end.at
             frame = Frame(at, after, server.revision, kind="break")
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
             self._break = End.of(self._sending)
@@ -327,8 +332,8 @@ class Shipping:
             is_shipped = self.has_shipped(revision)
             needs_base |= not (is_shipped or why_not)
             why_not = NO_BASE if needs_base else "" if is_shipped else why_not
-        age_s = max(0.0, now - self._unshipped_since)
-        return Tail(True, why_not, max(self._shipped, 0), needs_base, age_s, self._number, self._awaits_base)
+        shipped, age_s = max(self._shipped, 0), max(0.0, now - self._unshipped_since)
+        return Tail(True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_break)
 
     @property
     def _awaits_base(self) -> int:

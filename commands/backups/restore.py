@@ -16,7 +16,7 @@ import click
 from commands.backups.backup import report_of, summary, warn_of_marks
 from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.moment import Moment
-from commands.backups.places import SUFFIX, InputPlace, downloaded, split, state_at
+from commands.backups.places import SUFFIX, InputPlace, downloaded, mark_at, split, state_at
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
@@ -68,26 +68,33 @@ def restore(
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
     with _fetched(place, at, backup_key) as (file, wanted):
+        owner = _owner_of(place) if replace and at is not None and not force else ""
         try:
             checked = BackupReader(wanted, _shown(file))
             warn_of_marks(checked.head)
             _say_if_final(checked.head, is_of_series=number_of(os.path.basename(file)) > 0)
             if checked.head.app:
                 checked.check()
-                restore_state(remote, wanted, checked, force=force, replace=replace)
+                restore_state(remote, wanted, checked, force=force, replace=replace, owner=owner)
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
             survey = Survey(checked)
-            deleted = restore_keys(remote, wanted, survey, force=force, replace=replace)
+            deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:
-                with closing(Cluster(remote)) as cluster, cluster.shipping_around():
-                    deleted = restore_batches(remote, wanted, survey, force=force, replace=replace)
+                with closing(Cluster(remote)) as cluster, cluster.shipping_around(is_atomic=False):
+                    deleted = restore_batches(remote, wanted, survey, force=force, replace=replace, owner=owner)
         except OSError as error:
             raise BackupError(f"cannot restore {_shown(file)}: {error.strerror or error}") from None
     report = report_of(file, checked) | ({"deleted": deleted} if replace else {})
     report |= {} if at is None else {"at": checked.head.made_at}
     line = f"restored {summary(report)}" + (f", and deleted {deleted}" if replace else "")
     remote.show(report, lambda _: line, err=file == STDIO)
+
+
+def _owner_of(place: str | Bucket) -> str:
+    """The cluster that backs up to a target; "" if that is not known."""
+    mark = mark_at(split(place)[0] if isinstance(place, Bucket) else FolderTarget(Path(place)))
+    return mark.cluster_id if mark else ""
 
 
 def _say_if_final(head: Head, *, is_of_series: bool) -> None:

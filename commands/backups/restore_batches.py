@@ -61,7 +61,7 @@ class _Put(Protocol):
     def __call__(self, batch: list[_Row], *, force: bool) -> Coroutine[Any, Any, None]: ...
 
 
-def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool) -> int:
+def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool, owner: str) -> int:
     """Write the keys of a backup that was checked; returns how many keys were deleted."""
     cluster_id = survey.head.cluster_id
     if survey.large_key and remote.ask("status").get("level", 1) < STAGING_LEVEL:
@@ -72,19 +72,19 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
     if survey.has_deadlines:
         check_level(survey, remote.ask("status").get("level", 1))
     try:
-        with _copy_of_store(remote, cluster_id, force=force) if replace else nullcontext() as present:
+        with _copy_of_store(remote, cluster_id, owner, force=force) if replace else nullcontext() as present:
             return asyncio.run(_restore(remote, file, survey, present, force=force))
     except StoreFull:
         raise StoreFull("the store is full before all keys are restored: raise --quota, and add --force") from None
 
 
 @contextmanager
-def _copy_of_store(remote: Remote, cluster_id: str, *, force: bool) -> Iterator[BinaryIO]:
+def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) -> Iterator[BinaryIO]:
     source = Source(remote)
     with temporary_file() as copy:
         store = source.write(copy)
         if not force:
-            check_cluster(cluster_id, store.head.cluster_id, store.keys)
+            check_cluster(cluster_id, store.head.cluster_id, store.keys, owner)
         if not source.knows_leases:
             raise BackupError("--replace cannot tell locks from other keys at a server of an earlier release")
         yield copy

@@ -39,7 +39,9 @@ _APPENDS_LAST_LEVEL: Final = 4
 _LOCKS_AT_ONCE: Final = 32
 
 
-def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool) -> int | None:
+def restore_keys(
+    remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool, owner: str = ""
+) -> int | None:
     """Returns how many keys were deleted; None, with nothing done, if the cluster or the key file needs batches."""
     with closing(Cluster(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
@@ -67,7 +69,7 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
         if count and not force and not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query))):
             if not replace:
                 raise BackupError(HAS_KEYS)
-            check_cluster(survey.head.cluster_id, status["cluster_id"], count)
+            check_cluster(survey.head.cluster_id, status["cluster_id"], count, owner)
         mode: Mode = "replace" if replace else "overwrite" if force else "add"
         now_us, first = new_epoch(survey.head, alive.header.revision)
         plan = StorePlan(mode, now_us, first, first + len(survey.places))
@@ -114,9 +116,12 @@ def check_level(survey: Survey, level: int) -> None:
         )
 
 
-def check_cluster(of_backup: str, of_store: str, keys: int) -> None:
-    """Raise BackupError if --replace would delete the keys of another cluster than the backup's."""
-    if keys and of_backup != of_store:
+def check_cluster(of_backup: str, of_store: str, keys: int, owner: str) -> None:
+    """Raise BackupError if --replace would delete the keys of another cluster than the backup's.
+
+    owner: the cluster that holds the backup's target. It has another id once it has come back from zero.
+    """
+    if keys and of_store not in (of_backup, owner):
         raise BackupError(
             f"the backup is of cluster {of_backup[:8]}, and this is cluster {of_store[:8]}: check "
             f"--address, or add --force to replace its {counted(keys, 'key')}"

@@ -15,8 +15,10 @@ from storage.backup.upload import upload_of_state
 from transport.util.text import shortened
 
 
-def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, force: bool, replace: bool) -> None:
-    """Make a backup, which `checked` has read to its end, the state of a cluster."""
+def restore_state(
+    remote: Remote, file: BinaryIO, checked: BackupReader, *, force: bool, replace: bool, owner: str = ""
+) -> None:
+    """Make a backup, which `checked` has read to its end, the state of a cluster.  owner: as in `check_cluster`."""
     head = checked.head
     with closing(Cluster(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
@@ -29,7 +31,7 @@ def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, forc
             raise BackupError(
                 f"a program's state is restored from level {STAGING_LEVEL} on: upgrade all servers, and see `status`"
             )
-        may_replace = replace and (force or status["cluster_id"] == head.cluster_id)
+        may_replace = replace and (force or status["cluster_id"] in (head.cluster_id, owner))
         if not may_replace:  # also here, so that a mistaken command does not end another restore
             _check_empty(cluster, head, status["cluster_id"], replace=replace)
         begin, parts = upload_of_state(file, checked, has_keys=bool(status.get("has_keys")))

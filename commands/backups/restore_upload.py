@@ -51,12 +51,14 @@ class Saved(Struct, frozen=True):
     """The answer to `backup.ship`: the target can restore the state of the time `at`, unless `why_not` has a reason.
 
     is_coming: it only lacks a whole backup, which is being made.
+    before_break: the time of the last change before the log's last break, if this leader knows it.
     """
 
     why_not: str
     is_coming: bool = False
     target: str = ""
     at: float = 0.0
+    before_break: float = 0.0
 
 
 class Cluster:
@@ -125,7 +127,7 @@ class Cluster:
     def commit(self, begin: Begin, *, replace: bool) -> Any:
         """Make the upload the state; returns the servers' answer."""
         try:
-            with self.shipping_around():
+            with self.shipping_around(is_atomic=True):
                 return self._send(Commit(begin.upload, replace), LOAD_S)
         except Refused:
             raise
@@ -137,7 +139,7 @@ class Cluster:
             ) from error
 
     @contextmanager
-    def shipping_around(self) -> Iterator[None]:
+    def shipping_around(self, *, is_atomic: bool) -> Iterator[None]:
         """Have a cluster that ships its changes save its state before a restore, and the result after it."""
         before = self._ship() if self.ask(lambda client: client.call("status")).get("backups") else None
         if before is not None and before.why_not:
@@ -146,17 +148,27 @@ class Cluster:
         yield
         if before is None:
             return
+        after = self._ship(base_s=0.0)
         if not before.why_not:
-            words = ["quorate", "restore", before.target, "--at", moment_text(before.at), "--replace"]
-            for option, file in ("--key", self.server.key_file), ("--backup-key", backup_key_file()):
-                if file:
-                    words += option, str(file)
-            say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
-        if (after := self._ship()) and after.why_not:
+            self._say_undo(before, after or before, is_atomic=is_atomic)
+        if after and after.is_coming:
+            after = self._ship()
+        if after and after.why_not:
             why = escaped(after.why_not)
             say(f"warning: the result is not at the target yet, so the loss of all disks undoes it: {why}", err=True)
 
-    def _ship(self) -> Saved | None:
+    def _say_undo(self, before: Saved, after: Saved, *, is_atomic: bool) -> None:
+        # Programs have written on until the commit, which breaks the log.
+        at = max(before.at, after.before_break) if is_atomic else before.at
+        # Where changes are shipped, only a key file for some prefixes needs batches. It cannot replace the store.
+        key = self.server.key_file if is_atomic else "KEY_FOR_ALL_PREFIXES"
+        words = ["quorate", "restore", before.target, "--at", moment_text(at), "--replace"]
+        for option, file in ("--key", key), ("--backup-key", backup_key_file()):
+            if file:
+                words += option, str(file)
+        say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
+
+    def _ship(self, base_s: float = BASE_S) -> Saved | None:
         """Wait until the target has all writes, or fails.  None if the cluster ships nothing."""
         began = time.monotonic()
         while True:
@@ -170,7 +182,7 @@ class Cluster:
                 if answer is None:
                     return None
                 saved = convert(answer, Saved)
-            if not saved.why_not or time.monotonic() - began > (BASE_S if saved.is_coming else self.server.timeout_s):
+            if not saved.why_not or time.monotonic() - began > (base_s if saved.is_coming else self.server.timeout_s):
                 return saved
             time.sleep(0.2)
 

@@ -2,19 +2,29 @@
 
 import shlex
 import time
+from dataclasses import dataclass
 
 import pytest
 from msgspec.structs import replace
 
 from actors.backups.mark import NAME, decode
+from commands.backups.restore_keys import restore_keys
+from commands.backups.restore_upload import Cluster
+from commands.common.remote import Remote
+from quorate import Duplicate, Replicated, SyncClient, Table, command, query
 from storage.backup.chain import moment_text
+from storage.backup.file_format import BackupReader
 from storage.backup.segments import FOLDER, part_name
+from storage.backup.staging import Commit
+from storage.backup.upload import Survey
 from tests.support.command import PROGRAM, run
+from tests.support.guests import APP
 from tests.support.pages import commands
 from tests.support.releases import LEVEL_4, program_of
 from tests.support.server import Server
 from tests.support.shipped import Shipped
 from tests.support.waiting import DEADLINE_S, wait_until
+from transport.client.errors import Refused
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -30,7 +40,7 @@ def target(tmp_path):
 def founder(cluster, target, *options, program=PROGRAM):
     port = cluster.port(len(cluster.servers))
     server = Server(cluster.folder, f"s{port}", port, "--backup-to", str(target), "--backup-every", "24h", *options)
-    server.program = program
+    server.program, server.key = program, cluster.key
     cluster.servers.append(server)
     server.start()
     return server
@@ -43,7 +53,14 @@ def wait_ready(server):
 def shipped(server):
     """A time by which all writes so far are at the target."""
     wait_until("all is shipped", lambda: (saved := server.ask("backup.ship")) and not saved["why_not"])
-    return moment_text(time.time())
+    now = time.time()
+    wait_until("the moment, which is rounded up, is over", lambda: time.time() > now + 0.001)
+    return moment_text(now)
+
+
+def undo(printed):
+    done = run(*shlex.split(printed.partition("to undo it: quorate ")[2].splitlines()[0]), *PATIENTLY)
+    assert (done.code, "warning" in done.err) == (0, False), done
 
 
 def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
@@ -60,8 +77,7 @@ def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
     back = server.cli(*restore, *PATIENTLY)
     assert server.get("seat") == b"Ann", back
     assert Shipped(target).restored() == {"seat": "Ann"}
-    undo = shlex.split(back.err.partition("to undo it: quorate ")[2].splitlines()[0])
-    assert run(*undo, *PATIENTLY).code == 0
+    undo(back.err)
     assert server.get("seat") == b"nobody"
 
     away = target.rename(target.with_name("away"))
@@ -109,3 +125,113 @@ def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(c
     aside.rename(last)
     third.wait_log("restored 2 keys, .* and the log at .* no write is lost")
     assert (third.get("first"), third.get("second")) == (b"Ann", b"Bob")
+
+
+def test_an_undo_has_the_last_write_before_the_restore(cluster, target, tmp_path, monkeypatch, capsys):
+    server, send = founder(cluster, target), Cluster._send
+    wait_ready(server)
+    server.put("seat", "Ann")
+    assert server.cli("backup", str(tmp_path / "one"), *PATIENTLY).code == 0
+
+    def write_and_send(self, step, *patience):
+        if isinstance(step, Commit):
+            server.put("seat", "Bob")
+        return send(self, step, *patience)
+
+    with (tmp_path / "one").open("rb") as file, monkeypatch.context() as patch:
+        patch.setattr(Cluster, "_send", write_and_send)
+        remote = Remote(server.address, None, DEADLINE_S, "table")
+        restore_keys(remote, file, Survey(BackupReader(file, "it")), force=False, replace=True)
+    assert server.get("seat") == b"Ann"
+    undo(capsys.readouterr().err)
+    assert server.get("seat") == b"Bob"
+
+
+def test_an_undo_names_both_keys_and_a_limited_key_ships_only_if_it_may_write(cluster, target, tmp_path):
+    cluster.key, backup_key = tmp_path / "cluster.key", ("--backup-key", str(tmp_path / "backup.key"))
+    run("keys", "generate", str(cluster.key))
+    run("keys", "generate", backup_key[1])
+    for role in ("read", "write"):
+        limits = "--client-of", str(cluster.key), "--role", role, "--prefix", "shop/"
+        run("keys", "generate", str(tmp_path / role), *limits)
+    server = founder(cluster, target, *backup_key, "--ship-every", "1h")
+    wait_ready(server)
+    server.put("shop/seat", "Ann")
+    restore = "restore", str(target), "--at", shipped(server), "--force", *backup_key, *PATIENTLY
+    server.put("shop/seat", "Bob")
+    undo(server.cli(*restore).err)
+    assert server.get("shop/seat") == b"Bob"
+
+    done = run(*restore, "--address", server.address, "--key", str(tmp_path / "write"))
+    assert (done.code, server.get("shop/seat")) == (0, b"Ann"), done
+    undo(done.err.replace("KEY_FOR_ALL_PREFIXES", shlex.quote(str(cluster.key))))
+    assert server.get("shop/seat") == b"Bob"
+    with pytest.raises(Refused):
+        Remote(server.address, tmp_path / "read", DEADLINE_S, "table").ask("backup.ship")
+
+
+@dataclass
+class User:
+    email: str
+
+
+class Site(Replicated, name="site-of-moments"):
+    users: Table[int, User] = Table(unique=["email"])
+
+    @command
+    def sign_up(self, user: int, email: str) -> None:
+        self.users[user] = User(email)
+
+    @query
+    def owners(self, email: str) -> list[int]:
+        return [user for user, _ in self.users.by("email").find(email)]
+
+
+def test_unique_values_come_back_from_zero_and_only_the_successor_goes_back_without_force(cluster, target, tmp_path):
+    def check(server, taken, free):
+        with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+            site = Site.on(client)
+            assert (site.owners(taken), site.owners(free)) == ([1], [])
+            with pytest.raises(Duplicate):
+                site.sign_up(2, taken)
+            site.sign_up(2, free)
+
+    first = founder(cluster, target)
+    wait_ready(first)
+    with SyncClient(first.address, timeout_s=DEADLINE_S) as client:
+        Site.on(client).sign_up(1, "old")
+        back = "restore", str(target), "--at", shipped(first), "--replace", *PATIENTLY
+        Site.on(client).sign_up(1, "new")
+    shipped(first)
+    first.kill()
+    (target / NAME).unlink()  # so that founders need not wait until it is stale
+    heir = founder(cluster, target)
+    wait_ready(heir)
+    check(heir, "new", "old")
+    assert heir.cli(*back).code == 0
+    check(heir, "old", "new")
+
+    (tmp_path / "other").mkdir()
+    other = founder(cluster, tmp_path / "other")
+    wait_ready(other)
+    other.put("its own", "key")
+    assert "add --force" in other.cli(*back).err
+
+
+def test_an_own_state_machine_comes_back_from_encrypted_backups(cluster, target, tmp_path):
+    key = "--backup-key", str(tmp_path / "backup.key")
+    run("keys", "generate", key[1])
+
+    def add(server, guest):
+        wait_ready(server)
+        with server.client(DEADLINE_S) as client:
+            return client.propose(guest)
+
+    first = founder(cluster, target, *APP, *key)
+    assert add(first, b"Annabelle") == b"1"
+    assert first.stop() == 0
+    assert not [base for base in target.glob("*.backup") if b"Annabelle" in base.read_bytes()]
+    before, heir = moment_text(time.time()), founder(cluster, target, *APP, *key)
+    assert add(heir, b"Bob") == b"2"
+    assert heir.cli("restore", str(target), "--at", before, "--replace", *key, *PATIENTLY).code == 0
+    assert add(heir, b"Cid") == b"2"

@@ -461,7 +461,8 @@ class Operations:
             "why_not": tail.why_not and (error or tail.why_not),
             "is_coming": tail.needs_base and not error,
             "target": place if is_url(place) else backups.target,
-            "at": time.time(),
+            "at": self._server.identity.time_of_day(),
+            "before_break": tail.before_break,
         }
 
     async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:

@@ -71,7 +71,8 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
     """Run a server and an application as one unit: quorate run -- gunicorn app:app
 
     The application starts when the server answers, and hosted() in it uses that server.  It gets the terminal and all
-    signals.  A server that dies is restarted.
+    signals.  A server that dies is restarted, and so is an application that fails while the cluster comes back from
+    --backup-to.
 
     On SIGTERM the application stops first, and then the server hands over.  The application's own end stops the server
     too.  The exit code is the application's, or the server's if only that has failed.
@@ -97,6 +98,7 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
         lock=lock,
         log_format=config.log_format,
         is_quiet=config.log_level in ("warning", "error"),
+        has_target=bool(config.backup_to),
     )
     os.set_inheritable(lock, True)
     _become_supervisor(plan, command, {VARIABLE: variables[VARIABLE]})

@@ -21,10 +21,10 @@ from attrs import evolve
 
 from actors.config import NodeConfig
 from actors.server.node import why_it_gave_up
-from actors.server.process import audit_stop
+from actors.server.process import Chore, audit_stop
 from actors.server.systemd import Systemd
 from commands.common.printing import say_lines
-from commands.run.supervisor import CHANNEL, HEARD, Channel
+from commands.run.supervisor import CHANNEL, HEARD, OUTLOOK, Channel
 from commands.start import LoggedCommand, read_again
 from quorate.hosting.folder import ERROR, Folder
 from quorate.hosting.server import ApplicationServer
@@ -93,6 +93,7 @@ class _Supervised(ApplicationServer):
     def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, channel: Channel) -> None:
         super().__init__(config, reload, systemd, Folder(config.data_dir).open_locks())
         self._channel = channel
+        self._is_asked = asyncio.Event()
 
     def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         # systemd may signal all processes at once, and the application needs this one for its last requests.
@@ -117,6 +118,14 @@ class _Supervised(ApplicationServer):
             self.folder.write(ERROR, f"it gave up: {why}")
         super().announce_stop()
 
+    def chores(self) -> list[Chore]:
+        return [self._tell_outlook(), *super().chores()]
+
+    async def _tell_outlook(self) -> None:
+        while await self._is_asked.wait():
+            self._is_asked.clear()
+            self._channel.send(OUTLOOK, await self.comeback.look())
+
     def _stop_by(self, until: float) -> None:
         audit_stop("run")
         node = self.node
@@ -125,11 +134,16 @@ class _Supervised(ApplicationServer):
 
     def _await_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait for the time by which to end.  If the supervisor dies, the server has its --stop-timeout."""
-        messages: list[list[Any]] = []
-        while self._channel.is_open and not messages:
+        stops: list[float] = []
+        while self._channel.is_open and not stops:
             select.select([self._channel.socket], [], [])
-            messages = self._channel.receive()
-        until: float = messages[0][0] if messages else time.monotonic() + self.node.config.stop_timeout
+            for (message,) in self._channel.receive():
+                if message != OUTLOOK:
+                    stops.append(message)
+                    continue
+                with suppress(RuntimeError):  # The loop has ended.
+                    loop.call_soon_threadsafe(self._is_asked.set)
+        until = stops[0] if stops else time.monotonic() + self.node.config.stop_timeout
         signal.setitimer(signal.ITIMER_REAL, max(until - time.monotonic(), 0) + 1)
         with suppress(RuntimeError):  # The loop has ended.
             loop.call_soon_threadsafe(self._stop_by, until)

@@ -23,6 +23,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain, repeat
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +39,8 @@ PLAN: Final = "_QUORATE_PLAN"
 """The variable that has the `Plan`, as JSON."""
 CHANNEL: Final = "_QUORATE_CHANNEL"
 """The variable that has the server's descriptor of its `Channel`."""
+OUTLOOK: Final = "outlook"
+"""Asks the server whether its cluster is coming back from the backup target (quorate/hosting/comeback.py)."""
 
 STOPS: Final = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
 """The signals that begin the grace, unless they come from the keyboard."""
@@ -55,10 +58,17 @@ _LEFT: Final = (0, 74)
 """The exit codes of a server that has left; 74 if the cluster has ended with it, and has no final backup."""
 _CLEAN_ENDS: Final = (0, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """uvicorn, like any program without a handler, ends by the signal that has asked it to stop."""
+_FINAL_ENDS: Final = (*_CLEAN_ENDS, 128 + signal.SIGHUP, EXIT_CANNOT_RUN, EXIT_NOT_FOUND)
+"""The ends of an application that no restore mends."""
 _PAUSES_S: Final = (0, 1, 2, 4, 8)
 """The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
 _STABLE_S: Final = 10.0
 """A server that has served for so long is restarted at once again."""
+_APPLICATION_PAUSES_S: Final = (2, 4, 8)
+"""The pauses of an application that fails while the cluster comes back.  The last one is repeated."""
+_OUTLOOK_EVERY_S: Final = 1.0
+_OUTLOOK_S: Final = 10.0
+"""How long the server may take to answer: a restore keeps it busy."""
 _ECHO_S: Final = 0.1
 """How long a signal is held back, to see whether its sender gives it to all processes, one after the other."""
 _ECHO_AGE_S: Final = 2.0
@@ -83,6 +93,7 @@ class Plan(NamedTuple):
     lock: int | None
     log_format: str
     is_quiet: bool
+    has_target: bool = False
 
 
 class Channel:
@@ -206,6 +217,8 @@ class Supervisor:
         self._stop_at = inf
         """When the stop began."""
         self._stop_signal = 0
+        self._is_interrupted = False
+        """Whether a signal has asked the application to end, also one from the keyboard."""
 
         self._server = 0
         self._channel: Channel | None = None
@@ -213,6 +226,7 @@ class Supervisor:
         self._serves_since = inf
         self._restart_at = inf
         self._restarts = 0
+        self._outlook = ""
 
     def run(self) -> int:
         """Run both until one ends or a signal says so; returns the exit code."""
@@ -227,8 +241,7 @@ class Supervisor:
             _kill(self._below)
             return _exit_code(self._server_code) or EXIT_SERVER_FAILED
         if self._stop_at == inf:
-            self._application = self._spawn(self._command, self._prepare_application)
-            self._wait(self._must_stop)
+            self._run_application()
             self._end_application()
         self._end_server()
         _kill(self._below)
@@ -291,6 +304,8 @@ class Supervisor:
         for kind, *details in self._channel.receive() if self._channel else ():
             if kind == "serving":
                 self._serves_since = now
+            elif kind == OUTLOOK:
+                (self._outlook,) = details
             elif self._stop_at == inf or details == ["WATCHDOG=1"]:
                 self._front.send(*details)
         if self._application in ended:
@@ -303,6 +318,7 @@ class Supervisor:
     def _hear_front(self, now: float) -> None:
         for number, sender, is_from_terminal in self._front.receive():
             self._held.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
+            self._is_interrupted |= number in STOPS - self._ignored
             if number in STOPS - self._ignored and not is_from_terminal:
                 self._give_notice(now)  # The application may have got this signal already.
         if not self._front.is_open:
@@ -343,6 +359,51 @@ class Supervisor:
             self._log("warning", f"cannot tell consumers their grace by {self._notice.path}: {error.strerror}")
 
     # --- the application ---
+
+    def _run_application(self) -> None:
+        """Run it until it ends or a stop begins.  If it fails while the cluster comes back, it starts again.
+
+        The platform's restart would end the server too, whose wait for the mark and restore would never finish.
+        """
+        for pause_s in chain(_APPLICATION_PAUSES_S, repeat(_APPLICATION_PAUSES_S[-1])):
+            is_last = self._outlook == "back"
+            self._code, self._application = None, self._spawn(self._command, self._prepare_application)
+            self._wait(self._must_stop)
+            if is_last or not (self._may_lack_data() and self._ask_outlook()):
+                return
+            self._log(
+                "warning",
+                f"the application has ended with exit code {self._code} while the cluster comes back from its backup: "
+                f"keeping the server, and starting the application again within {pause_s} s",
+            )
+            until = time.monotonic() + pause_s
+            self._end_leftovers(min(pause_s, self._plan.application_s))
+            while self._outlook == "returning" and time.monotonic() < until:
+                self._wait(self._cannot_go_on, min(until, time.monotonic() + _OUTLOOK_EVERY_S))
+                if not self._ask_outlook():
+                    return
+            if self._cannot_go_on():
+                return
+
+    def _may_lack_data(self) -> bool:
+        return self._plan.has_target and self._code not in _FINAL_ENDS
+
+    def _cannot_go_on(self) -> bool:
+        return self._is_interrupted or self._stop_at < inf or not self._server
+
+    def _ask_outlook(self) -> bool:
+        """Whether the cluster is coming back, or has just come back."""
+        self._outlook = ""
+        if self._channel and not self._cannot_go_on():
+            self._channel.send(OUTLOOK)
+            self._wait(lambda: bool(self._outlook) or self._cannot_go_on(), time.monotonic() + _OUTLOOK_S)
+        return self._outlook in ("returning", "back") and not self._cannot_go_on()
+
+    def _end_leftovers(self, within_s: float) -> None:
+        """End the processes of a failed application, which may hold its port."""
+        for number, seconds in ((signal.SIGTERM, within_s), (signal.SIGKILL, _KILL_S)):
+            self._signal_application(number)
+            self._wait(self._is_application_gone, time.monotonic() + seconds, _POLL_S)
 
     def _prepare_application(self) -> None:
         os.environ.update(self._plan.variables | {grace.VARIABLE: self._notice.path})

@@ -10,6 +10,7 @@ workers have gone.  Both learn this from file locks, which the kernel frees howe
 - host_key.py: the client follows its server through a rotation of the key
 - django_tests.py: under Django's tests a process uses a store in memory instead
 - server.py: the server's process
+- comeback.py: whether the server of a failed application stays, since its cluster is coming back from its backup
 - folder.py: the locks and notes that they share in the data directory
 - manager.py: the process that replaces workers, such as gunicorn's master
 - sigterm.py: the handover in a container whose program has no handler for SIGTERM

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
@@ -32,6 +33,7 @@ from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
 from storage.backup.location import anchored
 from transport.client.blocking import give_back
+from transport.client.errors import NoLeader, OutcomeUnknown
 from transport.key_text import variable_of
 from transport.system import require_posix
 
@@ -117,8 +119,9 @@ class Hosted:
             self._stack = stack.pop_all()
         return client
 
-    def __exit__(self, *_error: object) -> None:
-        self._stack.close()
+    def __exit__(self, *error: object) -> None:
+        with self._stack:
+            _run(self._outlast_restore(*error))
 
     async def __aenter__(self) -> Client:
         if memory := self._memory():
@@ -139,8 +142,9 @@ class Hosted:
             self._async_stack = stack.pop_all()
         return client
 
-    async def __aexit__(self, *_error: object) -> None:
-        await self._async_stack.aclose()
+    async def __aexit__(self, *error: object) -> None:
+        async with self._async_stack:
+            await _run_async(self._outlast_restore(*error))
 
     def _memory(self) -> MemoryStore | None:
         memory = store_of_tests()
@@ -169,6 +173,10 @@ class Hosted:
         self._worker = Worker(evolve(config, backup_to=anchored(config.backup_to), **paths), self._config)
         return self._worker
 
+    def _outlast_restore(self, *causes: object) -> Iterator[float]:
+        if isinstance(self._worker, Worker) and any(isinstance(one, NoLeader | OutcomeUnknown) for one in causes):
+            yield from self._worker.outlast_restore()
+
     def _leave(self) -> Iterator[float]:
         worker, self._worker, self._key = self._worker, None, None
         if worker is not None:
@@ -176,6 +184,7 @@ class Hosted:
 
     def _end_with_process(self) -> None:
         give_back()  # Locks and leases need the server for their end.
+        _run(self._outlast_restore(getattr(sys, "last_value", None)))  # It has the exception that nobody caught.
         _run(self._leave())
 
 

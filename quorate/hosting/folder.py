@@ -27,6 +27,8 @@ NEW: Final = "new"
 """The note that a server has found the directory empty, and has not yet warned of the new store."""
 ACCEPTED: Final = "accepted"
 """The note with the fingerprints of the keys that the server accepts."""
+FAILED: Final = "failed"
+"""The note of a worker that ends for want of a leader.  The server removes it when no restore is under way."""
 MANAGER: Final = "manager-"
 """With a process's name, a note which says that this process may start more workers."""
 

@@ -24,7 +24,8 @@ from actors.server.node import accepted_keys, on_recovery, why_it_gave_up
 from actors.server.process import Chore, ServerProcess, audit_stop
 from actors.server.systemd import Systemd
 from quorate.hosting.advice import advise, as_variables
-from quorate.hosting.folder import ACCEPTED, ERROR, NEW, Flag, Folder, Locks
+from quorate.hosting.comeback import Comeback
+from quorate.hosting.folder import ACCEPTED, ERROR, FAILED, NEW, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import read_settings
@@ -46,6 +47,10 @@ _HEALTH_POLL_S: Final = 0.5
 _NO_DATA: Final = (
     "this server starts with a new, empty store in %s. If it should have data, set QUORATE_DATA_DIR to the absolute "
     "path of that"
+)
+_STAYS: Final = (
+    "the program has failed while the cluster comes back from its backup: it ends after the restore. If each start "
+    "gets a new disk, start it with `quorate run -- COMMAND`"
 )
 
 _log = logger("quorate.hosted")
@@ -89,6 +94,7 @@ class ApplicationServer(ServerProcess):
     def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, locks: Locks) -> None:
         super().__init__(config, reload, systemd)
         self.folder = Folder(config.data_dir)
+        self.comeback = Comeback(self.node)
         self._locks = locks
         on_recovery(self.node, self.folder.note_recovery)
 
@@ -113,6 +119,7 @@ class ApplicationServer(ServerProcess):
             if (accepted := " ".join(accepted_keys(self.node))) != self.folder.read(ACCEPTED):
                 self.folder.write(ACCEPTED, accepted)
             if is_ready:
+                self.comeback.note_ready()
                 self._locks.take(Flag.READY)
             else:
                 self._locks.free(Flag.READY)
@@ -127,6 +134,7 @@ class _Hosted(ApplicationServer):
         self._is_new = not os.path.exists(config.data_dir / RAFT_DB) or bool(self.folder.read(NEW))
         if self._is_new:
             self.folder.write(NEW, "yes")  # This start may make the files, and then fail.
+        self.folder.remove(FAILED)
         self._signalled_at = inf
         self._is_stopped = False
         self.why_it_ended = "it was stopped"
@@ -152,6 +160,21 @@ class _Hosted(ApplicationServer):
         elif not self._is_stopped:
             self.why_it_ended = HOSTED_SERVER_LEFT
         super().announce_stop()
+
+    def chores(self) -> list[Chore]:
+        return [self._release_failed_workers(), *super().chores()]
+
+    async def _release_failed_workers(self) -> None:
+        has_warned = False
+        while self.node.config.backup_to:
+            await asyncio.sleep(_HEALTH_POLL_S)
+            if not self.folder.read(FAILED):
+                continue
+            if self._signalled_at < inf or await self.comeback.look() != "returning":
+                self.folder.remove(FAILED)
+            elif not has_warned:
+                has_warned = True
+                _log.warning("%s", _STAYS)
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
         audit_stop(number.name)

@@ -19,7 +19,7 @@ from attrs import asdict, evolve
 
 from actors.config import ConfigError, NodeConfig
 from quorate.hosting.advice import advise
-from quorate.hosting.folder import ERROR, MANAGER, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, FAILED, MANAGER, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager
 from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
 from storage.disk.data_dir import make_folder
@@ -41,6 +41,8 @@ _STABLE_S: Final = 10.0
 """A server that has served for so long is restarted at once again."""
 _LEAVE_S: Final = 16.0
 """Longer than a server may take to stop, beyond its `stop_timeout`."""
+_RESTORE_S: Final = 600.0
+"""A failed program ends after so long at the latest: the other founders may never come."""
 _NO_HANDOVER: Final = (
     "this program has no handler for SIGTERM, so the end of its container will kill the server without a handover: "
     "start it with `quorate run -- COMMAND`, or call hosted() in the main thread"
@@ -119,6 +121,17 @@ class Worker:
             in_uwsgi_workers(self._start_watching)
         if self._manager is None and not call_at_sigterm(self._leave_now):
             _log.warning("%s", _NO_HANDOVER)
+
+    def outlast_restore(self) -> Iterator[float]:
+        """Hold the server while it comes back from the backup target, so that the next start finds the data."""
+        if not self.config.backup_to:
+            return
+        self._folder.write(FAILED, "yes")
+        deadline = time.monotonic() + _RESTORE_S
+        while self._folder.read(FAILED) and self._locks.is_taken(Flag.SERVING) and time.monotonic() < deadline:
+            if self._manager and self._manager.is_stopping():
+                return
+            yield _WATCH_S
 
     def leave(self) -> Iterator[float]:
         """Let go of the server.  If that ends it, wait until it has stopped."""

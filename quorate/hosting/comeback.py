@@ -1,0 +1,56 @@
+"""Whether the server of a failed application should stay, since its cluster is coming back from the backup target.
+
+An application that reads at its start fails before the mark is free and the restore is done.  If its server ended with
+it, each start would begin that wait anew, for ever.  The target is asked only after such a failure.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from math import inf
+from typing import Final, Literal
+
+from actors.backups.mark_messages import Outlook, OutlookRequest
+from actors.runtime.actor import AskError
+from actors.server.node import Node
+
+_ANSWER_S: Final = 8.0
+_DOUBT_S: Final = 30.0
+"""A return counts as under way for so long without evidence: the target fails, or the server catches up."""
+_FRESH_S: Final = 10.0
+"""An application may take so long to end after a call that has failed just before the server was ready."""
+
+
+class Comeback:
+    """Follows one server until it is ready for the first time."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._ready_at = inf
+        self._returning_at = -inf
+        self._owner_version: str | None = None
+        self._owner_changes = 0
+
+    def note_ready(self) -> None:
+        """Record that the server is ready."""
+        self._ready_at = min(self._ready_at, time.monotonic())
+
+    async def look(self) -> Literal["returning", "back", "no"]:
+        """How the return stands.  "back": it has just ended.  "no": there is none, or it needs a person."""
+        outlook = Outlook()
+        if self._node.config.backup_to and self._ready_at == inf:
+            with suppress(AskError):
+                outlook = await self._node.system.ref("mark", owner="node").ask(OutlookRequest(), timeout_s=_ANSWER_S)
+        now = time.monotonic()
+        if self._ready_at < inf:
+            return "back" if self._returning_at > -inf and now < self._ready_at + _FRESH_S else "no"
+        if outlook.owner_version:
+            self._owner_changes += self._owner_version not in (None, outlook.owner_version)
+            self._owner_version = outlook.owner_version
+        # One change may be a dead owner's last put.  A living owner never frees the mark.
+        if outlook.is_refused or self._owner_changes > 1:
+            return "no"
+        if outlook.is_returning:
+            self._returning_at = now
+        return "returning" if now < self._returning_at + _DOUBT_S else "no"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -83,6 +83,7 @@ async def restore_latest(
     *,
     has_ended: bool,
     reaches: int = 0,
+    time_of_day: Callable[[], float],
 ) -> Restored:
     """Make the latest state at the target this cluster's.  Raises BackupError and AskError.
 
@@ -94,7 +95,7 @@ async def restore_latest(
             if not (found.base or found.is_replayed):
                 line = f"{target} has no backup: the cluster begins with an empty store"
                 news = News(restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks)
-                return Restored(news, _takeover(me, found, 0), {})
+                return Restored(news, _takeover(me, found, 0, time_of_day()), {})
             shown = f"{found.source} at {target}"
             checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
@@ -110,7 +111,7 @@ async def restore_latest(
         ) from None
     except OSError as error:
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
-    takeover = _takeover(me, found, revision_after(begin.plan)) if begin.plan else None
+    takeover = _takeover(me, found, revision_after(begin.plan), time_of_day()) if begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
     return Restored(_news(found, checked, shown, has_ended=has_ended), takeover, source)
 
@@ -181,11 +182,11 @@ async def _ask(raft: Ref, message: FoundingStep | EndRestore) -> dict[str, Any]:
     return answer
 
 
-def _takeover(me: Claimant, found: Found, revision: int) -> Segment | None:
+def _takeover(me: Claimant, found: Found, revision: int, at: float) -> Segment | None:
     if me.app != STORE:
         return None
     head, base = found.head, found.base.name if found.base else ""
-    frame = Frame(time.time(), head.revision, revision, kind="takeover", parent=head.cluster_id, base=base)
+    frame = Frame(at, head.revision, revision, kind="takeover", parent=head.cluster_id, base=base)
     return Segment(found.last_number + 1, me.cluster_id, me.term, [frame])
 
 

@@ -477,7 +477,14 @@ class MarkActor(Actor):
             if backups and not self._restore_trouble:
                 _log.info("restoring %s from %s", backups[-1].name, self._target)
             done = await restore_latest(
-                raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended, reaches=mark.shipped
+                raft,
+                me,
+                self._target,
+                backups,
+                self._config.data_dir,
+                has_ended=mark.ended,
+                reaches=mark.shipped,
+                time_of_day=self._identity.time_of_day,
             )
             restored = evolve(me, restored=backups[-1].name if backups else "")
             await self._write(restored, lambda mark, _: with_formers(mark, done.source))

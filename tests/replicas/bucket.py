@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from unittest.mock import patch
@@ -11,22 +13,27 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from obstore.store import S3Store
 
-from storage.backup.encryption import HEAD_BYTES, decrypt, load_backup_key
-from tests.replicas.recipe import SECRETS
+from storage.backup.encryption import HEAD_BYTES, decrypt, fingerprint_in, load_backup_key
+from storage.backup.file_format import BackupReader
+from storage.backup.segments import segments_in
+from tests.replicas.ledger import SEATS, ids_of
 from tests.support.seaweed import ACCESS_KEY, SECRET_KEY
+
+KEY_TEXT = "QUORATE_BACKUP_KEY_TEXT"
+_ID = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Bucket:
     """It is made empty.  The trial reads it by obstore alone, so that the check does not rest on Quorate's listing."""
 
-    def __init__(self, seaweed, url):
-        with patch.dict(os.environ, SECRETS):
-            self.key = load_backup_key(Path("env:QUORATE_BACKUP_KEY_TEXT"))
-        place = urlsplit(url)
-        build_opener(ProxyHandler({})).open(Request(f"{seaweed.filer}/buckets/{place.netloc}/", method="POST")).close()
+    def __init__(self, seaweed, fleet):
+        self.server, self._fleet = seaweed, fleet
+        with patch.dict(os.environ, {KEY_TEXT: fleet.variables[KEY_TEXT]}):
+            self._key = load_backup_key(Path(f"env:{KEY_TEXT}"))
+        name = urlsplit(self._url).netloc
+        build_opener(ProxyHandler({})).open(Request(f"{seaweed.filer}/buckets/{name}/", method="POST")).close()
         self._store = S3Store(
-            place.netloc,
-            prefix=place.path.strip("/"),
+            name,
             endpoint=seaweed.endpoint,
             region=seaweed.environment["AWS_REGION"],
             access_key_id=ACCESS_KEY,
@@ -34,11 +41,32 @@ class Bucket:
             client_options={"allow_http": True},
         )
 
-    def backups(self):
-        """The content of each backup, by its name."""
-        names = [one["path"] for one in self._store.list().collect() if one["path"].endswith(".backup")]
-        return {name: self._decrypted(name) for name in names}
+    @property
+    def _url(self):
+        return self._fleet.variables["QUORATE_BACKUP_TO"]
 
-    def _decrypted(self, name):
-        stored = BytesIO(self._store.get(name).bytes())
-        return b"".join(decrypt(self.key, stored.read(HEAD_BYTES), stored))
+    def in_bases(self, *, encrypted=True):
+        """The ids of the bookings in any base."""
+        readers = (BackupReader(BytesIO(data), name) for name, data in self._files("", ".backup", encrypted))
+        rows = (value for one in readers for pairs in one.pairs() for key, value in pairs if key.startswith(SEATS))
+        return set(ids_of(rows).values())
+
+    def in_log(self):
+        """The ids of the bookings that were shipped.  A segment behind a break counts only with a base."""
+        segments = (one for name, data in self._files("/log", "", True) for one in segments_in(name, data))
+        changes = (frame.changes for one in segments if not one.awaits_base for frame in one.frames)
+        rows = (row for one in changes for key, row in one.items() if key.startswith(SEATS.encode()))
+        return {_ID.search(row)[0].decode() for row in rows}
+
+    def check(self):
+        """`quorate check` finds the target sound."""
+        done = self._fleet.command("check", self._url)
+        assert done.returncode == 0, done.stdout
+
+    def _files(self, folder, suffix, encrypted):
+        for one in self._store.list_with_delimiter(urlsplit(self._url).path.strip("/") + folder)["objects"]:
+            if (name := Path(one["path"]).name).endswith(suffix):
+                with suppress(FileNotFoundError):  # It was pruned meanwhile.
+                    stored = BytesIO(self._store.get(one["path"]).bytes())
+                    if bool(fingerprint_in(head := stored.read(HEAD_BYTES))) == encrypted:
+                        yield name, b"".join(decrypt(self._key, head, stored)) if encrypted else stored.getvalue()

@@ -9,20 +9,24 @@ import shutil
 import signal
 import subprocess
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPException
 from itertools import count
 from pathlib import Path
 
 from quorate import SyncClient
 from tests.bookings.guests import request
+from tests.operating.hosts import Hosts
+from tests.replicas.bucket import Bucket
 from tests.replicas.recipe import COMMAND, VARIABLES
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.seaweed import seaweed
+from tests.support.waiting import DEADLINE_S, pass_time, wait_until
 
 NAME, PORT = VARIABLES["QUORATE_PEER"].split(":")
 ZONES = "abc"
 GRACE_S = 60
 READY_S = 300
+PROBE_S = 0.2
 _NUMBERS = count(1)
 
 
@@ -38,10 +42,15 @@ class Replica:
     def server(self):
         return f"{self.host.address}:{PORT}"
 
+    @property
+    def has_ended(self):
+        return self.process.poll() is not None
+
     def start(self, program=COMMAND):
         secret = Path(VARIABLES["QUORATE_KEY"])
         variables = self._variables | {"HOME": self.disk, "TMPDIR": self.disk / "tmp"}
-        command = ["setpriv", "--nnp", "--bounding-set=-all", "env", "-i", f"--chdir={self.disk}"]
+        # Linux may share the processors by session. In the trial's own, starting containers would starve the bucket.
+        command = ["setsid", "setpriv", "--nnp", "--bounding-set=-all", "env", "-i", f"--chdir={self.disk}"]
         command += [*(f"{name}={value}" for name, value in variables.items()), *program]
         script = f"mount -t tmpfs none /run; install -D -m 400 {self._key} {secret}; exec {shlex.join(command)}"
         self.process = self.host.spawn("unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script)
@@ -49,10 +58,19 @@ class Replica:
     def signal(self, number):
         """Signal its process 1, unless that has ended."""
         pid = self.process.pid
-        while self.process.poll() is None:
+        while not self.has_ended:
             with suppress(ProcessLookupError, FileNotFoundError, ValueError):
                 os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), number)
                 return
+
+    def signal_all(self, number):
+        """Signal each of its processes, parents first."""
+        pids = [] if self.has_ended else [self.process.pid]
+        while pids:
+            with suppress(ProcessLookupError, FileNotFoundError):
+                os.kill(pid := pids.pop(), number)
+                for children in Path(f"/proc/{pid}/task").glob("*/children"):
+                    pids += map(int, children.read_text().split())
 
     def inside(self, *command):
         """Run a command among its mounts."""
@@ -63,6 +81,7 @@ class Replica:
 
     def kill(self):
         self.signal(signal.SIGKILL)
+        self.process.send_signal(signal.SIGCONT)  # A frozen `unshare` would not end.
         self.process.wait(GRACE_S)
 
     def ask(self, method, path, body=None):
@@ -99,6 +118,12 @@ class Fleet:
         """For the checks: a client of the replicas that get the guests."""
         return SyncClient(*(one.server for one in self.balanced), key=self.key, timeout_s=DEADLINE_S)
 
+    def command(self, *words):
+        """An operator runs `quorate` with the replicas' keys and bucket."""
+        variables = self.variables | {"QUORATE_KEY": str(self.key)}
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.run(["quorate", *words], env=variables, timeout=READY_S, check=False, **output)
+
     def _create(self, number, zones=ZONES, **variables):
         """Containers with new names, new addresses and empty disks, in the emptiest zones."""
         made = []
@@ -108,12 +133,12 @@ class Fleet:
             made.append(Replica(host, zone, self.folder / host.name, self.key, self.variables | variables))
         return made
 
-    def start(self, number, zones=ZONES, **variables):
+    def start(self, number, zones=ZONES, program=COMMAND, **variables):
         """Start so many at once."""
         replicas = self._create(number, zones, **variables)
         for replica in replicas:
-            self._publish([*self.running, replica])
-            replica.start()
+            self.publish([*self.running, replica])
+            replica.start(program)
         return replicas
 
     def start_at(self, gone):
@@ -123,7 +148,7 @@ class Fleet:
         (link,) = json.loads(gone.host.sh("ip -json link show eth0"))
         replica.host.sh(f"ip link set eth0 address {link['address']}")
         self.network.move(replica.host, gone.host.address)
-        self._publish([*self.running, replica])
+        self.publish([*self.running, replica])
         replica.start()
         return replica
 
@@ -144,7 +169,7 @@ class Fleet:
             replica.host.sh("\n".join(f"ip neighbour replace {one.host.address} {nobody}" for one in self.running))
             replica.host.sh(f"mount --bind {names} /etc/hosts")
             replica.start()
-        self._publish(self.running + replicas)
+        self.publish(self.running + replicas)
         return replicas
 
     def reunite(self, replicas):
@@ -157,6 +182,7 @@ class Fleet:
         """Wait for their probes, and send them guests."""
 
         def look():
+            pass_time(PROBE_S)
             for one in replicas:
                 assert one.process.poll() is None, f"{one.name} has ended with code {one.process.returncode}"
                 if one not in self.balanced and one.is_ready():
@@ -189,16 +215,36 @@ class Fleet:
         self.balanced = [one for one in self.balanced if one not in replicas]
         self.network.switch.sh("\n".join(f"ip link set {one.name} nomaster" for one in replicas))
 
+    def plug_in(self, replicas):
+        self.network.switch.sh("\n".join(f"ip link set {one.name} master net" for one in replicas))
+
+    def list_dead_address(self):
+        """The name keeps the address of a host that is gone."""
+        self.unplug(gone := self._create(1))
+        self.publish(self.running + gone)
+
     def remove(self, replicas):
         """Kill what still runs, and take their addresses and disks away."""
         for one in replicas:
             one.signal(signal.SIGKILL)
         self.unplug(replicas)
-        self._publish([one for one in self.running if one not in replicas])
+        self.publish([one for one in self.running if one not in replicas])
         for one in replicas:
             one.process.wait(GRACE_S)
             shutil.rmtree(one.disk)
 
-    def _publish(self, replicas):
+    def publish(self, replicas):
+        """Make the name stand for these."""
         self.running = replicas
         self.network.publish({NAME: [one.host for one in replicas]} | {one.name: [one.host] for one in replicas})
+
+
+@contextmanager
+def deployment(folder, key, variables):
+    """An empty fleet and its bucket.  This process moves into their network, for good."""
+    with ExitStack() as stack:
+        network = Hosts(folder, stack)
+        s3 = stack.enter_context(seaweed(folder / "s3", network.enter()))
+        # The recipes' grace. Up to seven replicas share the processors, and gunicorn may need over 5 s to end.
+        fleet = Fleet("app", network, key, variables | s3.environment | {"QUORATE_GRACE": "25"})
+        yield fleet, Bucket(s3, fleet)

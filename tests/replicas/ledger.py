@@ -17,11 +17,13 @@ SEATS = "replicated/bookings/default/seats/"
 GUESTS = 3
 PAUSE_S = 0.15
 LOOK_S = 0.5
+STALL_S = 0.25
+"""The time between two bookings counts for no more: a machine that stands still ships nothing either."""
 
 LOST = "acknowledged bookings are lost"
 SOLD_TWICE = "seats were sold twice"
 SECOND_CLUSTER = "a second cluster has served"
-NOT_THE_BACKUP = "the store differs from the last backup"
+SHIPPED_LOST = "shipped bookings are lost"
 BAD_ANSWER = "the application gave a wrong status"
 
 
@@ -38,6 +40,17 @@ def path_of(booking):
     return f"/shows/{booking['show']}/seats/{booking['seat']}"
 
 
+def seat_number(number):
+    """The route of the seat with this running number."""
+    return f"/shows/{number // 100 + 1}/seats/{'ABCDEFGHIJ'[number // 10 % 10]}{number % 10 + 1}"
+
+
+def raise_for(evidence):
+    """Raise BrokenPromiseError if there is evidence against any promise."""
+    if broken := {what: found for what, found in evidence.items() if found}:
+        raise BrokenPromiseError(broken)
+
+
 def ids_of(rows):
     """The id of each seat's booking, from the values of the store's keys."""
     return {path_of(booking): booking["id"] for booking in map(json.loads, rows)}
@@ -52,6 +65,8 @@ class Ledger:
         self.clusters = {}
         """The replicas that have served, by their cluster's id, since there last were none."""
         self.longest_gap_s = 0.0
+        self._booked_s, self._times_s = 0.0, {}
+        """For how long guests have booked: by now, and by each seat's booking."""
         self._fleet = fleet
         self.faults = {SOLD_TWICE: [], BAD_ANSWER: []}
         self._numbers = count()
@@ -83,6 +98,14 @@ class Ledger:
         enough = len(self.confirmed) + number
         wait_until(f"{number} more bookings", lambda: len(self.confirmed) >= enough)
 
+    def book_for(self, seconds):
+        enough = self._booked_s + seconds
+        wait_until(f"{seconds:.1f} s of bookings", lambda: self._booked_s >= enough)
+
+    def age_s(self, seat):
+        """For how long guests have booked since this booking."""
+        return self._booked_s - self._times_s[seat]
+
     def stored(self):
         """The bookings, read as plain keys so that the check does not rest on the application."""
         rows, start = [], SEATS
@@ -112,8 +135,7 @@ class Ledger:
             LOST: sorted(self.confirmed.items() - self.stored().items()),
             SECOND_CLUSTER: list(self.clusters.items()) if len(self.clusters) > 1 else [],
         }
-        if broken := {what: found for what, found in evidence.items() if found}:
-            raise BrokenPromiseError(broken)
+        raise_for(evidence)
 
     def _note(self, replica, cluster):
         # The answer of a replica that is gone may come late, and would count against the next cluster.
@@ -123,8 +145,7 @@ class Ledger:
     def _book(self):
         """One seat after another.  Without an answer a guest asks again, at any replica."""
         for number in self._numbers:
-            path = f"/shows/{number // 100 + 1}/seats/{'ABCDEFGHIJ'[number // 10 % 10]}{number % 10 + 1}"
-            status = 503
+            path, status = seat_number(number), 503
             while status == 503:
                 if self._done.wait(PAUSE_S):
                     return
@@ -132,6 +153,7 @@ class Ledger:
                     status, text = random.choice(replicas).ask("PUT", path, {"email": "ann@example.org"})
             if status == 200:
                 self.confirmed[path], now = json.loads(text)["id"], time.monotonic()
+                self._times_s[path] = self._booked_s = self._booked_s + min(now - self._confirmed_at, STALL_S)
                 self.longest_gap_s, self._confirmed_at = max(self.longest_gap_s, now - self._confirmed_at), now
             else:
                 self.faults[BAD_ANSWER].append((path, status, text))

@@ -28,15 +28,16 @@ SECRETS = {"QUORATE_BACKUP_KEY_TEXT": one_line(keys.generate())}
 """What the Dockerfile's comment asks of the platform."""
 
 
-def build(folder: Path) -> dict[str, str]:
+def build(folder: Path, sources: Path = ROOT) -> dict[str, str]:
     """Install the wheel and the application into a folder.  Returns the variables, with paths that lead there."""
-    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder, cwd=ROOT)
+    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder, cwd=sources)
     (wheel,) = folder.glob("*.whl")
     python = install(folder, f"{wheel}[s3]", "--requirement", RECIPES / "requirements.txt")
     for source, target in (line.split() for line in instructions("COPY") if not line.startswith("--from")):
         path = folder / "src" / Path(target).relative_to(VARIABLES["PYTHONPATH"])
-        (shutil.copytree if (ROOT / source).is_dir() else shutil.copy)(ROOT / source, path)
-    shutil.copy(Path(__file__).with_name("chores.py"), folder / "src")
+        (shutil.copytree if (sources / source).is_dir() else shutil.copy)(sources / source, path)
+    for program in ("chores.py", "kiosk.py"):
+        shutil.copy(Path(__file__).with_name(program), folder / "src")
     # Otherwise all replicas would compile the same modules at once.
     modules = "app, gunicorn.app.wsgiapp, obstore.store, quorate.commands.run.server, uvicorn_worker"
     run(python, "-c", f"import {modules}", cwd=folder / "src")

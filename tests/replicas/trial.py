@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
-import io
+import random
 import signal
 from contextlib import contextmanager
 
 from actors.backups.mark_actor import STALE_S
-from storage.backup.file_format import BackupReader
+from tests.replicas.bucket import KEY_TEXT
 from tests.replicas.fleet import READY_S, ZONES
-from tests.replicas.ledger import LOST, NOT_THE_BACKUP, SEATS, SECOND_CLUSTER, SOLD_TWICE, BrokenPromiseError, ids_of
+from tests.replicas.ledger import LOST, SECOND_CLUSTER, SHIPPED_LOST, SOLD_TWICE, BrokenPromiseError, raise_for
 from tests.replicas.neighbours import Clients, check_own_rows, check_own_servers
 from tests.support.waiting import pass_time, wait_until
 
 FAILS_AT_IMPORT = {"PYTHONPATH": "/nonexistent"}
 LIGHT = {"WEB_CONCURRENCY": "1"}
-"""Nine containers and more share the processors, and most of a start is the imports of gunicorn's workers."""
+"""For stages with many containers: most of a start is the imports of gunicorn's workers."""
+LOSS_S = 2.0
 CUT_OFF_S = 2 * STALE_S["lan"] + 10
 
 
 class Trial:
-    """Each stage begins with any number of replicas, and ends with ready ones."""
+    """Each stage begins with any number of replicas, and ends with ready ones.  It may return a remark."""
 
-    def __init__(self, fleet, ledger, bucket, is_short):
+    def __init__(self, fleet, ledger, bucket, is_short, previous):
+        """previous: the variables that run the last release."""
+        self._previous = previous
         self._fleet, self._ledger, self._bucket, self._is_short = fleet, ledger, bucket, is_short
 
     @contextmanager
@@ -163,42 +166,68 @@ class Trial:
             self._come_back()
 
     def kill(self, **variables):
-        """SIGKILL for all, and their disks are deleted.  Exactly the last backup comes back."""
+        """SIGKILL for all, and their disks are deleted.  Only unshipped bookings of the last `LOSS_S` may be lost."""
         fleet, ledger = self._fleet, self._ledger
-        if not self._last_backup():
-            self.zero()
         with ledger.booking():
             fleet.scale(3)
-            ledger.wait_for_bookings()
+            ledger.book_for(2 * LOSS_S + random.random())
             fleet.remove(fleet.running)
-        saved = self._last_backup()
-        assert all(ledger.confirmed.get(seat, found) == found for seat, found in saved.items())
-        ledger.confirmed = dict(saved)
+        sold, shipped = ledger.confirmed, self._bucket.in_log()
+        # The rival would get a seat whose booking is lost.
+        ledger.confirmed = {seat: one for seat, one in sold.items() if one in shipped}
         with ledger.booking(guests=0):
             self._come_back(**variables)
-        if differing := sorted(ledger.stored().items() ^ saved.items()):
-            raise BrokenPromiseError({NOT_THE_BACKUP: differing})
+        stored = ledger.stored()
+        lost = {seat: ledger.age_s(seat) for seat, _ in sold.items() - stored.items()}
+        ledger.confirmed = {seat: one for seat, one in sold.items() if seat not in lost}
+        too_old = [f"{seat}, {age_s:.1f} s old" for seat, age_s in lost.items() if age_s > LOSS_S]
+        raise_for({LOST: too_old, SHIPPED_LOST: [seat for seat in lost if sold[seat] in shipped]})
         with self._under_bookings():
-            pass
+            self._bucket.check()
+        return f"lost {len(lost)} bookings, of the last {max(lost.values(), default=0):.1f} s"
 
     def kill_after_schedule(self):
-        """The same after scheduled backups, for which these replicas alone get a short interval."""
+        """The same among scheduled bases, for which these replicas alone get a short interval."""
         with self._under_bookings():
             self._fleet.scale(0)
             self._come_back(QUORATE_BACKUP_EVERY="5s")
             for _ in range(2):
-                self._ledger.wait_for_bookings()
-                sold = set(self._ledger.confirmed)
-                wait_until("a backup", lambda sold=sold: pass_time(1) or sold <= self._last_backup().keys())
-        self.kill()
+                self._wait_saved("a base", self._bucket.in_bases)
+        return self.kill()
+
+    def upgrade(self):
+        """The last release begins on a new target.  This one replaces it and brings the backup key.  Then `kill`."""
+        fleet, ledger, bucket = self._fleet, self._ledger, self._bucket
+        fleet.remove(fleet.running)
+        fleet.variables["QUORATE_BACKUP_TO"] += "-upgraded"
+        ledger.confirmed, ledger.clusters = {}, {}
+        with self._under_bookings(0):
+            fleet.scale(3, **self._previous | LIGHT | {KEY_TEXT: "", "QUORATE_BACKUP_EVERY": "2s"})
+            self._wait_saved("a plain base", lambda: bucket.in_bases(encrypted=False))
+            level = self._level()
+            # Once the leader has gone, servers of either release may lead the other's.
+            leader = self._leader()
+            for old in sorted(fleet.running, key=lambda one: one is not leader):
+                fleet.scale(4, **LIGHT)
+                assert self._level() == level, "the level has risen beside the last release"
+                fleet.stop([old])
+                ledger.wait_for_bookings()
+            wait_until("the level rises", lambda: self._level() > level)
+            self._wait_saved("the encrypted files", lambda: bucket.in_bases() | bucket.in_log())
+        return self.kill()
 
     def controls(self):
         """Wrong settings break each promise, and the checks have to notice.  This spoils the store, so it is last."""
         fleet, ledger = self._fleet, self._ledger
         elsewhere = {"QUORATE_BACKUP_TO": fleet.variables["QUORATE_BACKUP_TO"] + "-elsewhere"}
         alone = {"QUORATE_PEER": "", "QUORATE_BOOTSTRAP_EXPECT": "1", "QUORATE_BACKUP_TO": ""}
-        with _breaking(NOT_THE_BACKUP):
+        fleet.scale(0)
+        self._come_back(QUORATE_SHIP_EVERY="1h")
+        with _breaking(LOST):
+            self.kill()
+        with _breaking(SHIPPED_LOST):
             self.kill(**elsewhere)
+        ledger.confirmed |= {"/shows/0/seats/A1": "never stored"}
         with _breaking(LOST):
             ledger.check()
         ledger.confirmed, ledger.faults[SOLD_TWICE] = ledger.stored(), []
@@ -222,13 +251,14 @@ class Trial:
 
         return wait_until("a leader", look)
 
-    def _last_backup(self):
-        """Its bookings.  All replicas have this machine's clock, so the time in a backup's head tells the order."""
-        readers = [BackupReader(io.BytesIO(content), name) for name, content in self._bucket.backups().items()]
-        if not readers:
-            return {}
-        last = max(readers, key=lambda one: one.head.made_at)
-        return ids_of(value for pairs in last.pairs() for key, value in pairs if key.startswith(SEATS))
+    def _level(self):
+        with self._fleet.client() as client:
+            return client.status()["level"]
+
+    def _wait_saved(self, where, saved):
+        self._ledger.wait_for_bookings()
+        sold = set(self._ledger.confirmed.values())
+        wait_until(f"the bookings are in {where}", lambda: pass_time(0.5) or sold <= saved())
 
 
 @contextmanager

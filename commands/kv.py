@@ -311,7 +311,7 @@ def _read(remote: Remote, query: bytes, consistency: str, kind: type[T]) -> tupl
         stale = client.read_stale(query)
     # Before the answer is decoded: that a key does not exist may be stale too.
     if stale.age_s is None:
-        say("stale: the server has not heard from a leader since it started", err=True)
+        say("stale: the server has not heard from a leader since it started, or its cluster is sealed", err=True)
     else:
         say(f"stale: the server was up to date {stale.age_s:g} s ago", err=True)
     return answer_of(stale.answer, kind), {"age_s": stale.age_s}

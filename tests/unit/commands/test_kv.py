@@ -144,7 +144,9 @@ def test_a_stale_read_of_no_known_age_says_so(play: Play) -> None:
     missing = play.run("kv", "get", "a", *STALE, "--format", "json")
 
     assert missing.exit_code == 1
-    assert missing.stderr.startswith("stale: the server has not heard from a leader since it started\nerror: ")
+    assert missing.stderr.startswith(
+        "stale: the server has not heard from a leader since it started, or its cluster is sealed\nerror: "
+    )
     assert json.loads(play.text("kv", "list", *STALE, "--format", "json"))["age_s"] is None
 
 

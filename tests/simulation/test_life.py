@@ -1,6 +1,7 @@
 """A second failure needs no person, and leaves one cluster.  A story that fails prints all that its servers logged."""
 
 import asyncio
+from math import inf
 
 import pytest
 
@@ -149,3 +150,14 @@ def test_an_empty_server_lets_no_other_into_a_cluster_that_may_have_ended():
         life.app.fill()
 
     live(only_a_follower_is_left, the_survivor_is_lost_too)
+
+
+@pytest.mark.slow
+def test_the_founders_of_a_replaced_cluster_do_not_hold_back_later_ones():
+    async def they_are_in_dns_when_the_successor_is_lost(life):
+        assert len(life.judge.served_from) == 2
+        for host in life.app.strays:
+            host.listed_until = inf
+        await faults.all_are_lost(life)
+
+    live(faults.hosts_freeze, they_are_in_dns_when_the_successor_is_lost, step=1000)

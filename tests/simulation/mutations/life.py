@@ -139,3 +139,10 @@ def a_replaced_cluster_calls_founders() -> Patch:
 def empty_servers_draw_each_other_back() -> Patch:
     """a server that has heard no leader lets others in"""
     return patch("actors.server.wiring.Wiring._may_end", lambda self: bool(self.server.identity.stranded))
+
+
+@_fails("the_founders_of_a_replaced_cluster_do_not_hold_back_later_ones")
+def replaced_founders_answer_for_ever() -> Patch:
+    """a server that has founded a cluster says so to all later founders"""
+    never = property(lambda self: bool, lambda self, _: None)
+    return patch("actors.gossip.bootstrap.Bootstrap._is_replaced", never, create=True)

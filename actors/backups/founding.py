@@ -209,7 +209,7 @@ def _news(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_end
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
     when = f"{'last changed' if found.is_replayed else 'made'} {_age(head.made_at)} ({made})"
     line = f"restored {content}, {amount(checked.bytes)}, from {shown}, {when}; {worth}"
-    return News(restored=line, is_whole=is_whole)
+    return News(restored=line, is_whole=is_whole, had_backup=True)
 
 
 def _age(made_at: float) -> str:

@@ -234,7 +234,8 @@ class MarkActor(Actor):
     def on_news(self, msg: News, sender: Sender) -> None:
         """Take the leader's news."""
         restored = escaped(msg.restored) or self._news.restored
-        self._note(News(escaped(msg.trouble), restored, msg.is_whole, escaped(msg.warning), msg.cannot_restore))
+        news = News(escaped(msg.trouble), restored, msg.is_whole, escaped(msg.warning), msg.cannot_restore)
+        self._note(replace(news, had_backup=msg.had_backup))
         self._news_until = self.context.now() + self._stale_s
 
     @handles(Tail)

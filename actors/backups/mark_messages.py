@@ -78,6 +78,7 @@ class News(Struct, frozen=True):
     restored: which backup the founders have restored, if this process has seen that.
     is_whole: whether that restore is known to have lost nothing.
     warning: what does not hold at this target, although backups go on.
+    had_backup: whether that restore has found any.
     cannot_restore: the restore has failed for a reason that needs a person.
     is_cleared, has_paused: as in tenure.py.  yields: the trouble is a successor.
     """
@@ -87,6 +88,7 @@ class News(Struct, frozen=True):
     is_whole: bool = False
     warning: str = ""
     cannot_restore: bool = False
+    had_backup: bool = False
     is_cleared: bool = True
     has_paused: bool = False
     yields: bool = False

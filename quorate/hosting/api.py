@@ -33,7 +33,7 @@ from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
 from storage.backup.location import anchored
 from transport.client.blocking import give_back
-from transport.client.errors import NoLeader, OutcomeUnknown
+from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
 from transport.key_text import variable_of
 from transport.system import require_posix
 
@@ -174,7 +174,8 @@ class Hosted:
         return self._worker
 
     def _outlast_restore(self, *causes: object) -> Iterator[float]:
-        if isinstance(self._worker, Worker) and any(isinstance(one, NoLeader | OutcomeUnknown) for one in causes):
+        is_unanswered = any(isinstance(one, NoLeader | OutcomeUnknown | Unreachable) for one in causes)
+        if is_unanswered and isinstance(self._worker, Worker):
             yield from self._worker.outlast_restore()
 
     def _leave(self) -> Iterator[float]:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final, Literal
 
-from actors.backups.mark_messages import Outlook, OutlookRequest
+from actors.backups.mark_messages import NewsRequest, Outlook, OutlookRequest
 from actors.runtime.actor import AskError
 from actors.server.node import Node
 
@@ -23,7 +23,7 @@ _FRESH_S: Final = 10.0
 
 
 class Comeback:
-    """Follows one server until it is ready for the first time."""
+    """Follows a server with a backup target until it is ready for the first time."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -39,9 +39,13 @@ class Comeback:
     async def look(self) -> Literal["returning", "back", "no"]:
         """How the return stands.  "back": it has just ended.  "no": there is none, or it needs a person."""
         outlook = Outlook()
-        if self._node.config.backup_to and self._ready_at == inf:
-            with suppress(AskError):
-                outlook = await self._node.system.ref("mark", owner="node").ask(OutlookRequest(), timeout_s=_ANSWER_S)
+        with suppress(AskError):
+            mark = self._node.system.ref("mark", owner="node")
+            if self._ready_at == inf:
+                outlook = await mark.ask(OutlookRequest(), timeout_s=_ANSWER_S)
+            news = await mark.ask(NewsRequest(), timeout_s=_ANSWER_S)
+            if news.restored and news.had_backup and self._returning_at == -inf:
+                self._returning_at = time.monotonic()  # The restore has ended before the application's first failure.
         now = time.monotonic()
         if self._ready_at < inf:
             return "back" if self._returning_at > -inf and now < self._ready_at + _FRESH_S else "no"

@@ -94,6 +94,21 @@ def test_a_broken_application_has_its_exit_code_once_the_cluster_is_back(target)
     assert "attempt\n" in host.log.partition("restored 1 key")[2]
 
 
+def test_an_application_that_ends_just_after_the_restore_gets_one_more_start(target):
+    late = (
+        "import os, time, quorate; server = quorate.hosted(timeout_s=60); server.start(); os.write(1, b'attempt\\n')\n"
+        "while not server.is_ready(): time.sleep(0.05)\n"
+        "os._exit(3)"
+    )
+    host = host_of(target)
+    with ExitStack() as stack:
+        with held_back(target):
+            run = stack.enter_context(host.running(*RUN, sys.executable, "-c", late))
+            logged(host, "attempt\n")
+        assert run.wait(DEADLINE_S) == 3
+    assert host.log.count("attempt\n") == 2
+
+
 def test_sigterm_ends_the_wait_and_no_process_of_a_failed_start_is_left(target):
     host = host_of(target)
     script = "trap '' TERM; sleep 600 & echo $! >>children; exit 3"

@@ -89,10 +89,10 @@ class Claims:
     def accept(self, claimed: Claimed, tokens: Sequence[str], sent: float) -> list[Job]:
         """The items that these tokens have got, from a request that was not sent before this time."""
         self.empty_at = claimed.revision if self.queue in claimed.drained else None
-        jobs = []
+        jobs, prefix = [], state_prefix(self.queue, "claimed")
         for token in tokens:
             if token in claimed.items:
-                job = self.tokens[token] = Job(self.client, self.queue, *claimed.items.pop(token))
+                job = self.tokens[token] = Job(self.client, prefix, *claimed.items.pop(token))
                 job.renewed_at, job.ttl_s = sent, self.ttl_s
                 jobs.append(job)
             else:
@@ -171,13 +171,16 @@ class Claims:
 
     # --- renewals -----------------------------------------------------------------------------------------------------
 
+    def is_fresh(self, job: Job) -> bool:
+        """Whether a job needs no renewal before it begins. Any thread may call this."""
+        return monotonic() <= job.renewed_at + self.ttl_s / 2 and job.item_name.place not in self._longer_s
+
     async def still_has(self, job: Job) -> bool:
         """Whether a job may begin. Its claim is renewed first if it was held up on its way, or needs a longer one."""
-        if self._longer_s:
+        if not self.is_fresh(job):
             job.ttl_s = self._longer_s.pop(job.item_name.place, job.ttl_s)
-        if (now := monotonic()) > job.renewed_at + self.ttl_s / 2 or job.ttl_s > self.ttl_s:
             for jobs, request in self._renewals([job]):
-                _note_renewal(jobs, now, await self._insist(request))
+                _note_renewal(jobs, monotonic(), await self._insist(request))
         return not job.is_over
 
     async def renew(self) -> None:

@@ -8,6 +8,7 @@ one watch waits for an item. A *parked* item keeps its claim without a slot, whi
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
@@ -176,6 +177,8 @@ class _Consumer:
         self._taking: list[str] = []
         """The tokens of the request that is to start new slots."""
         self._is_stopping = self._owes_slot = False
+        self._handover = threading.Lock()
+        """A thread holds it while it goes on to its next job, so that the loop cannot give that item back."""
         self._refused: list[Job] = []
         """The parked items that have met a full store."""
         self._refused_at, self._full_s = -inf, _FULL_FIRST_S
@@ -224,7 +227,8 @@ class _Consumer:
 
     async def _wind_down(self) -> None:
         stop, claims = self.stop, self._claims
-        self._is_stopping = stop.is_waiting = True
+        with self._handover:
+            self._is_stopping = stop.is_waiting = True
         for task in self._chores:
             task.cancel()
         # What no slot has must not wait for the running jobs.
@@ -345,12 +349,31 @@ class _Consumer:
     async def _call(self, jobs: list[Job]) -> list[Job]:
         """Call a function or a coroutine for these items in order; returns the next ones."""
         done, waiting, began = list[Job](), deque(jobs), monotonic()
+        job: Job
 
         def others() -> list[Job]:
-            jobs = [*done, *waiting]
-            done.clear()
-            waiting.clear()
+            with self._handover:
+                jobs = [*done, *waiting]
+                done.clear()
+                waiting.clear()
             return jobs
+
+        def go_on() -> Job | None:
+            """On the thread that has done `job`: begin the next one, unless that needs a timer or a request."""
+            nonlocal job
+            with self._handover:
+                following = waiting[0] if waiting and self._settings.time_limit_s is None else None
+            if not (following and self._may_follow(following) and self._claims.is_fresh(following)):
+                return None
+            with self._handover:
+                if self._is_stopping or not waiting:
+                    return None
+                job.ending, job.is_on_thread = Ending(job.claim, "done"), False
+                job.end()
+                done.append(job)
+                job = waiting.popleft()
+                job.began_at, job.is_on_thread = monotonic(), True
+            return job
 
         def let_go() -> None:
             for job in (passed_on := others()):
@@ -365,7 +388,7 @@ class _Consumer:
                 if job.item_name.failures and (done or waiting):
                     await self._finish(others())  # it may be the one that kills its process
                 if await self._open(job):
-                    error = await self._timed(job, self._settings.handler.call(self._workers, job))
+                    error = await self._timed(job, self._settings.handler.call(self._workers, job, go_on))
                     job.ending = Ending(job.claim, "done") if error is None else self._after_error(job, error)
                     del error
                 if not job.is_parked:

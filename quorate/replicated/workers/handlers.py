@@ -28,7 +28,7 @@ from quorate.replicated.workers.django_connections import await_as_request, call
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Ending
-from storage.kv.state.claims import Name, state_prefix
+from storage.kv.state.claims import Name
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, thread_starter
 
@@ -39,6 +39,7 @@ Inbox: TypeAlias = SimpleQueue[Callable[[], None] | None]
 OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
 """A loop on a thread, once it runs, and the event that ends it."""
 Starter: TypeAlias = Callable[[Callable[[], object]], object]
+ThreadCall: TypeAlias = tuple["Job", Context, Callable[[], object]]
 
 HELD_S: Final = 0.05
 """A slow item holds up those that were taken with it for so long."""
@@ -51,7 +52,7 @@ _IDLE_S: Final = 5.0
 
 
 class Job(ClaimFence):
-    """A claimed item in this process."""
+    """A claimed item in this process. prefix: that of its queue's claims."""
 
     ttl_s: float
     began_at = deadline = lost_at = inf
@@ -69,8 +70,8 @@ class Job(ClaimFence):
     is_parked = False
     """Whether it waits without a slot: for room in the store, to run alone, or for its ending to be sent."""
 
-    def __init__(self, client: Client, queue: str, claim: str, value: bytes) -> None:
-        super().__init__(client, state_prefix(queue, "claimed") + claim)
+    def __init__(self, client: Client, prefix: str, claim: str, value: bytes) -> None:
+        super().__init__(client, prefix + claim)
         self.claim, self.value = claim, value
         self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
         self.item: Any = None
@@ -124,13 +125,24 @@ class Handler:
             function = partial(method, None, *self._args, **self._kwargs)
         _check_function(function)
 
-    async def call(self, workers: Workers, job: Job) -> BaseException | None:
-        """Call the function or the coroutine; returns what it has raised."""
-        call: Callable[[], Any] = partial(self._function, job.item)
+    async def call(self, workers: Workers, job: Job, go_on: Callable[[], Job | None]) -> BaseException | None:
+        """Call the function or the coroutine; returns what it has raised for the last job.
+
+        go_on: a thread that has done a job asks it for the next. A trip to the loop costs more than a quick job does.
+        """
         context = job.new_context()
+
+        def next_call() -> ThreadCall | None:
+            nonlocal job, context
+            if (following := go_on()) is None:
+                return None
+            job, context = following, following.new_context()
+            return job, context, partial(call_as_request, partial(self._function, job.item))
+
+        call: Callable[[], Any] = partial(self._function, job.item)
         if self._is_async:
             return (await workers.on_loop(job, context, partial(await_as_request, call)))[1]
-        value, error = await workers.on_thread(job, context, partial(call_as_request, call))
+        value, error = await workers.on_thread(job, context, partial(call_as_request, call), next_call)
         if value is not None and inspect.isawaitable(value):
             _, error = await workers.on_loop(job, context, partial(await_as_request, lambda: value))
         return error
@@ -270,15 +282,27 @@ class Workers:
         self._last: Inbox | None = None
         self._tasks: set[asyncio.Future[Result]] = set()
 
-    async def on_thread(self, job: Job, context: Context, function: Callable[[], object]) -> Result:
-        """Call a function, on the thread of the last one if that is free."""
+    async def on_thread(
+        self,
+        job: Job,
+        context: Context,
+        function: Callable[[], object],
+        next_call: Callable[[], ThreadCall | None] = lambda: None,
+    ) -> Result:
+        """Call a function and those that follow it, on the thread of the last call if that is free."""
         done: asyncio.Future[Result] = self._loop.create_future()
 
         def call() -> None:
+            nonlocal job, context, function
             result: Result
             try:
-                result = context.run(function), None
-                job.has_returned = result[0] is None or not inspect.isawaitable(result[0])
+                while True:
+                    result = context.run(function), None
+                    job.has_returned = result[0] is None or not inspect.isawaitable(result[0])
+                    # A greenlet must not wait for a lock that the loop's thread holds.
+                    if self._is_green or not job.has_returned or (following := next_call()) is None:
+                        break
+                    job, context, function = following
             except BaseException as error:
                 result = None, error
             job.is_on_thread = False

@@ -68,6 +68,8 @@ class Name(NamedTuple):
     @classmethod
     def of(cls, text: str) -> Name:
         """Read any text."""
+        if "~" not in text:
+            return cls(text)
         found = _MARKS.fullmatch(text)
         assert found is not None
         return cls(found[1], int(found[2] or 0), bool(found[3]))

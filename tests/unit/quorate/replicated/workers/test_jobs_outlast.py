@@ -195,6 +195,36 @@ def test_nested_consumers_share_the_time_of_their_stop(memory, monkeypatch):
     assert ready(memory) == ["1"]
 
 
+@pytest.mark.parametrize("event", ["stop", "error", "late error"])
+def test_a_stop_or_an_error_among_quick_functions_meets_the_right_item(client, monkeypatch, event):
+    monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
+    monkeypatch.setattr(consumers, "HELD_S", 1_000)
+    name, fences, open_fences = f"quick-{event[:4]}", [], []
+    tally = Tally.on(client, name)
+
+    async def fail():
+        raise OSError
+
+    def handle(job):
+        fences.append(handlers.FENCE.get())
+        open_fences.append([at for at, one in enumerate(fences) if not one.is_over])
+        if job == 10 and event == "stop":
+            consumer.stop()
+            wait_until("it stops", lambda: is_stopping(consumer))
+        if job == 10 and event == "error":
+            raise OSError
+        return fail() if job == 10 and event == "late error" else None
+
+    tally.add(*range(14))
+    count = 11 if event == "stop" else 14
+    consumer = consume(tally.jobs, handle, retry_s=600, ttl_s=600, stop_s=DEADLINE_S)
+    with consumer:
+        wait_until("no job runs", lambda: len(fences) >= count and not claimed(client, name))
+    delayed = [one.value for one in client.kv.list(f"replicated/tally/{name}/~queue/jobs/delayed/").items]
+    assert (ready(client, name), delayed) == ((["11", "12", "13"], []) if event == "stop" else ([], [b"10"]))
+    assert open_fences == [[job] for job in range(count)]
+
+
 def test_a_handler_can_stop_its_own_consumer(memory):
     tally = Tally.on(memory)
     consumer = consume(tally.jobs, lambda job: consumer.stop() or tally.count(job), stop_s=3_600).start()

@@ -83,7 +83,7 @@ from storage.kv.state.read_views import LIST_VIEWS_MAX
 from storage.kv.state.records import found, revision_of, value_of
 from storage.kv.tables.catalog import browse
 from storage.kv.tables.commits import apply_commit, fetch
-from storage.kv.tables.reservations import may_take_at
+from storage.kv.tables.reservations import may_take_at, reserved_ms
 from storage.state_machine import StateMachine, frozen_view
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE, tag_of
@@ -189,6 +189,7 @@ class KeyValueStore(StateMachine):
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
         self._keys.has_elapsed_claims = level >= 5
+        self._keys.reserved_ms = reserved_ms if level >= 5 else None
         self._level = level
         self._keys.indexes = self._keys.indexes.at_level(self._keys.records, level)
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
@@ -274,7 +275,7 @@ class KeyValueStore(StateMachine):
         keys.has_versions |= self._keys.has_versions
         keys.has_wide_records, keys.value_bytes_max = self._keys.has_wide_records, self._keys.value_bytes_max
         keys.finishes_steps |= self._keys.finishes_steps
-        keys.has_elapsed_claims = self._keys.has_elapsed_claims
+        keys.has_elapsed_claims, keys.reserved_ms = self._keys.has_elapsed_claims, self._keys.reserved_ms
         keys.wall_ms = keys.wall_ms or self._keys.wall_ms
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms

@@ -11,15 +11,19 @@ This is a stored format. An item's value is the same plain JSON in every state, 
 NAME is the item's place in the queue, followed by `~failures=N` once it has failed, and by `~lost` if its last claim
 ran out. So nothing is left behind when a program pops a ready item. An item without a place goes to the end.
 
-A token is random. So no two claims have one key, whatever a restore does to revisions, and a claim holds as long as
-its key exists. How often to retry, and when, is for consumers to decide.
+From level 5 on, an item that would become ready while a call has reserved its queue is *held back*, or that call would
+lose again. It is a delayed item whose token is `~` and a rising number. It joins the queue after the call's next
+commit, won or lost, and at the latest when the reservation would have run out. It is not held back twice in a row.
+
+Any other token is random. So no two claims have one key, whatever a restore does to revisions, and a claim holds as
+long as its key exists. How often to retry, and when, is for consumers to decide.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
-from itertools import count
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, islice
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct, json
@@ -28,6 +32,7 @@ from storage.kv.messages.claim_protocol import (
     CLAIMS_MAX,
     ERROR_CHARS_MAX,
     QUEUE_BYTES_MAX,
+    SIDE,
     WAITING_KEY,
     Claim,
     Claimed,
@@ -37,8 +42,8 @@ from storage.kv.messages.claim_protocol import (
 from storage.kv.messages.commit_protocol import appended_key, stem_after
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
-from storage.kv.state.records import value_of
-from storage.kv.state.timers import EXPIRY_MAX_MS
+from storage.kv.state.records import deadline_of, value_of
+from storage.kv.state.timers import EXPIRY_MAX_MS, moves
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE
 
@@ -48,6 +53,8 @@ if TYPE_CHECKING:
 State: TypeAlias = Literal["delayed", "claimed", "failed", "errors"]
 MayTake: TypeAlias = Callable[["Keyspace", Claim], bool]
 """Decides whether a claim may take ready items now (storage/kv/tables/reservations.py)."""
+ReservedMs: TypeAlias = Callable[["Keyspace", str], int]
+"""Says for how much longer a call has reserved a queue; 0 if none has."""
 
 _MARKS: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
 _QUEUE: Final = re.compile("replicated/([^/\ufffd]+/){3}")
@@ -55,6 +62,10 @@ _TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
 _PLACE_BYTES_MAX: Final = 256
 """An item with a longer key, which only a put by hand gives it, loses its place when it is claimed."""
 _FAILURES_MAX: Final = 10**18 - 1
+HELD_BACK_MAX: Final = 2_000
+"""The items of one queue that are held back. They all join it in one entry of the log."""
+_QUEUES_MAX: Final = 128
+"""A commit looks for such items in so many queues of an instance. Those of further ones wait for their deadline."""
 
 
 class Name(NamedTuple):
@@ -123,7 +134,9 @@ def apply_claims(keys: Keyspace, claims: Sequence[Claim], may_take: MayTake, rev
     lost, room = list[str](), LIST_BYTES_MAX
     for claim in claims:
         lost += _end_and_renew(keys, claim)
-        room = _take(keys, claim, items, room, is_free=may_take(keys, claim))
+        if (is_free := may_take(keys, claim)) and claim.tokens and keys.reserved_ms:
+            let_in(keys, keys.revision + 1, claim.queue)  # some may belong at the head
+        room = _take(keys, claim, items, room, is_free=is_free)
     drained = [queue for queue in dict.fromkeys(one.queue for one in claims) if not _first(keys, queue)]
     return Claimed(keys.revision if revision is None else revision, items, lost, drained)
 
@@ -145,7 +158,47 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
         return
     name = _name_in(key[found.end() :])
     name = name._replace(is_lost=name.is_lost or found[3] == b"claimed")
-    _put_ready(keys, revision, key_text(found[1] + found[2]), name, value_of(record))
+    queue = key_text(found[1] + found[2])
+    put = _put_ready if key.startswith(_held_back_prefix(queue)) else _arrive
+    put(keys, revision, queue, name, value_of(record))
+
+
+def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
+    """The queues of the instance with this prefix that have items held back."""
+    start, end = prefix_span(side := key_bytes(f"{instance}{SIDE}/"))
+    for _ in range(_QUEUES_MAX):
+        if (first := next(keys.records.pairs(start, end), None)) is None:
+            return
+        name = first[0][len(side) :].partition(b"/")[0] + b"/"
+        if any(keys.visible.pairs(*prefix_span(_held_back_prefix(queue := instance + key_text(name))))):
+            yield queue
+        start = prefix_span(side + name)[1]
+
+
+def let_in(keys: Keyspace, revision: int, queue: str) -> None:
+    """Have the items that were held back join their queue, in the order in which they came."""
+    for key, _ in [*islice(keys.visible.pairs(*prefix_span(_held_back_prefix(queue))), HELD_BACK_MAX)]:
+        if moves(key):
+            keys.expire(revision, key)
+
+
+def _held_back_prefix(queue: str) -> bytes:
+    return key_bytes(state_prefix(queue, "delayed") + "~")
+
+
+def _arrive(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes) -> None:
+    """Put an item into its queue, or hold it back."""
+    if keys.reserved_ms:
+        if left_ms := keys.reserved_ms(keys, queue):
+            span = prefix_span(prefix := _held_back_prefix(queue))
+            _, last = next(keys.records.pairs(*span, reverse=True), (b"", None))
+            number = keys.records.count(*span)
+            key = b"%s%019d%05d/%s" % (prefix, revision, number, str(name).encode())
+            if number < HELD_BACK_MAX and len(key) <= KEY_BYTES_MAX and not keys.records.get(key):
+                keys.put(revision, key, value, deadline=max(keys.wall_ms + left_ms, deadline_of(last)))
+                return
+        let_in(keys, revision, queue)  # it must not overtake them
+    _put_ready(keys, revision, queue, name, value)
 
 
 def _is_valid(claim: Claim) -> bool:
@@ -205,7 +258,7 @@ def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple
     elif ending.how == "retry" and ending.delay_ms and len(delayed) <= KEY_BYTES_MAX and not keys.records.get(delayed):
         keys.put(revision, delayed, value, deadline=keys.wall_ms + ending.delay_ms)
     else:
-        _put_ready(keys, revision, queue, name, value)
+        _arrive(keys, revision, queue, name, value)
 
 
 def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], room: int, *, is_free: bool) -> int:

@@ -15,7 +15,7 @@ from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.etcd_protocol import KeyValue
 from storage.kv.messages.keys import Span, is_one_key, is_text, prefix_span
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
-from storage.kv.state.claims import make_ready
+from storage.kv.state.claims import ReservedMs, make_ready
 from storage.kv.state.history import History, KeyChange
 from storage.kv.state.indexes import DEFINITION_MARK, Indexes
 from storage.kv.state.leases import Lease, Leases
@@ -88,6 +88,8 @@ class Keyspace:
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
     has_elapsed_claims: bool = False
     """Whether it is at level 5 or above, where claims end by the log's time (timers.py)."""
+    reserved_ms: ReservedMs | None = field(default=None, eq=False)
+    """From level 5 on: the rule by which items are held back from their queue (claims.py)."""
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
     """The size limit of a value at the cluster's level."""
     sweeps: list[Sweep] = field(factory=list)

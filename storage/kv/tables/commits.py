@@ -34,13 +34,13 @@ from storage.kv.messages.commit_protocol import (
 from storage.kv.messages.index_entries import is_lookup
 from storage.kv.messages.keys import Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
-from storage.kv.state.claims import apply_claims, claims_error
+from storage.kv.state.claims import apply_claims, claims_error, let_in
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import EXPIRY_MAX_MS, View
 from storage.kv.tables.lookups import Lookups, holds, touched
-from storage.kv.tables.reservations import may_take_at, reservations_of
+from storage.kv.tables.reservations import may_take_at, queues_held_for, reservations_of
 from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
@@ -137,10 +137,14 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     }
     reservations = reservations_of(keys, commit.ticket, level) if commit.ticket else None
     lost = _outdated(keys, commit)
-    written = [*writes, *touched(keys, writes)] if reservations and reservations.has_any else writes
+    is_contested = reservations and reservations.has_any
+    written = [*writes, *touched(keys, writes)] if is_contested else writes
+    held_queues = queues_held_for(keys, commit.ticket) if is_contested and commit.ticket and level >= 5 else ()
     if reservations and ((blocker := reservations.blocker(written)) or lost):
         if level >= 4 and not _can_validate(keys, commit):
             lost = _changed(keys, commit)  # no writer contests the other reads
+        for queue in held_queues:
+            let_in(keys, revision, queue)  # before the call reads again
         return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
     if lost:
         return Retry()
@@ -148,10 +152,13 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
         return error
     if reservations:
         reservations.leave(revision)
+    # The client knows its rows as of the commit's revision, so items join and are claimed at later ones.
+    revision = keys.revision
+    for queue in held_queues:
+        let_in(keys, revision + 1, queue)
     if isinstance(commit, TimedCommit) and commit.claims:
-        # The client knows its rows as of the commit's revision, which the claims come after.
-        return apply_claims(keys, commit.claims, may_take_at(level), keys.revision)
-    return Changed(keys.revision)
+        return apply_claims(keys, commit.claims, may_take_at(level), revision)
+    return Changed(revision)
 
 
 def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Failed:

@@ -25,7 +25,7 @@ from storage.kv.messages.commit_protocol import Range, Ticket, WideTicket
 from storage.kv.messages.index_entries import index_of, is_lookup
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
-from storage.kv.state.claims import MayTake
+from storage.kv.state.claims import MayTake, queues_holding_back
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import value_of
 from storage.kv.tables.lookups import first_place
@@ -257,12 +257,17 @@ class FairReservations(Reservations):
     A place has the items' prefix as its start. A turn also has their end, so waiting clients see it as a rival.
     """
 
+    def holder(self, queue: str) -> SpanReservation | None:
+        """The first reservation that keeps a queue's consumers waiting."""
+        ahead = takewhile(lambda one: (one.owner, one.start) != (_CONSUMERS, queue), self._queue)
+        now, span = self._keys.time_ms, _all_of(queue)
+        return next((one for one in ahead if one.from_ms <= now and overlaps(one.ranges, *span)), None)
+
     def admit(self, claim: Claim) -> bool:
         """Whether a consumer may take items now. If not, it gets a place."""
         now, span = self._keys.time_ms, _all_of(claim.queue)
         place = next((one for one in self._consumers() if one.start == claim.queue), None)
-        ahead = takewhile(lambda one: one is not place, self._queue)
-        is_free = not any(one.from_ms <= now and overlaps(one.ranges, *span) for one in ahead)
+        is_free = self.holder(claim.queue) is None
         ready = self._keys.visible.count(*map(key_bytes, span))
         if not is_free:
             if ready and not place:
@@ -393,10 +398,31 @@ def may_take_at(level: int) -> MayTake:
 
 
 def _may_take(keys: Keyspace, claim: Claim) -> bool:
-    key = f"{claim.queue.rsplit('/', 2)[0]}/{RESERVATIONS_KEY}"
-    if not claim.tokens or not keys.record(key_bytes(key)):
-        return True
-    return FairReservations(keys, Ticket(key, _CONSUMERS, 0, 0)).admit(claim)
+    reservations = _seen_by_consumers(keys, claim.queue) if claim.tokens else None
+    return reservations is None or reservations.admit(claim)
+
+
+def reserved_ms(keys: Keyspace, queue: str) -> int:
+    """For how much longer a call has reserved a queue. Items are held back only while no consumer could take them."""
+    holder = _holder(keys, queue)
+    return holder.until_ms - keys.time_ms if holder else 0
+
+
+def queues_held_for(keys: Keyspace, ticket: Ticket) -> list[str]:
+    """The queues that hold back items, and for no other call than this ticket's."""
+    instances = (key.removesuffix(RESERVATIONS_KEY) for key in ticket.keys if key.endswith("/" + RESERVATIONS_KEY))
+    queues = (queue for instance in instances for queue in queues_holding_back(keys, instance))
+    return [queue for queue in queues if (_holder(keys, queue) or ticket).owner == ticket.owner]
+
+
+def _holder(keys: Keyspace, queue: str) -> SpanReservation | None:
+    reservations = _seen_by_consumers(keys, queue)
+    return reservations.holder(queue) if reservations else None
+
+
+def _seen_by_consumers(keys: Keyspace, queue: str) -> FairReservations | None:
+    key = f"{queue.rsplit('/', 2)[0]}/{RESERVATIONS_KEY}"
+    return FairReservations(keys, Ticket(key, _CONSUMERS, 0, 0)) if keys.record(key_bytes(key)) else None
 
 
 def _all_of(prefix: str) -> Range:

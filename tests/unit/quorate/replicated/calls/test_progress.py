@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from quorate import Queue, Replicated, Table, command, consume, query
+from quorate.replicated.workers import consumers
 from storage.kv.messages import protocol as kv
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import World, work
@@ -102,6 +103,34 @@ async def test_callers_that_read_a_queues_length_and_its_consumers_all_get_on(
         await asyncio.gather(*(one.repeat(changing(one, submit), 1, pause_s) for one in others))
     assert len(done) - alone > least_share * 4 * alone
     assert max(max(one.took_s) for one in others) < 0.1 * callers
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("callers", [1, 3])
+@story
+async def test_slow_callers_that_read_a_queues_length_get_on_while_items_come_due(callers, monkeypatch):
+    world, done = World(monkeypatch, 1), []
+    # The model has neither a wall time nor watches.
+    advance = world.store.advance
+    monkeypatch.setattr(world.store, "advance", lambda ms: (advance(ms), world.store.advance_wall(ms)))
+    monkeypatch.setattr(consumers._Consumer, "_until_item", lambda *_: asyncio.sleep(0.01))
+    worker, *others = world.processes(1 + callers)
+    await worker.call(changing(worker, lambda board: [board.jobs.append(job, delay_s=job / 50) for job in range(150)]))
+
+    async def handle(job):
+        done.append(job)
+
+    def submit(board):
+        board.jobs.append(-1 - len(board.jobs))
+        work(0.1)
+
+    worker.open_for_consumers()
+    async with consume(Board.on(worker).jobs, handle):
+        await asyncio.gather(*(one.repeat(changing(one, submit), 2, 0) for one in others))
+        assert len(done) > 50
+        await asyncio.sleep(2)
+    assert [job for job in done if job >= 0] == [*range(150)]
+    assert max(max(one.took_s) for one in others) < 0.6 * callers
 
 
 @pytest.mark.parametrize("level", [3, 5], ids=["no indexes", "empty table"])

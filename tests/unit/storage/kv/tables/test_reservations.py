@@ -5,6 +5,8 @@ import pytest
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.claim_protocol import Claim, Ending
 from storage.kv.messages.commit_protocol import Commit, Retry, Ticket, TimedCommit
+from storage.kv.state import claims
+from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from transport.frozen_texts import QUEUE_RESERVED
 
@@ -92,3 +94,51 @@ def test_a_call_that_keeps_losing_lets_the_consumers_through(store):
     store.advance(250)
     assert submit(store, 11) == Retry(250)
     assert take(store, "a").items
+
+
+def ready(store):
+    return b"".join(value_of(record) for _, record in store.keyspace.records.pairs(QUEUE.encode(), END.encode()))
+
+
+def come_due(store, items):
+    for item in items:
+        key = f"{claims.state_prefix(QUEUE, 'delayed')}{item}/"
+        apply(store, TimedCommit(writes={key: item.encode()}, expiries={key: 1}))
+        store.advance_wall(store.wall_ms + 1)
+
+
+@pytest.mark.parametrize("level", [4, 5])
+@pytest.mark.parametrize("how", ["give_back", "retry", "lapse"])
+def test_an_item_that_comes_back_waits_for_a_call_from_level_5_on_and_keeps_its_place(store, how, level):
+    store.at_cluster_level(level)
+    claim, _ = apply(store, Claim(QUEUE, 5, ["a"])).items["a"]
+    submit(store, 11)
+    if how != "lapse":
+        take(store, endings=[Ending(claim, how)])
+    store.advance(5)
+    store.advance_wall(5)
+    assert isinstance(submit(store, 9), kv.Changed if level == 5 else Retry)
+    assert take(store, "a").items["a"][0] == claim + {"give_back": "", "retry": "~failures=1", "lapse": "~lost"}[how]
+
+
+@pytest.mark.parametrize("fate", ["wins", "loses", "dies"])
+def test_due_items_wait_for_one_run_of_one_call_and_keep_their_order(store, fate):
+    submit(store, 11)
+    store.restore(store.snapshot())
+    come_due(store, "cab")
+    store.advance(500)
+    submit(store, 11, owner=2)
+    assert ready(store) == b"1" * 10
+    if fate == "dies":
+        store.advance(1_003)
+        store.advance_wall(1_003)
+    else:
+        submit(store, 10 if fate == "wins" else 11)
+    assert ready(store)[10:] == (b"2cab" if fate == "wins" else b"cab")
+
+
+def test_more_items_than_can_be_held_back_join_in_order(store, monkeypatch):
+    monkeypatch.setattr(claims, "HELD_BACK_MAX", 2)
+    submit(store, 11)
+    come_due(store, "cab")
+    assert ready(store)[10:] == b"cab"

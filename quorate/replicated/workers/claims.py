@@ -74,6 +74,10 @@ class Claims:
         """The items that it has. Any thread may call this."""
         return [job for job in self.tokens.copy().values() if job]
 
+    def label(self, job: Job) -> str:
+        """How the log names an item: by its key, which stays across attempts and shows none of its data."""
+        return f"the item {self.queue}{job.item_name.place}"
+
     def new_tokens(self, count: int) -> list[str]:
         """Tokens to take items with."""
         # One draw for all: each gives the GIL to the handlers' threads.
@@ -137,7 +141,9 @@ class Claims:
                 self._longer_s.clear()
             self._longer_s[job.item_name.place] = max(self.ttl_s, min(2 * still_s, _LONGER_MAX_S))
             why = f": no renewal came through for {still_s:.1f} s. If a job holds the GIL so long, raise ttl_s"
-        log.warning("a consumer of %s has lost an item that it was handling%s", self.queue, why)
+        log.warning(
+            "a consumer of %s has lost an item that it was handling (%s)%s", self.queue, job.item_name.place, why
+        )
 
     # --- marks: a mark that outlasts its claim proves that the item was alone when it was lost ------------------------
 
@@ -213,8 +219,7 @@ class Claims:
         self._log_long_jobs()
         for job in self.jobs():
             if not job.ending and monotonic() >= job.deadline:
-                job.is_late = True
-                job.cancel()
+                job.time_out()
         # The loop may have yet to read the answer that brings a token's item.
         unread = [token for token, job in self.tokens.copy().items() if job is None]
         with suppress(ClientError):
@@ -261,8 +266,8 @@ class Claims:
             run_s = monotonic() - job.began_at
             if not job.ending and job.deadline == inf and run_s >= max(LONG_S, 2 * job.logged_s):
                 job.logged_s = run_s
-                text = "the item %s%s has been running for %.0f s: time_limit_s ends a job that hangs"
-                log.warning(text, self.queue, job.item_name.place, run_s)
+                text = "%s has been running for %.0f s: time_limit_s ends a job that hangs%s"
+                log.warning(text, self.label(job), run_s, job.whereabouts())
 
     # --- requests -----------------------------------------------------------------------------------------------------
 

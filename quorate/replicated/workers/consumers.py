@@ -468,8 +468,7 @@ class _Consumer:
             async with asyncio.timeout(None) as timeout:
                 return await run
         except TimeoutError as error:
-            job.is_late = True
-            job.cancel()
+            job.time_out()
             if self._workers.running - len(self._slots) >= HUNG_MAX - 1:
                 log.error("a consumer of %s takes no items while %d functions hang: restart it", self._queue, HUNG_MAX)
             return error
@@ -483,7 +482,7 @@ class _Consumer:
         if not await self._claims.still_has(job):
             job.ending = Ending(job.claim, "give_back")
         elif error := self._decode(job):
-            log.error("an item of %s does not fit its type, and is set aside", self._queue)
+            log.error("%s does not fit its type, and is set aside", self._claims.label(job))
             job.ending = Ending(job.claim, "set_aside", error=error)
         return job.ending is None
 
@@ -542,7 +541,7 @@ class _Consumer:
     async def _wait_for_turn(self, suspect: Job) -> None:
         """Count a suspect's loss only when its turn has come: a death while it waits must cost it nothing."""
         pause_s = 0 if self._is_in_memory else self._retries.pause_s(suspect)
-        log.warning("an item of %s runs alone in its process after %.3g s, since %s", self._queue, pause_s, LOST)
+        log.warning("%s runs alone in its process after %.3g s, since %s", self._claims.label(suspect), pause_s, LOST)
         suspect.unload()
         await asyncio.sleep(pause_s)
         async with quarantine.turn(suspect):

@@ -52,7 +52,7 @@ class Retries:
                 return None
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
             if is_outage or (is_stopping and any(map(_is_from_exit, causes))):
-                log.warning("an item of %s goes back without a failure", self._claims.queue, exc_info=error)
+                log.warning("%s goes back without a failure", self._claims.label(job), exc_info=error)
                 return Ending(job.claim, "give_back")
             return self.failure(job, error)
         finally:
@@ -62,8 +62,8 @@ class Retries:
         """Count an attempt."""
         failures = job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
-        what = f"an item of {self._claims.queue} has failed attempt {failures} of {self._attempts}"
-        cause = "" if error else f": {text}"
+        what = f"{self._claims.label(job)} has failed attempt {failures} of {self._attempts}"
+        cause = "" if error else f": {text}{job.hung_at}"
         if failures >= self._attempts:
             log.error("%s, and is set aside%s", what, cause, exc_info=error)
             return Ending(job.claim, "set_aside", error=text)

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from math import inf
 from queue import SimpleQueue
 from time import monotonic
+from traceback import walk_stack
 from typing import Any, Final, TypeAlias
 
 from quorate.client import Client
@@ -67,6 +71,9 @@ class Job(ClaimFence):
     """The key that says so in the store, if there may be one."""
     is_late = False
     """Whether it was ended at its time limit."""
+    hung_at = ""
+    """Where its handler was then."""
+    thread_id = 0
     is_parked = False
     """Whether it waits without a slot: for room in the store, to run alone, or for its ending to be sent."""
 
@@ -92,6 +99,26 @@ class Job(ClaimFence):
     def unload(self) -> None:
         """Free the item, which may be large."""
         self.item, self.value, self.task = None, b"", None
+
+    def whereabouts(self) -> str:
+        """For the log: the calls that its handler is in, innermost first. Empty if unknown, as for a greenlet."""
+        awaited: Any = task.get_coro() if (task := self.task) else None
+        calls = []
+        if self.is_on_thread or getattr(awaited, "cr_running", False):
+            if frame := sys._current_frames().get(self.thread_id):
+                calls = [*walk_stack(frame)]
+        else:
+            while frame := getattr(awaited, "cr_frame", None):
+                calls.insert(0, (frame, frame.f_lineno))
+                awaited = awaited.cr_await
+        own = takewhile(lambda call: call[0].f_globals.get("__package__") != __package__, calls)
+        text = ", called by ".join(f"{one.f_code.co_name} ({one.f_code.co_filename}:{line})" for one, line in own)
+        return text and f"; it was in {text}"
+
+    def time_out(self) -> None:
+        """End it at its time limit. Any thread may call this."""
+        self.is_late, self.hung_at = True, self.hung_at or self.whereabouts()
+        self.cancel()
 
     def cancel(self) -> None:
         """Refuse the handler's further calls, and cancel it if it is a coroutine. Any thread may call this."""
@@ -297,6 +324,7 @@ class Workers:
             result: Result
             try:
                 while True:
+                    job.thread_id = threading.get_ident()
                     result = context.run(function), None
                     job.has_returned = result[0] is None or not inspect.isawaitable(result[0])
                     # A greenlet must not wait for a lock that the loop's thread holds.
@@ -344,7 +372,7 @@ class Workers:
             task = home.create_task(_result_of(function), context=context)
             task.add_done_callback(end)
             if is_cancellable:
-                job.task = task
+                job.task, job.thread_id = task, threading.get_ident()
                 if job.is_over:
                     job.cancel()
 

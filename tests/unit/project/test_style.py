@@ -29,7 +29,7 @@ ENTRY_POINT = ("quorate/__main__.py", "cli.main")
 # The folders that use no private name of another module. quorate/internals.py has what they need of the clients.
 BUILT_ON_CLIENTS = ("quorate/hosting/", "quorate/replicated/")
 # Underscores that are not ours: the standard library's, and the prefix that keeps our names apart from a user's fields.
-NOT_PRIVATE = re.compile(r"_condition|_exit|_getframe|_replace|_quorate_\w+|__\w+__|[^_].*")
+NOT_PRIVATE = re.compile(r"_condition|_exit|_getframe|_replace|_quorate_\w+|__\w+__|[^_].*|_current_frames")
 
 # What a core must not import: time, randomness and the world come in as arguments.
 WORLD = {"aiohttp", "asyncio", "random", "socket", "sqlite3", "subprocess", "threading", "time", "zmq"}

@@ -375,6 +375,33 @@ async def test_the_wait_for_a_blocked_loop_is_no_part_of_the_time_limit(memory):
     assert len(tally.failed()) == 1
 
 
+def test_the_log_tells_failed_items_apart_and_says_where_they_hung(memory, caplog):
+    def is_logged(job):
+        return any(f"jobs/{job:024} has failed" in line and f"hang ({__file__}:" in line for line in caplog.messages)
+
+    put(memory, 1, "")
+    put(memory, 2, "~failures=1")
+    with consume(Tally.on(memory).jobs, hang, concurrency=2, attempts=10_000, retry_s=0, time_limit_s=0.05, stop_s=0):
+        wait_until("both are logged", lambda: is_logged(1) and is_logged(2))
+
+
+@pytest.mark.parametrize("kind", ["function", "blocking coroutine"])
+def test_the_log_says_where_a_long_job_blocks(memory, monkeypatch, caplog, kind):
+    monkeypatch.setattr(claims, "LONG_S", 0.01)
+    tally, release = Tally.on(memory), threading.Event()
+
+    def block(_):
+        release.wait(DEADLINE_S)
+
+    async def block_loop(job):
+        block(job)
+
+    tally.add(1)
+    with consume(tally.jobs, block if kind == "function" else block_loop, ttl_s=2):
+        wait_until("it is logged", lambda: f"called by block ({__file__}:" in caplog.text)
+        release.set()
+
+
 def test_a_long_job_shows_in_the_log(memory, monkeypatch, caplog):
     monkeypatch.setattr(claims, "LONG_S", 0.01)
     tally = Tally.on(memory)

@@ -869,7 +869,7 @@ class System:
             answered = self._links.send(sender.address, letter, urgent=is_urgent(kind))
         if not answered:
             # Clients go when they like, also those of this server's HTTP: one that watches always has a question open.
-            level = logging.WARNING if sender.address else logging.INFO
+            level = logging.WARNING if sender.address else logging.DEBUG
             to = _label(sender.actor, sender.server)
             self._note_dead(DeadLetter(kind, to, actor, "nobody waits for this answer"), level)
 

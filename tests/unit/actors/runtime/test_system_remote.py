@@ -177,13 +177,13 @@ async def test_a_client_that_is_gone_is_no_cause_for_a_warning(caplog: pytest.Lo
         wires.reply = lambda *_, **__: False  # type: ignore[method-assign]
         here.system.attach_links(wires)
         await here.play(("a", here.cast(Player)))
-        with caplog.at_level(logging.INFO, "quorate.actors"):
+        with caplog.at_level(logging.DEBUG, "quorate.actors"):
             here.system.deliver(frame("play.question"), CLIENT, encode_body(Question("x")), b"gone")
             await here.settle()
 
         assert [letter[2] for letter in here.letters()] == ["nobody waits for this answer"]
         (record,) = [record for record in caplog.records if "nobody waits" in record.getMessage()]
-        assert record.levelno == logging.INFO
+        assert record.levelno == logging.DEBUG
 
 
 @story

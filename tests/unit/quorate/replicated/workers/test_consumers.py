@@ -455,9 +455,9 @@ def test_a_failing_item_comes_after_growing_pauses_and_is_then_set_aside(memory:
 async def test_the_manuals_job_service_retries(memory: MemoryClient) -> None:
     page: dict[str, Any] = {"__name__": __name__}
     exec(blocks("docs/queues.md", "A job service")[0].text, page)
-    jobs, download = page["Jobs"].on(memory), AsyncMock(side_effect=[*[OSError("down")] * 3, "text"])
+    jobs, page["download"] = page["Jobs"].on(memory), AsyncMock(side_effect=[*[OSError("down")] * 3, "text"])
 
-    async def serve() -> None:
+    async with page["worker"](jobs):
         jobs.submit(page["Job"](1, "url"))
         await memory.drain_aio(60)
         (failed,) = jobs.failed()
@@ -465,8 +465,13 @@ async def test_the_manuals_job_service_retries(memory: MemoryClient) -> None:
         jobs.resend(failed.id)
         await memory.drain_aio()
 
-    await page["work"](memory, download, serve)
     assert (jobs.failed(), jobs.result(1)) == ([], "text")
+
+
+def test_the_manuals_job_service_runs_as_a_program(quorate_servers, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("quorate.hosted", partial(Client, *quorate_servers.addresses, timeout_s=30))
+    exec(blocks("docs/queues.md", "A job service")[0].text, {"__name__": "__main__"})
+    assert capsys.readouterr().out == "the text of https://example.com\n"
 
 
 def test_the_manuals_timer_frees_unpaid_seats(memory: MemoryClient) -> None:

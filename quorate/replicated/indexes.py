@@ -180,9 +180,13 @@ class RunIndex:
         """Raise Duplicate for rows that are stored alike, where that form does not follow from the value alone."""
         run, stored = self._rows.reader(), self.stored
         firsts: dict[str, str] = {}
+        missed: dict[str, Any] = {}
         for key, value in self._values.items():
-            entry = stored.entry(run.writes[key]) if key in run.writes else None
-            if entry is None or not self.layout.counts_as_unique(value):
+            if key not in run.writes or value is ABSENT or not self.layout.counts_as_unique(value):
+                continue
+            if (entry := stored.entry(run.writes[key])) is None:
+                if (own := self._entry(value)) and not self._has_had(key, own):
+                    missed[own] = value
                 continue
             first = firsts.setdefault(entry, key)
             if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
@@ -192,6 +196,17 @@ class RunIndex:
                 for _, other, *_ in run.reads_of(stored).holders(run, stored.span(entry)):
                     if other not in run.writes and not self._has_had(key, entry):
                         raise self._duplicate(other, value)
+        if missed:
+            self._check_by_scan(missed)
+
+    def _check_by_scan(self, values: dict[str, Any]) -> None:
+        """Raise Duplicate for values, given by their entries, for whose stored form the servers have no entry."""
+        run, table = self._rows.reader(), self.stored.table
+        _warn_once(self.layout.label, "misses rows of an unexpected stored form, and a large table takes duplicates")
+        if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
+            for key, raw in run.scan(table, prefix_end(table)):
+                if key not in run.writes and (entry := self.layout.entry_as_read(self._codec, raw)) in values:
+                    raise self._duplicate(key, values[entry])
 
     def _is_too_long_to_scan(self) -> bool:
         """Whether servers cannot index the stored form, and no commit could validate a scan.

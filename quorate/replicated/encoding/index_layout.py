@@ -21,7 +21,7 @@ import msgspec
 from msgspec import inspect as described
 
 from quorate.replicated.encoding.layout import enum_base
-from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, is_converted, order_of
+from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, has_entry, is_converted, order_of
 from quorate.replicated.encoding.values import ValueCodec, real_class, to_json
 from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part
 
@@ -169,7 +169,8 @@ class IndexLayout:
         if attribute.form:
             usual = self._as_json(_Attribute(*attribute[:3]), value)
             stored = attribute.form(value)
-            return usual if stored is OMITTED else stored
+            # Samples have chosen the kind. A row whose form does not fit it has no entry, but must still be written.
+            return stored if stored is not OMITTED and has_entry(attribute.part.kind, stored) else usual
         if value is None or value is msgspec.UNSET:
             return None
         if type(value) is kind and kind in (str, int, bool):

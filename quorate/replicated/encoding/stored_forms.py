@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -25,6 +25,9 @@ OMITTED: Final = object()
 _MOMENT: Final = real_class(datetime)(2031, 2, 3, 4, 5, 6, 789_012, UTC)
 _EAST: Final = timezone(timedelta(hours=2))
 _SAMPLES: Final = {type(one): one for one in ("Ab", 7, True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)}
+_MIDNIGHTS: Final = [real_class(datetime)(year, 1, 1, tzinfo=zone) for year in (2024, 2091) for zone in (UTC, None)]
+_SPARE_SAMPLES: Final = ("1", "1.5", "a", 0, 100, 10**6, False, *_MIDNIGHTS, *(one.date() for one in _MIDNIGHTS))
+"""For a serializer that refuses the sample of its class."""
 _TELLING_MOMENT: Final = real_class(datetime)(2031, 11, 23, 16, 57, 38, 789_012, _EAST)
 _SPELLINGS: Final = {
     "z": r"(?:UTC|GMT)?\+02:?00",
@@ -78,7 +81,7 @@ def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
         if sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored:
             again = form(_MOMENT.astimezone(_EAST))
     except ValueError:  # The serializer takes only the program's own values.
-        return usual
+        return _order_by_spares(form, kind, usual)
     if stored is OMITTED:
         return usual
     for order in (usual, "plain"):
@@ -93,12 +96,30 @@ def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
     return "json" if is_steady and _has_one_entry("json", stored) else None
 
 
+def has_entry(order: Kind, stored: Any) -> bool:
+    """Whether servers can index a stored form in this way."""
+    return _index_by(order).entry_of_tree([stored]) is not None
+
+
+def _order_by_spares(form: Form, kind: Any, usual: Kind) -> Kind:
+    for sample in kind if issubclass(kind, Enum) else (one for one in _SPARE_SAMPLES if type(one) is kind):
+        with suppress(ValueError):
+            stored = form(sample)
+            return next((order for order in (usual, "plain", "json") if has_entry(order, stored)), usual)
+    return usual
+
+
 def _sample(kind: Any) -> Any:
     return next(iter(kind), None) if issubclass(kind, Enum) else _SAMPLES[kind]
 
 
+@cache
+def _index_by(order: Kind) -> Definition:
+    return Definition([Part(0, order)])
+
+
 def _has_one_entry(order: Kind, *stored: Any) -> bool:
-    entries = {Definition([Part(0, order)]).entry_of_tree([one]) for one in stored}
+    entries = {_index_by(order).entry_of_tree([one]) for one in stored}
     return len(entries) == 1 and None not in entries
 
 

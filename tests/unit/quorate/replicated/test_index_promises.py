@@ -100,6 +100,7 @@ FORMS = {
     "iso": (ZONES, 4, lambda: model(serialized(datetime, lambda one: one.isoformat()))),
     "seconds": (VALUES[datetime], 4, lambda: model(serialized(datetime, lambda one: int(one.timestamp())))),
     "float": (VALUES[datetime], 5, lambda: model(datetime | None, __config__={"ser_json_temporal": "seconds"})),
+    "price": (["0.5", "2.25", "7.0"], 5, lambda: model(serialized(str, float, lambda one: one and str(one)))),
     "list": (VALUES[int], 5, lambda: boxed(int, lambda one: [one])),
     "object": (VALUES[str], 5, lambda: boxed(str, lambda one: {"text": one}, "text")),
     "offset": (ZONES, 5, lambda: formatted("%d/%m/%Y %H:%M:%S %z")),
@@ -150,6 +151,19 @@ async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
         client = Local(level=level)
         await compare_with_a_dict(make(), values, Random(seed), client)
         assert bool(client.store.keyspace.indexes.of_table) == (since is not None and level >= since)
+
+
+@pytest.mark.parametrize("dump", [{41: 41.0, 42: 42.0}.__getitem__, lambda one: one if one < 40 else float(one)])
+def test_a_form_that_no_sample_shows_is_written_and_refuses_a_duplicate(dump, caplog):
+    indexes._warn_once.cache_clear()
+    row = model(serialized(int, lambda one: dump(one)))  # noqa: PLW0108 - Pydantic needs a signature
+    site = site_of(row, unique=["value"]).in_memory()
+    for key in (41, 42, 42):
+        site.change(put, key, row(value=key))
+    with pytest.raises(Duplicate):
+        site.change(put, 1, row(value=42))
+    assert site.ask(missing, "value") == [41, 42]
+    assert "unexpected stored form" in caplog.text
 
 
 def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(caplog):

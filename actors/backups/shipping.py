@@ -74,7 +74,7 @@ class End(NamedTuple):
     term: int = 0
     revision: int = -1
     awaits_base: int = 0
-    index: int = 0
+    entry: int = 0
     at: float = 0.0
 
     @classmethod
@@ -314,7 +314,7 @@ class Shipping:
         if end.cluster_id != server.cluster_id or end.awaits_base > self._base or end.revision <= server.revision:
             return False
         # The changes may be among the entries that this server has not applied.
-        return server.applied_index == last_index or (end.index > 0 and (last_term, last_index) < (end.term, end.index))
+        return server.applied_index == last_index or (end.entry > 0 and (last_term, last_index) < (end.term, end.entry))
 
     def has_shipped(self, revision: int) -> bool:
         """Whether the log has got to a revision."""

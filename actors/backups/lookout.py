@@ -28,6 +28,7 @@ class _Seen(Struct, frozen=True):
     version: str | None = None
     unchanged_s: float = 0.0
     living: tuple[str, ...] = ()
+    is_replaced: bool = False
 
 
 class Lookout(Watch):
@@ -38,6 +39,7 @@ class Lookout(Watch):
         self._path, self._place = data_dir / FILE_NAME, place
         self._kept = self._load() or _Seen(place)
         self._living = self._kept.living
+        self.is_replaced = self._kept.is_replaced
         self._is_first = True
 
     def see(self, me: Claimant, found: Mark | None, version: str | None, asked_at: float, answered_at: float) -> bool:
@@ -64,6 +66,12 @@ class Lookout(Watch):
             f"cluster for good and remove {NAME} there"
         )
 
+    def note_replaced(self, is_replaced: bool) -> None:
+        """Keep whether a successor has served.  A server without a quorum cannot seal its cluster instead."""
+        if is_replaced != self.is_replaced:
+            self.is_replaced = is_replaced
+            self._keep()
+
     def failed(self) -> None:
         """Begin the count anew, also for the next process."""
         super().failed()
@@ -78,7 +86,7 @@ class Lookout(Watch):
 
     def _keep(self) -> None:
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self._stale_s) if self._version else 0.0
-        seen = _Seen(self._place, self._version if unchanged_s else None, unchanged_s, self._living)
+        seen = _Seen(self._place, self._version if unchanged_s else None, unchanged_s, self._living, self.is_replaced)
         if seen != self._kept:
             self._kept, draft = seen, self._path.with_suffix(".new")
             with suppress(OSError):

@@ -106,7 +106,7 @@ class MarkActor(Actor):
         self._stale_s = STALE_S[config.timing_profile]
         self._renew_s = self._stale_s / RENEWALS
         self._watch = Lookout(self._stale_s, config.data_dir, str(target))
-        self._tenure = Tenure(self._stale_s / 2)
+        self._tenure = Tenure(self._stale_s / 2, is_replaced=self._watch.is_replaced)
         self._leader_address = ""
         self._leader_changed = asyncio.Event()
         self._formers: dict[str, int | None] = {}
@@ -268,7 +268,9 @@ class MarkActor(Actor):
         except (NotLeaderError, TargetError, AskError) as error:
             return Permit(str(error))
         except (MarkRefusedError, BackupError) as error:
-            return Permit(str(error), is_refused=True)
+            # The usual advice, another target, would let this cluster serve beside its successor.
+            why_not = self._identity.replaced if self._tenure.is_replaced else ""
+            return Permit(why_not or str(error), is_refused=True)
         return Permit("", mark.number)
 
     # --- whether this server may serve ---
@@ -321,6 +323,7 @@ class MarkActor(Actor):
 
     def _share_tenure(self) -> None:
         self._identity.cleared_until = self._tenure.cleared_until
+        self._watch.note_replaced(self._tenure.is_replaced)
         if self._is_cleared:
             self._identity.replaced = ""
 

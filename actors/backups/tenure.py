@@ -28,22 +28,20 @@ COUNTED_MAX: Final = 1_000_000
 
 
 class Tenure:
-    """silence_s: how long a clearance lasts.  No founder takes a mark that has been unchanged for only so long."""
+    """silence_s: how long a clearance lasts.  No founder takes a mark that has been unchanged for only so long.
 
-    def __init__(self, silence_s: float) -> None:
+    is_replaced: a successor has served, as an earlier process may have seen.
+    """
+
+    def __init__(self, silence_s: float, *, is_replaced: bool) -> None:
         self._silence_s = silence_s
         self.cleared_until = -inf
         self.has_paused = True
         self.successor: Mark | None = None
         """The mark of the cluster to which this one yields."""
-        self._may_get_it_back = False
+        self.is_replaced = is_replaced
         self._looked_at = -inf
         self._asks_since = inf
-
-    @property
-    def is_replaced(self) -> bool:
-        """Whether a successor has served."""
-        return self.successor is not None and not self._may_get_it_back
 
     def is_cleared(self, now: float) -> bool:
         """Whether this server may serve."""
@@ -68,7 +66,7 @@ class Tenure:
         """The leader has read another cluster's mark."""
         has_served_on = self.is_cleared(now) and not self.has_paused
         if succeeds(mark, me) and not (has_served_on and is_elsewhere(mark, me)):
-            self.successor, self._may_get_it_back = mark, is_heir(me, mark)
+            self.successor, self.is_replaced = mark, not is_heir(me, mark)
             self.cleared_until, self._asks_since = -inf, now
         else:
             self.renewed(asked_at)
@@ -86,7 +84,8 @@ class Tenure:
         return now - self._asks_since >= PATIENCE_S and not self.is_replaced
 
     def _clear(self, since: float) -> None:
-        self.cleared_until, self.successor = max(self.cleared_until, since + self._silence_s), None
+        self.cleared_until = max(self.cleared_until, since + self._silence_s)
+        self.successor, self.is_replaced = None, False
 
 
 def succeeds(mark: Mark, me: Claimant) -> bool:

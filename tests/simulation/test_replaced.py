@@ -168,3 +168,17 @@ async def test_replicas_return_from_zero_although_a_replaced_cluster_is_in_their
     third = await replace(world, new)
     assert cluster_of(old[0]) not in map(cluster_of, third)
     await assert_stopped(old)
+
+
+@story
+async def test_servers_that_saw_the_successor_without_a_quorum_stay_stopped_without_the_bucket(world):
+    old = await serve(world)
+    world.lose_all()
+    await replace(world, old)
+    for island, host in enumerate(old, 1):
+        host.island = island
+    await restart(old)
+    await reach_bucket(old)
+    cut_off(old)
+    await restart(old)
+    await assert_stopped(old)

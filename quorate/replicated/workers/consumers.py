@@ -283,9 +283,10 @@ class _Consumer:
     def _request_s(self) -> float:
         return min(timeout_of(self._client), max(_CANCEL_S, self.stop.cleanup_s()))
 
-    def _start_chore(self, work: Coroutine[Any, Any, object]) -> None:
+    def _start_chore(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         self._chores.add(task := spawn(self._client, work))
         task.add_done_callback(self._chores.discard)
+        return task
 
     # --- taking and handling ------------------------------------------------------------------------------------------
 
@@ -350,6 +351,7 @@ class _Consumer:
         """Call a function or a coroutine for these items in order; returns the next ones."""
         done, waiting, began = list[Job](), deque(jobs), monotonic()
         job: Job
+        giving_back: list[asyncio.Task[object]] = []
 
         def others() -> list[Job]:
             with self._handover:
@@ -378,7 +380,7 @@ class _Consumer:
         def let_go() -> None:
             for job in (passed_on := others()):
                 job.is_parked = True
-            self._start_chore(self._claims.exchange(passed_on))
+            giving_back.append(self._start_chore(self._claims.exchange(passed_on)))
 
         # A slow item must not hold up those that were taken with it.
         timer = loop_of(self._client).call_later(HELD_S, let_go) if len(waiting) > 1 else None
@@ -397,6 +399,8 @@ class _Consumer:
         finally:
             if timer:
                 timer.cancel()
+        # Otherwise the next items could overtake those that were let go.
+        await asyncio.gather(*map(asyncio.shield, giving_back), return_exceptions=True)
         # Retries come in crowds, and each would give back what was taken with it.
         went_well = bool(done) and all(
             job.ending and job.ending.how == "done" and not job.item_name.failures for job in done

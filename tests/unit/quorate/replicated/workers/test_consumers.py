@@ -173,6 +173,30 @@ def test_a_quick_handler_takes_items_ahead_and_lets_them_go_when_one_is_slow(
     assert (work.state()[0], keys(client, "ahead", "claimed")) == ([], [])
 
 
+def test_items_that_were_let_go_are_back_before_the_next_are_taken(client, monkeypatch):
+    monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
+    work, seen, letting_go = Work.on(client, "back-first"), [], threading.Event()
+    exchange = claims.Claims.exchange
+
+    async def give_back_slowly(self, jobs, *tokens):
+        if any(job.is_parked for job in jobs):
+            letting_go.set()
+            await asyncio.sleep(0.2)
+        return await exchange(self, jobs, *tokens)
+
+    def handle(job):
+        seen.append(job)
+        if job == 3:
+            letting_go.wait(30)
+
+    monkeypatch.setattr(claims.Claims, "exchange", give_back_slowly)
+    work.add(*range(12))
+    with consume(work.jobs, handle):
+        wait_until("all are done", lambda: len(seen) == 12)
+    assert letting_go.is_set()
+    assert seen == [*range(12)]
+
+
 @pytest.mark.usefixtures("all_quick")
 def test_quick_commands_share_commits_which_also_take_the_next_items(client: SyncClient) -> None:
     ledger = Ledger.on(client, "shared")

@@ -9,7 +9,7 @@ from attrs import evolve
 from actors.backups.mark import NAME
 from storage.kv.messages.protocol import list_keys, put
 from tests.simulation.life.bucket import Fate
-from tests.simulation.life.service import cluster_of, is_ready, until
+from tests.simulation.life.service import cluster_of, has_data, is_ready, leads, until
 from tests.simulation.life.story import story
 
 pytestmark = pytest.mark.slow
@@ -182,3 +182,15 @@ async def test_servers_that_saw_the_successor_without_a_quorum_stay_stopped_with
     cut_off(old)
     await restart(old)
     await assert_stopped(old)
+
+
+@story
+async def test_an_empty_server_gets_no_log_before_the_cluster_has_asked_its_target(world):
+    old = await serve(world)
+    world.bucket.outage = Fate.LOST
+    await restart(old)
+    new = world.add_host("app0", peers=old[0].address)
+    new.start()
+    assert await until(lambda: cluster_of(new) and any(map(leads, old)), 10)
+    assert not await until(lambda: has_data(new), 1.5)
+    assert await until(lambda: has_data(new), 15)

@@ -146,3 +146,15 @@ def replaced_founders_answer_for_ever() -> Patch:
     """a server that has founded a cluster says so to all later founders"""
     never = property(lambda self: bool, lambda self, _: None)
     return patch("actors.gossip.bootstrap.Bootstrap._is_replaced", never, create=True)
+
+
+@_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")
+def a_new_leader_asks_no_voter() -> Patch:
+    """a leader that has just started takes its whole cluster for paused"""
+    return patch.object(MarkActor, "_ask_voters", return_value=None)
+
+
+@_fails("an_empty_server_gets_no_log_before_the_cluster_has_asked_its_target", "test_replaced.py")
+def old_disks_take_in_newcomers() -> Patch:
+    """a cluster that may have been replaced gives its log to empty servers"""
+    return patch("actors.raft.actor.RaftActor._keeps_newcomers_out", return_value=False)

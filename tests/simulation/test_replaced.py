@@ -6,6 +6,7 @@ from math import inf
 import pytest
 from attrs import evolve
 
+from actors.backups.lookout import FILE_NAME
 from actors.backups.mark import NAME
 from storage.kv.messages.protocol import list_keys, put
 from tests.simulation.life.bucket import Fate
@@ -76,8 +77,13 @@ async def test_old_disks_count_what_is_lacking_and_stay_stopped_without_the_buck
     for host in old:
         assert "lacks 2 writes" in await alarms(host)
     cut_off(old)
-    await restart(old)
-    await assert_stopped(old)
+    # A server that has led has a note of its own.  The seal must do without that.
+    for host in old:
+        (host.config.data_dir / FILE_NAME).unlink(missing_ok=True)
+    *followers, leader = sorted(old, key=leads)
+    leader.switch_off()
+    await restart(followers)
+    await assert_stopped(followers)
 
 
 @story

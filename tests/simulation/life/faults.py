@@ -168,6 +168,8 @@ async def hosts_are_cut_off(life):
     await _replace_for_a_while(life, hosts)
     for host in hosts:
         host.island, host.reaches_bucket = 0, True
+        if host.process:
+            host.process.runs_since = life.now  # it could show no life before
 
 
 # --- the bucket and DNS ---

@@ -53,8 +53,11 @@ class Bucket:
 
     def in_log(self):
         """The ids of the bookings that were shipped.  A segment behind a break counts only with a base."""
+        bases = [name.split("-") for name, _ in self._files("", ".backup", True)]
+        last_base = {cluster: int(number) for _, number, _, cluster, *_ in sorted(bases)}
         segments = (one for name, data in self._files("/log", "", True) for one in segments_in(name, data))
-        changes = (frame.changes for one in segments if not one.awaits_base for frame in one.frames)
+        usable = (one for one in segments if one.awaits_base <= last_base.get(one.cluster_id[:8], 0))
+        changes = (frame.changes for one in usable for frame in one.frames)
         rows = (row for one in changes for key, row in one.items() if key.startswith(SEATS.encode()))
         return {_ID.search(row)[0].decode() for row in rows}
 

@@ -57,7 +57,7 @@ class Lifecycle:
     def health(self) -> dict[str, Any]:
         """The answer to `health` of a server that is up."""
         process = self._process
-        identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID)
+        identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID, replaced="")
         server: Any = SimpleNamespace(
             identity=identity, system=_SOUND_RUNTIME, is_starting=False, container_warnings=list
         )

@@ -188,6 +188,12 @@ SECTIONS: Final = {
         ),
         Limit("the size of such a history", _size, "storage.kv.state.history BYTES_MAX", "the oldest are dropped"),
         Limit(
+            "dropped history that is kept for shipping",
+            _size,
+            "storage.kv.state.history HELD_BYTES_MAX",
+            "a new base is made",
+        ),
+        Limit(
             "deleted keys that a server remembers from before its history",
             _count,
             "storage.kv.state.tombstones TOMBSTONES_MAX",
@@ -256,6 +262,12 @@ SECTIONS: Final = {
     ),
     "Replicated classes": (
         Limit("attributes of an index", _count, "storage.kv.messages.index_entries PARTS_MAX", "refused"),
+        Limit(
+            "values in an indexed list or object",
+            _count,
+            "storage.kv.messages.index_entries JSON_VALUES_MAX",
+            "the index leaves the row out",
+        ),
         Limit(
             "characters by which an index orders a string",
             _count,

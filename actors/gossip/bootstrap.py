@@ -105,7 +105,7 @@ class Bootstrap:
         self._calls = calls
         self._names = names
         self._kinship = Kinship(shared, wanted, names)
-        self._is_gated, self._is_replaced = wanted.is_gated, wanted.is_replaced
+        self._is_gated = wanted.is_gated
         self._expect = wanted.expect
         self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
         self._goes_by_name = len(self._peers) < wanted.expect - 1
@@ -258,7 +258,7 @@ class Bootstrap:
         if status.claim.id == own.id:
             # This server by another address.  An answer would not arrive: links carry nothing to their own server.
             self._answered(now, status)
-        elif cluster_id in ("", self._ready) and not self._is_replaced():
+        elif cluster_id in ("", self._ready) and not self._shared.is_replaced():
             # A server that has founded goes on answering, for those that have not heard that all are ready.
             # Once it is replaced, that would only hold back later founders.
             if not status.is_answer:
@@ -278,6 +278,8 @@ class Bootstrap:
         if join.app != self._config.app or differ(join.cluster_name, self._shared.cluster_name.written):
             return
         self._calls_heard.pop(source.address, None)
+        if join.is_replaced:
+            return
         self._calls_heard[source.address] = _Call(join, now, self._kinship.leads_to(source.address))
         if len(self._calls_heard) > CALLERS_MAX:
             del self._calls_heard[next(iter(self._calls_heard))]

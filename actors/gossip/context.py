@@ -177,6 +177,7 @@ class Shared:
         """The cluster this server belongs to, or "". Set once: when this server is let in, or founds a cluster."""
         self.cluster_name = ClusterName()
         self.may_end: Callable[[], bool] = bool
+        self.is_replaced: Callable[[], bool] = bool
         """See `Wanted`."""
         self.has_met = False
         """Whether this server has been among others of its cluster in this run."""

@@ -392,7 +392,7 @@ class JoinHandshake:
             if code == ID_TAKEN:
                 self._local.id_conflicts.challenge(now, source.address)
             elif code == OTHER_CLUSTER:
-                self._other_clusters.met(now, join.cluster_id, source)
+                self._other_clusters.met(now, join.cluster_id, source, is_replaced=join.is_replaced)
             return
         self._shared.has_met = True
         self._shared.cluster_name.learn(join.cluster_name)
@@ -523,7 +523,15 @@ class JoinHandshake:
             # A claim that is not sound may hold anything.
             self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.claim.name, reason)
         self._shared.send(
-            source.address, JoinRefused(join.nonce, self._shared.cluster_id, code, reason, knows_neighbours=True)
+            source.address,
+            JoinRefused(
+                join.nonce,
+                self._shared.cluster_id,
+                code,
+                reason,
+                knows_neighbours=True,
+                is_replaced=self._shared.is_replaced(),
+            ),
         )
 
     def _declines_name(self, now: float, source: Source, joined: Joined) -> bool:

@@ -312,6 +312,7 @@ class Join(Struct, frozen=True):
     founders: the addresses at which founders would wait (`FounderCalls.known`); None from releases before 0.4.0.
     leads: None from a server without a cluster, and from releases before 0.5.0, which ignore the following too.
     expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
+    is_replaced: its cluster has yielded to a successor, so no founder needs to wait for it.
     """
 
     nonce: int
@@ -324,6 +325,7 @@ class Join(Struct, frozen=True):
     cluster_name: str = ""
     expects: tuple[str, ...] = ()
     is_asked: bool = False
+    is_replaced: bool = False
 
 
 @message("gossip.joined", urgent=True)
@@ -351,6 +353,8 @@ class JoinRefused(Struct, frozen=True):
     reason: str
     knows_neighbours: bool = False
     """False from releases before 0.5.0, which say OTHER_CLUSTER to a neighbour too."""
+    is_replaced: bool = False
+    """As in Join."""
 
 
 @message("gossip.muster", urgent=True)

@@ -60,7 +60,7 @@ class FounderCalls:
         peers = [peer for peer in wanted.peers if peer != own] if wanted.expect else []
         # Fewer peers are names for several servers, whose own addresses come and go.
         self._configured = [*peers, own] if len(peers) == wanted.expect - 1 else peers
-        self._peers, self._is_replaced = wanted.peers, wanted.is_replaced
+        self._peers = wanted.peers
         self._addresses: dict[str, _Address] = {}
         self._given: dict[str, _Address] = {}
         """What the names among them give here and now.  These are not passed on."""
@@ -136,7 +136,7 @@ class FounderCalls:
             self.call(now, address, one.nonce)
 
     def _may_call(self) -> bool:
-        return self._roster.own.intent is not Intent.LEFT and not self._is_replaced()
+        return self._roster.own.intent is not Intent.LEFT and not self._shared.is_replaced()
 
     def call(self, now: float, address: str, nonce: int = 0) -> None:
         """Tell the server at this address that a cluster exists."""
@@ -166,6 +166,7 @@ class FounderCalls:
             shared.cluster_name.written,
             expects,
             is_asked,
+            shared.is_replaced(),
         )
 
     def _leads(self, now: float) -> Leads:
@@ -190,7 +191,8 @@ class FounderCalls:
 class OtherClusters:
     """The other clusters that this server has met lately. Their servers have its key, or no link would come up.
 
-    A neighbour, which only has an address that a member had before, is not among them.
+    A neighbour, which only has an address that a member had before, is not among them.  Nor is a replaced cluster,
+    which serves nobody.
     """
 
     def __init__(self, shared: Shared, kinship: Kinship) -> None:
@@ -204,9 +206,9 @@ class OtherClusters:
         holder = self._shared.roster.last_holders().get(source.address)
         is_reused = holder is not None and holder.id != source.id and not self.kinship.leads_to(source.address)
         if refusal.knows_neighbours or not is_reused:
-            self.met(now, refusal.cluster_id, source)
+            self.met(now, refusal.cluster_id, source, is_replaced=refusal.is_replaced)
 
-    def met(self, now: float, cluster_id: str, source: Source) -> None:
+    def met(self, now: float, cluster_id: str, source: Source, *, is_replaced: bool) -> None:
         """Record that a server belongs to another cluster."""
         shared, config = self._shared, self._shared.config
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
@@ -217,6 +219,8 @@ class OtherClusters:
             "a quorum, and with `kv list` which has your data (docs/recovery.md)"
         )
         servers = self._met.pop(cluster_id, {})
+        if is_replaced:
+            return
         if all(until <= now for until, _ in servers.values()):
             shared.note(ERROR, f"two clusters have met: {line}")
         silent_s = SILENT_RETRIES * config.join_retry_max_s * config.reconnect_factor(shared.roster.live_count)

@@ -170,6 +170,7 @@ class Standing(Struct, frozen=True):
     is_newcomer: bool = False
     """No majority is known to have added it.  A leader that has just lost its majority still sends it the log."""
     standbys: tuple[str, ...] = ()
+    is_replaced: bool = False
 
     @property
     def has_data(self) -> bool:
@@ -242,7 +243,7 @@ def _life(evidence: Evidence) -> str:
         if other.recovering or (other.cluster_id != own.cluster_id and other.id in ids and other.was_recovered):
             return f"{who} is recovered instead: join it with an empty --data-dir"
     for who, other in others.items():
-        if other.quorum:
+        if other.quorum and not other.is_replaced:
             origin = ", which a recovery has made" if other.was_recovered else ""
             return (
                 f"{who} serves another cluster, {other.cluster_id}{origin}. See what it holds with `backup FILE "

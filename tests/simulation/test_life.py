@@ -19,7 +19,16 @@ def live(first, second, *, step=0, seed=1, **habits):
     LifeRun(seed, Trace(print), faults=(first, second), step=step, habits=Habits(**habits)).run()
 
 
-@pytest.mark.parametrize("seed", [4, 82, 100])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        4,
+        82,
+        100,
+        pytest.param(282, marks=pytest.mark.slow, id="a survivor beside a replaced cluster"),
+        pytest.param(1096, marks=pytest.mark.slow, id="founders beside a replaced cluster"),
+    ],
+)
 def test_a_life_with_two_faults_holds(seed):
     outcome = run_seed(seed, scenario="life")
 

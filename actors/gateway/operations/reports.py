@@ -82,6 +82,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "http_tokens_fault": server.tokens.error if server.tokens else "",
         "tls": _tls(server),
         "starting": server.is_starting,
+        "is_replaced": bool(identity.replaced),
         "recovering": server.survivor.is_recovering,
         "recovery_fault": server.survivor.error,
         "recovery_copy": server.survivor.copy,

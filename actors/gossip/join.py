@@ -477,7 +477,8 @@ class JoinHandshake:
         if self._local.is_leaving:
             return NOT_READY, f"{own.name} at {own.address} is leaving"
         if not join.cluster_id and self._shared.may_end():
-            return NOT_READY, f"{own.name} at {own.address} is stopping or has no data, or its cluster may be ending"
+            why = "is stopping or has no data, or its cluster is sealed or may be ending"
+            return NOT_READY, f"{own.name} at {own.address} {why}"
         # Two sides of a split on which everybody has a namesake on the other would never meet again else.
         return ("", "") if join.has_met else self._name_taken(now, claim)
 

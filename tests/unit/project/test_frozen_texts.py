@@ -30,9 +30,12 @@ MESSAGE = re.compile(r"str\((error|exc)\w*\)|[\w.]+\.(message|strerror)")
 
 # What looks like a sentence and is no message: by file, the beginning of each.
 NO_MESSAGES: dict[str, tuple[str, ...]] = {
+    "actors/backups/mark.py": ("restoring a log",),  # a line of the mark's file
     "actors/http/certificates.py": ("PRIVATE KEY",),  # a label of PEM
     "quorate/hosting/advice.py": ("`[^`]*`|",),  # a pattern for the names of options
-    "storage/backup/file_format.py": ("QUORATE BACKUP ",),  # the first bytes of a file
+    "storage/backup/bucket_target.py": ("501 Not Implemented",),  # HTTP's status, which obstore gives only as text
+    "storage/backup/file_format.py": ("QUORATE BACKUP ", "QUORATE FORGED "),  # the first bytes of a file
+    "storage/backup/segments.py": ("QUORATE LOG ", "QUORATE FORGED "),
     "storage/disk/wal.py": ("SQLite format 3",),
     "transport/key_text.py": ("# Quorate key ",),  # the first bytes of a file
     "transport/links/listener.py": ("other cluster", "limited client without its grant"),  # labels of a metric

@@ -53,7 +53,7 @@ from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.backups.tenure import Tenure, is_elsewhere, succeeds, why_replaced
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
-from actors.raft.recovery import descends
+from actors.raft.origin import descends
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError

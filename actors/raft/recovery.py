@@ -38,15 +38,12 @@ from actors.raft.core.configuration import (
 )
 from actors.raft.core.entries import encode_configuration
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.origin import TERMS, with_origin
 from storage.disk.raft_messages import RaftLoaded
 from transport.errors import QuorateError
 
-TERMS: Final = 1_000_000
-"""More elections than any cluster holds between two recoveries."""
 LINEAGE_FROM_LEVEL: Final = 5
 _ID_BYTES: Final = 8
-_OWN_CHARS: Final = 8
-"""The first half of an id, which the names of backups show."""
 
 
 class RecoveryError(QuorateError):
@@ -92,7 +89,7 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term
     cluster_id = blake2b(loaded.cluster_id.encode() + agreed, digest_size=_ID_BYTES).hexdigest()
     if new.level >= LINEAGE_FROM_LEVEL:
-        cluster_id = cluster_id[:_OWN_CHARS] + loaded.cluster_id[_OWN_CHARS:]
+        cluster_id = with_origin(cluster_id, loaded.cluster_id)
     return Recovery(
         cluster_id=cluster_id,
         term=(loaded.hard_state.term // TERMS + 1) * TERMS + last_term,
@@ -100,16 +97,6 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
         configuration=new,
         lost=tuple(server for server in configuration.servers if new.get(server.id) is None),
     )
-
-
-def have_one_origin(cluster_id: str, other_id: str) -> bool:
-    """Whether two clusters are the same but for recoveries."""
-    return cluster_id[_OWN_CHARS:] == other_id[_OWN_CHARS:] != ""
-
-
-def descends(cluster_id: str, term: int, other_id: str, other_term: int) -> bool:
-    """Whether two clusters have one origin, and the first has been through more recoveries."""
-    return have_one_origin(cluster_id, other_id) and term // TERMS > other_term // TERMS
 
 
 def _configuration(loaded: RaftLoaded) -> Configuration:

@@ -80,7 +80,7 @@ clean:          ## Remove the virtual environment and what the tools left
 ##@ Suites that CI runs too
 .PHONY: slow recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
 
-slow: $(READY) ## The stories that take too long for make test (8 minutes)
+slow: $(READY) ## The stories that take too long for make test (15 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes

@@ -22,7 +22,7 @@ class Identity:
     is_sealed: whether the cluster is sealed for its final backup, as Raft last knew it (actors/backups/final.py).
     is_ending: whether this server has begun a stop that may lead to a final backup.
     cluster_name: as gossip knows it, given, stored or learned; "" for none.
-    stranded: what the target says while this server has no leader.  "free": nobody holds the mark.  "taken": another
+    stranded: what the target says while this cluster cannot serve.  "free": nobody holds the mark.  "taken": another
         cluster of this deployment does.  Both are said only of a server without data.  "recovered": that cluster was
         recovered from this one.  A stranded server lets no empty one in, or they would draw each other back for ever.
     cleared_until: with a target, until when this server may serve, by `boot_now` (actors/backups/tenure.py).

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
-from typing import Final
+from typing import Final, Literal
 from zlib import crc32
 
 import msgspec
@@ -190,6 +190,18 @@ def is_heir(me: Claimant, found: Mark) -> bool:
     # Below level 5 the ids tell nothing.  Only a recovery takes servers into another cluster, and it raises their term.
     has_its_server = me.term > found.term and not {*me.servers}.isdisjoint(found.servers)
     return has_its_server or descends(me.cluster_id, me.term, found.cluster_id, found.term)
+
+
+def how_stranded(me: Claimant, found: Mark, *, is_free: bool) -> Literal["", "free", "taken", "recovered"]:
+    """What the mark tells a server whose cluster cannot serve; see `Identity.stranded`."""
+    is_own = found.cluster_id == me.cluster_id
+    if not found.fences or are_apart(me, found):
+        return ""
+    if descends(found.cluster_id, found.term, me.cluster_id, me.term) and not is_own:
+        return "recovered"
+    if me.is_empty and is_free:
+        return "free"
+    return "taken" if me.is_empty and not (is_own or found.leaderless_s) else ""
 
 
 def needs_listing(me: Claimant, found: Mark | None) -> bool:

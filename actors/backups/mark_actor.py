@@ -26,10 +26,10 @@ from actors.backups.mark import (
     Mark,
     MarkRefusedError,
     MustWaitError,
-    are_apart,
     claim,
     decode,
     dns_names,
+    how_stranded,
     is_heir,
     needs_listing,
     numbered,
@@ -53,7 +53,6 @@ from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.backups.tenure import Tenure, is_elsewhere, succeeds, why_replaced
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
-from actors.raft.origin import descends
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError
@@ -345,11 +344,16 @@ class MarkActor(Actor):
     def _stand_by(self, raft: dict[str, Any]) -> None:
         """Look at the mark, unless a leader takes care of it.  A short election costs no request."""
         was_led, self._was_led = self._was_led, raft["quorum"] or not self._identity.cluster_id
-        if raft["quorum"]:
+        is_stuck = self._is_restore_stuck(raft)
+        if raft["quorum"] and not is_stuck:
             self._identity.stranded = ""
-        is_due = not (was_led or self._was_led) or (raft["established"] and self._mark_trouble)
+        is_due = is_stuck or not (was_led or self._was_led) or (raft["established"] and self._mark_trouble)
         if is_due and (self._watching is None or self._watching.done()):
             self._watching = self.context.spawn(self._watch_mark(raft), name="watch the mark")
+
+    def _is_restore_stuck(self, raft: dict[str, Any]) -> bool:
+        """Whether the leader cannot restore.  The owner may have returned, and taken the mark back."""
+        return bool(raft["restoring"] and self._news.trouble and self.context.now() < self._news_until)
 
     async def _watch_mark(self, raft: dict[str, Any]) -> None:
         identity, servers = self._identity, tuple(peer["id"] for peer in raft["peers"])
@@ -370,14 +374,8 @@ class MarkActor(Actor):
             is_own = found.cluster_id == me.cluster_id
             if not me.is_empty and (not raft["established"] if is_own else is_heir(me, found)):
                 await self._show_life(found, version)
-            elif self._was_led or not found.fences or are_apart(me, found):
-                return
-            elif descends(found.cluster_id, found.term, me.cluster_id, me.term) and not is_own:
-                identity.stranded = "recovered"
-            elif me.is_empty and is_free:
-                identity.stranded = "free"
-            elif me.is_empty and not (is_own or found.leaderless_s):
-                identity.stranded = "taken"
+            elif not self._was_led or (self._is_restore_stuck(raft) and not (is_free or found.restoring)):
+                identity.stranded = how_stranded(me, found, is_free=is_free)
         except (MarkRefusedError, BackupError, LostRaceError):
             identity.stranded = ""
 

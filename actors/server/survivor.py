@@ -182,7 +182,7 @@ class Survivor:
             await asyncio.sleep(FOLLOW_S)
             with suppress(ClientError):  # The gateway is being restarted.
                 own = convert(await self._host._ask("status"), Standing)
-                is_lost = own.cluster_id and not (own.quorum or self.is_recovering)
+                is_lost = own.cluster_id and not self.is_recovering and (own.restoring or not own.quorum)
                 if not (is_lost and self._host.identity.stranded):
                     hopeful_at = loop.time()
                 if own.has_data and not own.is_newcomer:
@@ -207,7 +207,7 @@ class Survivor:
 
     async def _begin_anew(self, own: Standing) -> None:
         host = self._host
-        _log.warning("cluster %s has no leader, and does not hold the target: this server begins anew", own.cluster_id)
+        _log.warning("cluster %s serves nobody, and does not hold the target: this server begins anew", own.cluster_id)
         try:
             await host._restart(partial(_empty, own))
         except QuorateError as error:

@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from math import inf
 
 import pytest
 from attrs import evolve
@@ -99,6 +100,24 @@ async def test_a_founder_that_loses_the_others_before_the_restore_begins_anew(wo
     await asyncio.sleep(5)
     world.patch(MarkActor, "_restore", restore)
     await come_back(world, [last, *start(world, 2)])
+
+
+@story
+async def test_founders_that_lose_the_mark_before_the_restore_join_its_returning_owner(world):
+    owners = await serve(world)
+    lose(world, owners)
+    world.patch(MarkActor, "_restore", lambda _: asyncio.sleep(1))
+    founders = world.servers = start(world)
+    assert await until(lambda: world.leader and all(has_data(one.host) for one in founders), 60)
+    for one in founders:
+        one.host.reaches_bucket = False
+    for one in owners:
+        one.host.is_off, one.host.listed_until = False, inf
+    owners = world.servers = [one.host.start() for one in owners]
+    await world.write("after the return")
+    for one in founders:
+        one.host.reaches_bucket = True
+    await come_back(world, [*owners, *founders])
 
 
 @story

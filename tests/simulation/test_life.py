@@ -27,6 +27,7 @@ def live(first, second, *, step=0, seed=1, **habits):
         100,
         pytest.param(282, marks=pytest.mark.slow, id="a survivor beside a replaced cluster"),
         pytest.param(1096, marks=pytest.mark.slow, id="founders beside a replaced cluster"),
+        pytest.param(1818, marks=pytest.mark.slow, id="a successor is lost before its first write"),
     ],
 )
 def test_a_life_with_two_faults_holds(seed):

@@ -4,7 +4,8 @@
 2. Staging takes no write on production's target.
 3. An undisturbed leader ships a write within `SHIP_S`, and a shipped write is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
-5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order.
+5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order
+   or a successor has restored.
 6. In the end the target restores to exactly what the cluster serves.
 """
 
@@ -51,7 +52,7 @@ class Judge:
         self.writes = {}
         self.served_from, self.served_at = {}, {}
         """By cluster, in the order of succession: when it has acknowledged its first write, and its last."""
-        self._shipped, self._clusters, self._released = set(), set(), ""
+        self._shipped, self._clusters, self._ended = set(), set(), ""
         self._processes = defaultdict(list)
         self._may_lose = set()
         """Clusters whose unshipped writes may be lost."""
@@ -110,7 +111,7 @@ class Judge:
         if cluster in self._clusters:
             return
         self._clusters.add(cluster)
-        for one in self._of(self.latest) if write.cluster_id and self.latest != self._released else ():
+        for one in self._of(self.latest) if write.cluster_id and self.latest != self._ended else ():
             well_since = max(one.runs_since, one.troubled_at + NOTICE_S)
             has_data = one.raft and one.raft.state.is_voter and not one.raft.state.configuration.restoring
             # A follower leaves the bucket to its leader, so it meets no fault there.
@@ -118,8 +119,12 @@ class Judge:
                 violated(Invariant.ONE_CLUSTER, f"{process.host.name} founds a cluster, and {one.host.name} lives")
 
     def stored(self, name, data):
-        if name == mark.NAME and (found := mark.decode(data, name)).cluster_id == self.latest:
-            self._released = self.latest if found.released else ""
+        if name == mark.NAME:
+            found = mark.decode(data, name)
+            if found.cluster_id == self.latest:
+                self._ended = self.latest if found.released else ""
+            elif not found.restoring:
+                self._ended = self.latest  # it cannot know whether this successor gets to take a write
         if name.startswith("log/"):
             for segment in segments_in(name.removeprefix("log/"), data):
                 if not segment.awaits_base:

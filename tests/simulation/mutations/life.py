@@ -69,6 +69,12 @@ def nobody_begins_anew() -> Patch:
     return patch.object(Survivor, "_may_begin_anew", return_value=False)
 
 
+@_fails("founders_that_lose_the_mark_before_the_restore_join_its_returning_owner", "test_founders.py")
+def founders_with_a_leader_wait_for_ever() -> Patch:
+    """only a server without a quorum asks whether its cluster is over"""
+    return patch.object(MarkActor, "_is_restore_stuck", return_value=False)
+
+
 @_fails("founders_pass_a_dead_address")
 def founders_wait_for_a_dead_address() -> Patch:
     """a silent address holds founders back although the mark is free"""
@@ -145,7 +151,19 @@ def empty_servers_draw_each_other_back() -> Patch:
 def replaced_founders_answer_for_ever() -> Patch:
     """a server that has founded a cluster says so to all later founders"""
     never = property(lambda self: bool, lambda self, _: None)
-    return patch("actors.gossip.bootstrap.Bootstrap._is_replaced", never, create=True)
+    return patch("actors.gossip.context.Shared.is_replaced", never, create=True)
+
+
+@_fails("a_life_with_two_faults_holds[founders beside a replaced cluster]")
+def replaced_servers_keep_founders_in_doubt() -> Patch:
+    """a request to meet does not say that its cluster was replaced"""
+    return patch("actors.gossip.messages.Join.is_replaced", property(lambda self: False, lambda self, _: None))
+
+
+@_fails("a_life_with_two_faults_holds[a survivor beside a replaced cluster]")
+def a_replaced_cluster_prevents_a_recovery() -> Patch:
+    """a survivor takes a replaced cluster with a quorum for one that serves"""
+    return patch.object(Standing, "is_replaced", False)
 
 
 @_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")

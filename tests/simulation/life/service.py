@@ -175,6 +175,16 @@ class Service:
             await asyncio.sleep(self.world.rng.uniform(4.0, 10.0))
             for host in filter(self._is_survivor, self.hosts):
                 await self._recover(host.process)
+            for host in filter(self._has_served_beside_successor, [*self.replicas]):
+                if "then empty its data directories" in str(await host.process.ask("health")):
+                    self.world.count("the operator replaces a replica with writes that the successor lacks")
+                    await self.retire([host])
+
+    def _has_served_beside_successor(self, host):
+        """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data."""
+        judge, cluster = self.world.judge, cluster_of(host)
+        is_former = has_data(host) and not judge.may_have_latest_data(cluster)
+        return is_former and judge.served_at[cluster] > judge.served_from[judge.latest]
 
     def _is_survivor(self, host):
         if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from quorate.replicated.containers import Counter, Table
     from quorate.replicated.indexes import Index
     from quorate.replicated.instances import delete_instance, instance_name, list_instances
+    from quorate.replicated.many_rows import change_rows
     from quorate.replicated.methods import command, query
     from quorate.replicated.queues import FailedItem, Queue
     from quorate.replicated.workers.consumers import consume
@@ -123,6 +124,7 @@ __all__ = [
     "Update",
     "Watch",
     "__version__",
+    "change_rows",
     "command",
     "consume",
     "delete_instance",
@@ -198,6 +200,10 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.replicated import instances
 
         return instances
+    if name == "change_rows":
+        from quorate.replicated import many_rows
+
+        return many_rows
     if name == "Index":
         from quorate.replicated import indexes
 

@@ -30,7 +30,7 @@ Import these names from `quorate`, and those for tests from `quorate.testing`. T
 other modules may change. `quorate.__version__` is the release. The guides to [replicated classes](replicated.md),
 [hosting](hosted.md) and [clients](programs.md) show them at work."""
 SECTIONS: Final = {
-    "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter singleton",
+    "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter change_rows singleton",
     "Queues": "Queue consume FailedItem",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",

@@ -15,6 +15,7 @@ The files here:
 - methods.py: `@command` and `@query`
 - nested_query.py: keeps a query read-only when a command calls it
 - instances.py: lists, deletes and names instances
+- many_rows.py: `change_rows`, which changes a table in batches
 - fields.py: the descriptors of fields
 - containers.py: `Table` and `Counter`
 - queues.py: `Queue`; pickles of `FailedItem` name this module

@@ -265,12 +265,7 @@ class Table(Container, MutableMapping[K, V]):
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
-        low = self._key if prefix is None else self._key + self._keys.encode_prefix(prefix)
-        high = prefix_end(low)
-        if start is not None:
-            low = max(low, self._key + self._keys.encode_bound(start))
-        if stop is not None:
-            high = min(high, self._key + self._keys.encode_bound(stop))
+        _, low, high = stored_range(self, start, stop, prefix)
         if low >= high:
             return results(())
         self._rows.note_scan(self._key, self._keys, self._codec)
@@ -287,6 +282,26 @@ class Table(Container, MutableMapping[K, V]):
         self._rows.note_scan(self._key, self._keys, self._codec)
         keys = self._rows.keys(self._key, prefix_end(self._key), reverse)
         return map(self._keys.decode, keys, repeat(len(self._key)))
+
+
+def stored_range(table: Table[Any, Any], start: object, stop: object, prefix: object) -> tuple[str, str, str]:
+    """A table's prefix in the store, and the stored bounds for these arguments of `range`."""
+    base, keys = table._key, table._keys
+    low = base if prefix is None else base + keys.encode_prefix(prefix)
+    high = prefix_end(low)
+    if start is not None:
+        low = max(low, base + keys.encode_bound(start))
+    if stop is not None:
+        high = min(high, base + keys.encode_bound(stop))
+    return base, low, high
+
+
+def stored_items(table: Table[K, V], low: str, high: str, wanted: int) -> Iterator[tuple[str, int, K, V]]:
+    """The keys and values between two stored bounds, each after its stored key and its size."""
+    rows, keys, codec, skip = table._rows, table._keys, table._codec, len(table._key)
+    rows.note_scan(table._key, keys, codec)
+    for stored, raw in rows.flushed().scan(low, high, wanted=wanted):
+        yield stored, len(stored) + len(raw), keys.decode(stored, skip), rows.found(stored, codec, raw)
 
 
 def _ttl_ms(ttl_s: object, label: str) -> int:

@@ -57,6 +57,7 @@ _PROVISIONAL: Final = "\U0010ffff" + secrets.token_hex(7) + "-"
 and has as many bytes as the revision that takes its place."""
 _SHORT_KEY: Final = KEY_BYTES_MAX // 4
 """So many characters always fit into a key."""
+_IN_BATCHES: Final = "To change many rows of a table, use quorate.change_rows"
 
 _Found: TypeAlias = list[tuple[str, str, bytes]]
 _Candidates: TypeAlias = Iterator[tuple[str, bytes | None]]
@@ -545,12 +546,18 @@ def encode_commit(
         if expiries or lookups:
             commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
-    refuse(commit_error(commit))
+    return _within_limits(commit)
+
+
+def _within_limits(commit: Commit) -> bytes:
+    if (error := commit_error(commit)) and error.code == "too_large":
+        raise TooLarge(f"{error.message}. {_IN_BATCHES}")  # The store's own text is frozen.
+    refuse(error)
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:
         raise TooLarge(
             f"a command's keys and new rows have {len(command)} bytes, and the limit is {COMMAND_BYTES_MAX}: split the "
-            "work into several calls; nothing was written"
+            f"work into several calls; nothing was written. {_IN_BATCHES}"
         )
     return command
 

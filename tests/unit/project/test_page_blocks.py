@@ -44,6 +44,7 @@ RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivo
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_poll"
 FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
+MANY_ROWS = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_shop_raises_prices_purges_and_moves"
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_files_or_linux"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
@@ -196,6 +197,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
     },
+    "docs/many-rows.md": {"Changing many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
     "docs/singleton.md": {
         "Work for one replica": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,

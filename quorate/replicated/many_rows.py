@@ -1,0 +1,342 @@
+"""`change_rows`, which applies a function to each row of a table, in as many commands as that takes.
+
+A change with a name has a *bookmark* in the store.  Each batch checks it and moves it in the commit that changes the
+rows.  So no row is changed twice, whichever process dies or joins, and also if a commit's outcome is unknown.
+
+    replicated/NAME/INSTANCE/~changes/TABLE/CHANGE    the bookmark, as JSON
+
+A process that finds the bookmark moved by another only follows it, and takes over when it stands still.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from hashlib import sha256
+from time import perf_counter, sleep
+from typing import Any, Final, NamedTuple, TypeVar, get_origin
+
+from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
+
+from quorate.client import Client
+from quorate.errors import Compacted, Conflict, Duplicate, StoreFull
+from quorate.replicated.backends import Backend, ClusterBackend
+from quorate.replicated.calls.costs import RequestCount, count_requests
+from quorate.replicated.classes import Replicated
+from quorate.replicated.containers import Table, stored_items, stored_range
+from quorate.replicated.encoding.layout import path_segment
+from quorate.replicated.fields import Field
+from quorate.replicated.methods import BoundMethod, Method, command, is_method_running, query
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages.protocol import LIST_LIMIT_MAX
+from transport.client.errors import (
+    ClusterReplaced,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    RequestFailed,
+    TooLarge,
+    TurnedAway,
+    Unreachable,
+)
+
+T = TypeVar("T", bound=Replicated)
+K = TypeVar("K")
+V = TypeVar("V")
+
+_FIRST_ROWS: Final = 32
+_BATCH_BYTES: Final = 768 << 10
+_BATCH_S: Final = 0.05
+"""A batch ends once it has read so much or run so long.  Other calls may wait for its rows, or for its event loop."""
+_SLOW_GROWTH: Final = 1.1
+_PAUSE_S: Final = 0.25
+_STILL_LOOKS: Final = 8
+"""A follower takes over after so many pauses in which the bookmark has not moved."""
+_ATTEMPTS: Final = 10
+
+_PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, RequestFailed, Unreachable, Conflict, Compacted)
+_OF_BATCH: Final = (TooLarge, Duplicate, TypeError)
+"""These may come at a batch's end.  Smaller batches avoid them, or show which row is at fault."""
+
+
+class _ChangeRows:
+    """Call `change(shop, key, row)` for each row of a table, in batches, and return the number of rows.
+
+        def raise_price(shop: Shop, key: str, item: Item) -> None:
+            item.cents += 100
+
+        change_rows(shop, Shop.items, raise_price, name="prices of 2030")
+
+    From asyncio, write `await change_rows.aio(...)`.  Each batch is a command, and other calls go on between them.
+
+    change: it may do what a command may, and returns nothing.  Without it each row is saved as the class reads it.
+    name: the change is made once under this name: a further call goes on where the last one stopped, in any process.
+    With None nothing is stored, and a row may be changed again; that suits a purge.
+    start, stop, prefix: only these keys, as for `Table.range`.
+    progress: is called after each batch with the number of rows that are done, and an estimate of all.
+    """
+
+    def __call__(
+        self,
+        instance: T,
+        table: Table[K, V],
+        change: Callable[[T, K, V], object] | None = None,
+        *,
+        name: str | None,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
+        prefix: str | tuple[Any, ...] | None = None,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> int:
+        walk = _Walk(instance, table, change, name, (start, stop, prefix), progress)
+        if isinstance(walk.backend.client, Client):
+            raise TypeError("a Client cannot block; write `await change_rows.aio(...)`, or use a SyncClient")
+        while not walk.is_done:
+            sleep(walk.pause_s)
+            with walk.step() as call:
+                walk.answer = call()
+        return walk.rows_done
+
+    async def aio(
+        self,
+        instance: T,
+        table: Table[K, V],
+        change: Callable[[T, K, V], object] | None = None,
+        *,
+        name: str | None,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
+        prefix: str | tuple[Any, ...] | None = None,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> int:
+        """The same from asyncio."""
+        walk = _Walk(instance, table, change, name, (start, stop, prefix), progress)
+        while not walk.is_done:
+            await asyncio.sleep(walk.pause_s)
+            with walk.step() as call:
+                walk.answer = await call.aio()
+        return walk.rows_done
+
+
+change_rows: Final = _ChangeRows()
+
+
+class _Bookmark(Struct, frozen=True):
+    """How far a change has come.  This is a stored format."""
+
+    bounds: str
+    """A digest of the range that was asked for.  Keys may be personal data, so a finished change keeps none."""
+    done: int
+    total: int
+    left: tuple[str, str] | None
+    """The range that remains, without the table's prefix.  Its end is fixed, or inserts could outrun the change."""
+
+
+class _Answer(NamedTuple):
+    """What a call has found or left in the store, and how many rows it has changed."""
+
+    bookmark: _Bookmark | None
+    rows: int = 0
+    is_foreign: bool = False
+    """Whether this process has not moved the bookmark there, as far as it knows."""
+
+
+class _Size:
+    """The rows of the next batch.  It doubles until a batch meets a limit, and grows slowly from then on."""
+
+    def __init__(self) -> None:
+        self.rows = float(_FIRST_ROWS)
+        self._growth = 2.0
+
+    def note_commit(self, rows: int, losses: int) -> None:
+        if losses > 1 and rows > _FIRST_ROWS:  # No size avoids a busy row that the function reads each time.
+            self.halve(rows)
+        elif rows < int(self.rows):
+            self.rows = max(rows + 1, self.rows / 2)
+        else:
+            self.rows = min(self.rows * (_SLOW_GROWTH if losses else self._growth), LIST_LIMIT_MAX)
+
+    def halve(self, rows: int) -> None:
+        self.rows, self._growth = max(1, rows // 2), _SLOW_GROWTH
+
+
+class _Walk:
+    """One call of `change_rows`.  It chooses each step, and its caller makes the step, blocking or not."""
+
+    def __init__(
+        self,
+        instance: Replicated,
+        table: object,
+        change: Callable[..., object] | None,
+        name: str | None,
+        bounds: tuple[Any, Any, Any],
+        progress: Callable[[int, int], object] | None,
+    ) -> None:
+        if is_method_running():
+            raise TypeError("change_rows cannot be a part of a transaction; call it outside of commands and queries")
+        self._field = _field_name(instance, table)
+        _check_function(change, "change", ("shop", "key", "row"))
+        _check_function(progress, "progress", ("done", "total"))
+        self._segment = None if name is None else path_segment(name, "a change")
+        self._change, self._name, self._bounds, self._progress = change, name, bounds, progress
+        self._label = f"change_rows({type(instance).__name__}.{self._field})"
+        self._look_call = self._bound(query(lambda state: self._look(state)), instance)  # noqa: PLW0108
+        self._batch_call = self._bound(command(lambda state: self._batch(state)), instance)  # noqa: PLW0108
+        self.backend: Backend = vars(instance)["_quorate_backend"]
+        self.answer = _Answer(None)
+        self.is_done, self.rows_done, self.pause_s = False, 0, 0.0
+        self._bookmark: _Bookmark | None = None
+        self._size = _Size()
+        self._looks_left = self._failures = 0
+        self._tried: list[Any] = []
+        """The keys that the latest run has passed to the function."""
+        self._is_in_change = False
+
+    def _bound(self, method: Method[[], _Answer], instance: Replicated) -> BoundMethod[[], _Answer]:
+        method.label = self._label
+        return BoundMethod(method, instance)
+
+    @contextmanager
+    def step(self) -> Iterator[BoundMethod[[], _Answer]]:
+        """Surround the next call, whose result the caller puts into `answer`."""
+        is_look = self._bookmark is None or self._looks_left > 0
+        self._tried, self._is_in_change = [], False
+        try:
+            # A counted call runs alone, so this process's other calls neither queue behind it nor share its losses.
+            with count_requests() if isinstance(self.backend, ClusterBackend) else nullcontext(RequestCount()) as cost:
+                yield self._look_call if is_look else self._batch_call
+        except Exception as error:
+            if not self._recovers_from(error):
+                error.add_note(self._whereabouts(error))
+                raise
+        else:
+            self._advance(is_look=is_look, losses=max(0, cost.commits - 1))
+
+    def _advance(self, *, is_look: bool, losses: int) -> None:
+        before, (bookmark, rows, is_foreign) = self._bookmark, self.answer
+        if rows:
+            self._size.note_commit(rows, losses)
+        has_rival = is_foreign and before is not None and bookmark not in (None, before)
+        self._looks_left = _STILL_LOOKS if has_rival else max(0, self._looks_left - 1)
+        self._bookmark, self._failures, self.pause_s = bookmark, 0, _PAUSE_S if self._looks_left else 0
+        if bookmark is None or (is_look and not is_foreign):
+            return  # Only a batch stores it, also for an empty table: later rows need no migration.
+        self.is_done, self.rows_done = bookmark.left is None, bookmark.done
+        if self._progress and (bookmark != before or self.is_done):
+            self._progress(bookmark.done, bookmark.total)
+
+    def _recovers_from(self, error: Exception) -> bool:
+        """Prepare another attempt, if one may help."""
+        if isinstance(error, _OF_BATCH) and len(self._tried) > 1:
+            self._size.halve(len(self._tried))
+            return True
+        if not isinstance(error, _PASSING) or isinstance(error, TurnedAway | ClusterReplaced):
+            return False
+        if self._tried:
+            self._size.halve(len(self._tried))
+        self._failures, self.pause_s = self._failures + 1, _PAUSE_S
+        return self._failures < _ATTEMPTS and self.backend.is_open
+
+    def _whereabouts(self, error: Exception) -> str:
+        knows_row = self._is_in_change or (len(self._tried) == 1 and isinstance(error, _OF_BATCH))
+        where = f" in the batch of the row {self._tried[-1]!r:.80}" if knows_row else ""
+        advice = "a further call " + ("begins anew" if self._name is None else "with this name goes on from there")
+        if isinstance(error, StoreFull) and self._name is not None:
+            advice += ". To delete rows from a full store, give name=None"
+        return f"{self._label} has stopped{where}, with {self.rows_done:,} rows done before it; {advice}"
+
+    # --- within transactions ------------------------------------------------------------------------------------------
+
+    def _look(self, state: Any) -> _Answer:
+        """Read the bookmark, or make the first one.  A command that counted the rows would lose to each insert."""
+        run: Transaction = state._quorate_rows.reader()
+        prefix, low, high = stored_range(getattr(state, self._field), *self._bounds)
+        bounds = sha256(json.encode([low[len(prefix) :], high[len(prefix) - 1 :]])).hexdigest()[:16]
+        if stored := self._stored(run, prefix, bounds):
+            return _Answer(stored, is_foreign=True)
+        last = next(run.scan(low, high, reverse=True), None)
+        left = (low[len(prefix) :], last[0][len(prefix) :] + "\0") if last else None
+        return _Answer(_Bookmark(bounds, 0, run.count(low, high), left))
+
+    def _batch(self, state: Any) -> _Answer:
+        """Change the next rows, unless the stored bookmark is not the expected one."""
+        bookmark, table = self._bookmark, getattr(state, self._field)
+        assert bookmark, "a look comes first"
+        run: Transaction = state._quorate_rows.reader()
+        prefix = stored_range(table, None, None, None)[0]
+        stored = self._stored(run, prefix, bookmark.bounds)
+        if self._segment and stored != (bookmark if bookmark.done else None):
+            return _Answer(stored, is_foreign=True)
+        rows, left = self._change_some(state, table, prefix, bookmark.left) if bookmark.left else (0, None)
+        done = bookmark.done + rows
+        bookmark = replace(bookmark, done=done, total=max(bookmark.total, done + 1) if left else done, left=left)
+        if self._segment:
+            run.put(self._key(prefix), json.encode(bookmark))
+        return _Answer(bookmark, rows)
+
+    def _change_some(
+        self, state: Any, table: Table[Any, Any], prefix: str, left: tuple[str, str]
+    ) -> tuple[int, tuple[str, str] | None]:
+        """Returns how many rows it has changed, and the range that remains."""
+        change, wanted, room = self._change, int(self._size.rows), _BATCH_BYTES
+        tried = self._tried = []
+        due, self._is_in_change = 0.0, False
+        for stored, size, key, row in stored_items(table, prefix + left[0], prefix + left[1], wanted):
+            due = due or perf_counter() + _BATCH_S
+            tried.append(key)
+            self._is_in_change = True
+            if change is None:
+                table[key] = row
+            # `table.pop(key)` returns the row.  Any other result was most likely meant to replace it.
+            elif (result := change(state, key, row)) is not None and result is not row and result != row:
+                raise TypeError(f"{self._label} does not store what its function returns; assign it to the table")
+            self._is_in_change = False
+            room -= size
+            if len(tried) >= wanted or room <= 0 or perf_counter() > due:
+                after = stored[len(prefix) :] + "\0"
+                return len(tried), None if after == left[1] else (after, left[1])
+        return len(tried), None
+
+    def _key(self, prefix: str) -> str:
+        scope = self.backend.prefix
+        return f"{scope}~changes/{prefix.removeprefix(scope)}{self._segment}"
+
+    def _stored(self, run: Transaction, prefix: str, bounds: str) -> _Bookmark | None:
+        if not self._segment or (raw := run.get(key := self._key(prefix))) is None:
+            return None
+        try:
+            stored = json.decode(raw, type=_Bookmark)
+        except DecodeError:
+            raise ValueError(f"the key {key!r} holds no progress of a change; delete it to begin anew") from None
+        if stored.bounds != bounds:
+            raise ValueError(
+                f"the change {self._name!r} was begun with another start, stop or prefix; give those, or another name"
+            )
+        return stored
+
+
+def _field_name(instance: object, table: object) -> str:
+    """The attribute of a table that the object's class or one of its bases declares."""
+    if not isinstance(instance, Replicated):
+        raise TypeError(f"change_rows takes an object such as Shop.on(client) first, not {instance!r:.80}")
+    if isinstance(table, Field) and get_origin(table.annotation) is Table:
+        for base in type(instance).__mro__:
+            for name, member in vars(base).items():
+                if member is table:
+                    return name
+    owner = type(instance).__name__
+    raise TypeError(f"change_rows takes a Table of {owner} second; write `{owner}.` and the table's name")
+
+
+def _check_function(function: Callable[..., object] | None, role: str, parameters: tuple[str, ...]) -> None:
+    if function is None:
+        return
+    wanted = f"change_rows calls {role}({', '.join(parameters)})"
+    if isinstance(function, BoundMethod) and role == "change":
+        raise TypeError(f"{wanted}; give the method of the class, as in `Shop.method`, not that of an object")
+    is_lazy = inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function)
+    if is_lazy or not callable(function):
+        raise TypeError(f"{wanted}; give a function without `async` and `yield`, not {function!r:.80}")

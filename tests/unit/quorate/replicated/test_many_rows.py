@@ -1,0 +1,286 @@
+"""`change_rows` changes each row once, whatever the rows' size, and whatever happens between two batches."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from itertools import count, pairwise
+
+import pytest
+
+from quorate import (
+    Counter,
+    Duplicate,
+    NoLeader,
+    OutcomeUnknown,
+    Replicated,
+    Table,
+    TooLarge,
+    change_rows,
+    command,
+    list_instances,
+    query,
+)
+from quorate.replicated import many_rows
+from quorate.testing import MemoryClient, count_requests
+from tests.support.pages import programs
+from tests.unit.quorate.replicated.sites import Local
+
+
+@dataclass
+class User:
+    email: str
+    points: int = 0
+
+
+class Club(Replicated, name="club"):
+    users: Table[int, User] = Table(unique=["email"], index=["points"])
+    pages: Table[int, str]
+    notes: Table[tuple[str, int], int]
+    rewards: Counter
+
+    @command
+    def do(self, work):
+        return work(self)
+
+    @command
+    def join(self, numbers):
+        self.users.update({number: User(f"{number}@x") for number in numbers})
+
+    @command
+    def reward(self, number, user):
+        user.points += 1
+        self.rewards.add()
+
+    @query
+    def points(self):
+        return [user.points for user in self.users.values()]
+
+
+@pytest.fixture(autouse=True)
+def at_any_speed(monkeypatch):
+    monkeypatch.setattr(many_rows, "_PAUSE_S", 0)
+    monkeypatch.setattr(many_rows, "_BATCH_S", 600)
+
+
+@pytest.fixture
+def client():
+    with MemoryClient() as client:
+        yield client
+
+
+@pytest.fixture
+def club(client):
+    club = Club.on(client)
+    club.join(range(200))
+    return club
+
+
+def interrupt(done, total):
+    raise KeyboardInterrupt
+
+
+def test_the_manuals_shop_raises_prices_purges_and_moves(capsys):
+    page = {"__name__": __name__}
+    exec(compile("".join(programs("docs/many-rows.md")), "page", "exec", dont_inherit=True), page)
+    assert capsys.readouterr().out.endswith("\n2000 2000\n")
+    cents = query(lambda shop: [[item.cents for item in table.values()] for table in (shop.archive, shop.items)])
+    assert cents(page["shop"]) == [[*range(600, 1_600)], [*range(1_600, 2_100)]]
+
+
+def test_a_purge_that_is_too_large_names_the_function_that_makes_it(client, club):
+    for first in (0, 3_000):
+        club.do(lambda club, first=first: club.pages.update(dict.fromkeys(range(first, first + 3_000), "")))
+    with pytest.raises(TooLarge, match=r"quorate\.change_rows"):
+        club.do(lambda club: club.pages.clear())
+    assert change_rows(club, Club.pages, lambda club, key, _: club.pages.pop(key), name=None) == 6_000
+    assert club.do(lambda club: len(club.pages)) == 0
+    assert not client.kv.list("replicated/club/default/~changes/").items
+
+
+@pytest.mark.parametrize(
+    ("sizes", "factor"),
+    [([4_000] * 500, 1), ([1_000_000] * 4, 1), ([1] * 300 + [700_000, 1_000_000] * 2 + [1] * 50, 1), ([1] * 9, 10**6)],
+)
+async def test_batches_fit_rows_of_any_size(sizes, factor):
+    def shout(club, key, text):
+        club.pages[key] = text.swapcase() * factor
+
+    club = Club.on(Local())
+    for key, size in enumerate(sizes):
+        await club.do.aio(lambda club, key=key, size=size: club.pages.update({key: "x" * size}))
+    with pytest.raises(TooLarge, match=r"quorate\.change_rows"):
+        await club.do.aio(lambda club: [shout(club, *item) for item in club.pages.items()])
+    assert await change_rows.aio(club, Club.pages, shout, name="shout") == len(sizes)
+    assert await club.do.aio(lambda club: [text.count("X") / factor for text in club.pages.values()]) == sizes
+
+
+def test_a_slow_function_gets_short_batches(club, monkeypatch):
+    monkeypatch.setattr(many_rows, "perf_counter", count(1, 100).__next__)
+    seen = [0]
+    change_rows(club, Club.users, Club.reward, name="gift", progress=lambda done, _: seen.append(done))
+    assert max(after - before for before, after in pairwise(seen)) == 7
+    assert club.points() == [1] * 200
+
+
+def test_a_change_goes_on_after_each_interrupt_and_is_made_once(club, monkeypatch):
+    """Each call has batches of another size."""
+    for size in (7, 50, 1):
+        monkeypatch.setattr(many_rows, "_FIRST_ROWS", size)
+        before = sum(club.points())
+        with pytest.raises(KeyboardInterrupt):
+            change_rows(
+                club,
+                Club.users,
+                Club.reward,
+                name="gift",
+                progress=lambda *at, to=before: at[0] > to and interrupt(*at),
+            )
+        assert sum(club.points()) == before + size
+    assert [change_rows(club, Club.users, Club.reward, name="gift") for _ in range(2)] == [200, 200]
+    assert (club.points(), club.do(lambda club: club.rewards.value)) == ([1] * 200, 200)
+
+
+def test_deletes_behind_it_skip_no_row_and_appends_do_not_outrun_it(club):
+    seen = []
+
+    def meddle(done, total):
+        club.do(lambda club: club.users.pop(len(seen)))
+        seen.append((done, total))
+        club.join(range(300 * len(seen), 300 * len(seen) + 300))
+
+    assert change_rows(club, Club.users, Club.reward, name="gift", progress=meddle) == 200
+    assert seen == [(32, 200), (96, 200), (200, 200)]
+    assert club.points() == [1] * 197 + [0] * 900
+
+
+def test_a_name_is_used_up_for_one_instance_even_if_that_is_empty(client, club):
+    other = Club.on(client, "other")
+    assert change_rows(other, Club.users, Club.reward, name="gift") == 0
+    assert list_instances(Club, client) == ["default"]
+    other.join([1])
+    assert [change_rows(one, Club.users, Club.reward, name="gift") for one in (club, other)] == [200, 0]
+    assert other.points() == [0]
+
+
+def test_a_range_limits_the_rows_and_belongs_to_the_name(client, club):
+    def double(club, key, value):
+        club.notes[key] = 2 * value
+
+    club.do(lambda club: club.notes.update({(who, at): 1 for who in ("al", "ann", "bo") for at in range(3)}))
+    assert change_rows(club, Club.notes, double, name="a/b", prefix=("ann",), start=("ann", 1)) == 2
+    with pytest.raises(ValueError, match="another start, stop or prefix"):
+        change_rows(club, Club.notes, double, name="a/b", prefix=("bo",))
+    assert change_rows(club, Club.notes, double, name=None, start=("bo",), stop=("al",)) == 0
+    assert club.do(lambda club: [*club.notes.values()]) == [1, 1, 1, 1, 2, 2, 1, 1, 1]
+    assert b"ann" not in client.kv.list("replicated/club/default/~changes/notes/a%2Fb").items[0].value
+
+
+def test_rows_keep_their_deadlines_and_indexes_follow(client, club):
+    club.do(lambda club: club.users.set(7, club.users[7], ttl_s=60))
+    client.advance(40)
+    change_rows(club, Club.users, Club.reward, name="gift")
+    change_rows(club, Club.users, name=None)
+    for seconds, rows in ((19, 200), (2, 199)):
+        client.advance(seconds)
+        assert club.do(lambda club: len([*club.users.by("points").find(1)])) == rows
+
+
+@pytest.mark.parametrize(
+    ("error", "spoil"),
+    [
+        (ZeroDivisionError, lambda club, user: 1 / 0),
+        (Duplicate, lambda club, user: setattr(user, "email", "0@x")),
+        (TypeError, lambda club, user: setattr(user, "points", "many")),
+        (TooLarge, lambda club, user: club.pages.update({0: "x" * 2**21})),
+    ],
+)
+def test_a_bad_row_is_named_and_the_mended_function_goes_on(club, error, spoil):
+    def change(club, number, user):
+        club.reward(number, user)
+        if number == 150:
+            spoil(club, user)
+
+    with pytest.raises(error, match=r"change_rows\(Club.users\) has stopped in the batch of the row 150,"):
+        change_rows(club, Club.users, change, name="gift")
+    change_rows(club, Club.users, Club.reward, name="gift")
+    assert club.points() == [1] * 200
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_commits_without_an_answer_change_no_row_twice(is_applied):
+    commits = count()
+
+    class Deaf(Local):
+        async def propose(self, command, *, timeout_s=None):
+            if next(commits) % 2:
+                return await super().propose(command)
+            if is_applied:
+                await super().propose(command)
+            raise OutcomeUnknown("no answer")
+
+    club = Club.on(client := Local())
+    await club.join.aio(range(100))
+    deaf = Deaf(client.store)
+    deaf.is_open = True
+    assert await change_rows.aio(Club.on(deaf), Club.users, Club.reward, name="gift") == 100
+    assert await club.points.aio() == [1] * 100
+
+
+async def test_a_lasting_outage_ends_it():
+    class Away(Local):
+        async def propose(self, command, *, timeout_s=None):
+            self.commits += 1
+            raise NoLeader("no quorum")
+
+    away = Away()
+    away.is_open = True
+    with pytest.raises(NoLeader, match="with this name goes on"):
+        await change_rows.aio(Club.on(away), Club.users, Club.reward, name="gift")
+    assert away.commits == 10
+
+
+async def test_three_callers_return_only_when_all_is_done_although_the_first_fails(club):
+    async def run(progress=None):
+        await change_rows.aio(club, Club.users, Club.reward, name="gift", progress=progress)
+        return club.points()
+
+    first, *others = await asyncio.gather(run(lambda *_: 1 / 0), run(), run(), return_exceptions=True)
+    assert isinstance(first, ZeroDivisionError)
+    assert others == [[1] * 200] * 2
+
+
+async def test_a_backfill_of_a_unique_field_from_another_table_takes_few_requests():
+    def fill(club, number, user):
+        user.email = club.pages[number]
+
+    club = Club.on(Local())
+    await club.join.aio(range(1_500))
+    await club.do.aio(lambda club: club.pages.update({number: f"{number}@y" for number in range(1_500)}))
+    with count_requests() as cost:
+        await change_rows.aio(club, Club.users, fill, name="emails")
+    assert cost.requests < 80
+    assert await club.do.aio(lambda club: {user.email[-1] for user in club.users.values()}) == {"y"}
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (lambda club: change_rows(Club, Club.users, name="x"), "an object such as"),
+        (lambda club: change_rows(club, "users", name="x"), "a Table of Club"),
+        (lambda club: change_rows(club, Club.rewards, name="x"), "a Table of Club"),
+        (lambda club: change_rows(club, Club.users, club.reward, name="x"), "the method of the class"),
+        (lambda club: change_rows(club, Club.users, asyncio.sleep, name="x"), "without `async`"),
+        (lambda club: change_rows(club, Club.users, name="x", progress=True), r"progress\(done, total\)"),
+        (lambda club: change_rows(club, Club.users, lambda *_: User("new"), name="x"), "assign it to the table"),
+        (lambda club: change_rows(club, Club.users, name=7), "is a str"),
+        (lambda club: change_rows(club, Club.users, name="x", start="7"), "a key of type int"),
+        (lambda club: club.do(lambda club: change_rows(club, Club.users, name="x")), "outside of commands"),
+        (lambda club: change_rows(Club.on(Local()), Club.users, name="x"), r"change_rows\.aio"),
+    ],
+)
+def test_a_mistake_gets_advice_and_does_not_use_up_the_name(club, call, advice):
+    with pytest.raises(TypeError, match=advice):
+        call(club)
+    change_rows(club, Club.users, Club.reward, name="x")
+    assert club.points() == [1] * 200

@@ -120,7 +120,9 @@ def _callable(module: str, name: str, kind: str) -> Iterator[str]:
     _, node = _find(module, kind) or (None, None)
     assert isinstance(node, ast.ClassDef)
     call = _members(module, node)["__call__"]
-    yield _code(_signature(ast.FunctionDef(**{**vars(call), "name": name})))
+    assert isinstance(call, ast.FunctionDef)
+    without_self = ast.arguments(**{**vars(call.args), "args": call.args.args[1:]})
+    yield _code(_signature(ast.FunctionDef(**{**vars(call), "name": name, "args": without_self})))
     yield _markdown(ast.get_docstring(node) or "")
 
 

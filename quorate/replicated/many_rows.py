@@ -65,10 +65,13 @@ _OF_BATCH: Final = (TooLarge, Duplicate, TypeError)
 class _ChangeRows:
     """Call `change(shop, key, row)` for each row of a table, in batches, and return the number of rows.
 
-        def raise_price(shop: Shop, key: str, item: Item) -> None:
-            item.cents += 100
+        class Shop(Replicated, name="shop"):
+            prices: Table[str, int]
 
-        change_rows(shop, Shop.items, raise_price, name="prices of 2030")
+        def raise_price(shop: Shop, item: str, cents: int) -> None:
+            shop.prices[item] = cents + 100
+
+        change_rows(Shop.on(client), Shop.prices, raise_price, name="prices of 2030")
 
     From asyncio, write `await change_rows.aio(...)`.  Each batch is a command, and other calls go on between them.
 

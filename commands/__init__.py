@@ -18,6 +18,7 @@ Commands for a running server:
 - members.py, tags.py, events.py, raft.py, actors.py, keys.py: members, events, Raft, actors and cluster keys
 - kv.py, verify.py, replicas.py: the key-value store, comparing its replicas, and choosing among them
 - backups/: `backup` and `restore`
+- exports/: `export` and `import`
 - move/: `move` copies a running etcd into Quorate, or back
 - locks.py, lock_guardian.py: `lock`, `elect` and `lease`, and the process between `lock` and its command
 - guarded_command.py: how `lock` starts and ends that process

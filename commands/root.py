@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from importlib import import_module
+from keyword import iskeyword
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,6 +60,8 @@ COMMANDS: Final = {
     "console": "console",
     "backup": "backups.backup",
     "restore": "backups.restore",
+    "export": "exports.command",
+    "import": "exports.command",
     "move": "move.command",
     "check": "check",
     "recover": "recover",
@@ -90,7 +93,7 @@ class CommandTree(Group):
             return _needs_wsl(cmd_name)
         # Relative, as an installed module is below `quorate`.
         module = import_module(f".{COMMANDS[cmd_name]}", __package__)
-        command: click.Command = getattr(module, cmd_name.replace("-", "_"))
+        command: click.Command = getattr(module, cmd_name.replace("-", "_") + "_" * iskeyword(cmd_name))
         return command
 
     def invoke(self, ctx: click.Context) -> object:

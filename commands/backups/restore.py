@@ -67,7 +67,7 @@ def restore(
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
-    with _fetched(place, at, backup_key) as (file, wanted):
+    with backup_at(place, at, backup_key) as (file, wanted):
         owner = _owner_of(place) if replace and at is not None and not force else ""
         try:
             checked = BackupReader(wanted, _shown(file))
@@ -106,7 +106,7 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 
 
 @contextmanager
-def _fetched(place: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
+def backup_at(place: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
     """The name of the backup that is meant, and its content."""
     with ExitStack() as opened:
         if isinstance(place, Bucket) and not place.prefix.endswith(SUFFIX):

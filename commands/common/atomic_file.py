@@ -26,7 +26,7 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
         sys.stdout.buffer.flush()
         return
     path = Path(name)
-    draft = path.with_name(f".{path.name}.{os.getpid()}.part")
+    draft = draft_of(path)
     try:
         with open(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode=0o600), "w+b") as file:
             yield file
@@ -39,6 +39,11 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
     finally:
         with suppress(OSError):
             draft.unlink()
+
+
+def draft_of(path: Path) -> Path:
+    """Where `whole_file` has a file until it is complete."""
+    return path.with_name(f".{path.name}.{os.getpid()}.part")
 
 
 def sync_name(file: str | Path) -> None:

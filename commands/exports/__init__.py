@@ -1,0 +1,9 @@
+"""The commands `export` and `import`. Their formats are in docs/reference-export.md.
+
+- command.py: both commands
+- rows.py: what a key and the stored shapes say about a row, without the application's code
+- source.py: reading some prefixes of a cluster at one revision
+- lines.py, database.py: the .jsonl and the .sqlite file
+- checked_file.py: the rows of a file that was read to its end
+- importer.py, unique.py: writing them beside traffic, and keeping unique values unique; store.py: their requests
+"""

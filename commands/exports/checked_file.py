@@ -1,0 +1,92 @@
+"""The rows of a file that was read to its end.
+
+They wait in a temporary database. So a pipe works, memory stays small, and the file cannot change after its check.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from itertools import starmap
+
+from commands.exports.lines import LineError
+from commands.exports.rows import Row
+from storage.kv.messages.protocol import shown
+
+_SCHEMA = """
+PRAGMA journal_mode = OFF;
+CREATE TABLE rows (key TEXT PRIMARY KEY, value BLOB, deadline INTEGER, line INTEGER);
+CREATE TABLE blocked (key TEXT PRIMARY KEY, holder TEXT, why TEXT, round INTEGER);
+CREATE TABLE entries (of_index TEXT, key TEXT, entry TEXT, PRIMARY KEY (of_index, key)) WITHOUT ROWID;
+CREATE INDEX by_entry ON entries (of_index, entry);
+CREATE TABLE seen (text TEXT PRIMARY KEY) WITHOUT ROWID;
+"""
+
+
+class CheckedFile:
+    """The rows, and what an import has to remember about them. Raises sqlite3.OperationalError if the disk is full."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")  # in a file that only its owner can read, and that ends with the process
+        self._database.executescript(_SCHEMA)
+        self._run = self._database.execute
+        self._round = 0
+
+    def close(self) -> None:
+        """Remove the database."""
+        self._database.close()
+
+    def add(self, line: int, row: Row) -> None:
+        """Keep a row. Raises LineError if the file has said something else of its key."""
+        if not self._run("INSERT OR IGNORE INTO rows VALUES (?, ?, ?, ?)", (*row, line)).rowcount:
+            *first, first_line = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
+            if Row(*first) != row:
+                raise LineError(line, f"line {first_line} has another row for {shown(row.key)}; remove one of them")
+
+    def rows(self, folder: str = "") -> Iterator[Row]:
+        """The rows in the order of their keys: all, or those of a prefix that ends in a slash."""
+        query = "SELECT key, value, deadline FROM rows WHERE key >= ? AND key < ? ORDER BY key"
+        return starmap(Row, self._run(query, (folder, folder[:-1] + "0" if folder else b"")))  # blobs follow all texts
+
+    def has_repeats(self, texts: Iterable[str]) -> bool:
+        """Whether one of any number of texts comes twice."""
+        self._run("DELETE FROM seen")
+        try:
+            self._database.executemany("INSERT INTO seen VALUES (?)", zip(texts))
+        except sqlite3.IntegrityError:
+            return True
+        return False
+
+    # --- rows whose unique value is taken -----------------------------------------------------------------------------
+
+    def block(self, key: str, holder: str, why: str) -> None:
+        """Note that another row has a value of this one."""
+        self._run("INSERT INTO blocked VALUES (?, ?, ?, ?)", (key, holder, why, self._round))
+
+    def blocked(self) -> Iterator[tuple[str, str, str]]:
+        """What `block` was told."""
+        return self._run("SELECT key, holder, why FROM blocked ORDER BY key")
+
+    def unblock(self, most: int) -> Iterator[list[Row]]:
+        """Take the blocked rows out for another try, each with the chain of blocked rows that hold its value."""
+        self._round += 1
+        query = "SELECT key, value, deadline, holder FROM blocked JOIN rows USING (key) WHERE round < ? AND key "
+        last = ""
+        while found := self._run(query + "> ? ORDER BY key LIMIT 1", (self._round, last)).fetchone():
+            last, chain = found[0], list[Row]()
+            while found and len(chain) < most:
+                chain.append(Row(*found[:3]))
+                self._run("DELETE FROM blocked WHERE key = ?", found[:1])
+                found = self._run(query + "= ?", (self._round, found[3])).fetchone()
+            yield chain
+
+    # --- indexes as they would be, for a dry run ----------------------------------------------------------------------
+
+    def enter(self, index: str, key: str, entry: str | None, *, replaces: bool = True) -> None:
+        """Set the entry of a row."""
+        self._run(f"INSERT OR {'REPLACE' if replaces else 'IGNORE'} INTO entries VALUES (?, ?, ?)", (index, key, entry))
+
+    def holders(self, index: str, entry: str, most: int) -> list[str]:
+        """The rows with an entry."""
+        query = "SELECT key FROM entries INDEXED BY by_entry WHERE of_index = ? AND entry = ? LIMIT ?"
+        return [key for (key,) in self._run(query, (index, entry, most))]

@@ -1,0 +1,289 @@
+"""The commands `export` and `import`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sqlite3
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import click
+from msgspec.structs import asdict
+
+from commands.backups.backup import warn_of_marks
+from commands.backups.backup_source import Progress
+from commands.backups.key import backup_key_option
+from commands.backups.moment import Moment
+from commands.backups.places import InputPlace, scratch_file
+from commands.backups.restore import backup_at
+from commands.common.atomic_file import draft_of, whole_file
+from commands.common.printing import is_terminal, say
+from commands.common.remote import Remote, remote_command
+from commands.exports.checked_file import CheckedFile
+from commands.exports.database import Database
+from commands.exports.importer import Importer, Options
+from commands.exports.lines import LineError, line_of, rows_in
+from commands.exports.rows import Row, Shapes, check_server, is_passing, is_schema, shape_keys
+from commands.exports.source import PrefixSource
+from commands.exports.store import Store
+from quorate.internals import sync_client_to
+from quorate.key_value import check_key
+from quorate.settings.destination import Destination
+from quorate.settings.option_types import STDIO, NonEmptyPath
+from storage.backup.encryption import BackupKey
+from storage.backup.file_format import BackupReader
+from storage.backup.location import Bucket
+from storage.kv.messages.keys import key_bytes
+from storage.kv.state.timers import is_claim, moves
+from transport.errors import QuorateError
+from transport.keys import Grant, load
+from transport.util.text import counted
+
+_TIMEOUT_S: Final = 30.0
+"""Both commands should outlast an election."""
+
+
+def _checked_prefixes(_ctx: click.Context, _param: click.Parameter, prefixes: tuple[str, ...]) -> tuple[str, ...]:
+    for prefix in prefixes:
+        if not prefix:  # as from a variable that is not set
+            raise click.BadParameter("it is empty; leave it out for all keys")
+        check_key(prefix)
+    return prefixes
+
+
+_prefix_option = click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    callback=_checked_prefixes,
+    help="Only the keys that begin so, such as replicated/CLASS/INSTANCE/TABLE/.  Can be repeated.",
+)
+
+
+def _grant_of(remote: Remote) -> Grant | None:
+    return load(remote.key_file).grant if remote.key_file else None
+
+
+def _warn_of_no_rows(prefixes: tuple[str, ...]) -> None:
+    hint = " with that prefix; a table's is like replicated/CLASS/default/TABLE/" if prefixes else ""
+    say(f"warning: there are no rows{hint}", err=True)
+
+
+# --- export -----------------------------------------------------------------------------------------------------------
+
+
+@click.command()
+@click.argument("file", type=NonEmptyPath(allow_dash=True, dir_okay=False))
+@_prefix_option
+@click.option(
+    "--from",
+    "place",
+    type=InputPlace(allow_dash=True),
+    metavar="FILE|DIR|URL",
+    help="Read a backup, or the latest state of a folder or a bucket.  That needs no server.",
+)
+@click.option("--at", type=Moment(), help="With --from: the last state up to this time, such as '10min ago'.")
+@backup_key_option
+@remote_command(timeout_s=_TIMEOUT_S)
+def export(
+    remote: Remote,
+    file: str,
+    prefixes: tuple[str, ...],
+    place: str | Bucket | None,
+    at: float | None,
+    backup_key: BackupKey | None,
+) -> None:
+    """Write the rows of one revision as JSON lines or for SQL.
+
+    FILE.jsonl, or - for stdout, has a line for each row, which `import` puts back.  FILE.sqlite has a table for each
+    table, and a column for each field.  The file gets its name when it is whole, and only its owner can read it.
+
+    Keys with a lease, such as locks, are left out.  A key file for some prefixes exports those.
+    """
+    is_sql = file.lower().endswith(".sqlite")
+    if not (is_sql or file == STDIO or file.lower().endswith(".jsonl")):
+        raise click.UsageError("FILE must end in .jsonl or .sqlite, or be - for stdout")
+    if at is not None and place is None:
+        raise click.UsageError("--at needs --from, with the folder or the URL that the servers back up to")
+    if is_sql and any(os.path.exists(file + end) for end in ("-wal", "-journal")):
+        # SQLite would apply that journal to the new file.
+        raise QuorateError(f"{file} has a journal, so a program may have it open: close that, or choose another name")
+    # `closing` keeps the output's errors from the temporary files, which would take them for their own.
+    with _tidy_stop(), whole_file(file) as output, closing(ExitStack()) as opened:
+        if place is None:
+            name, backup = "the cluster's copy", opened.enter_context(_copy_of_cluster(remote, prefixes))
+        else:
+            name, backup = opened.enter_context(backup_at(place, at, backup_key))
+        state = _State(backup, name, prefixes or ("",))
+        if is_sql:
+            database = Database(state.shapes)
+            database.survey(state.rows("surveyed"), state.prefixes)
+            database.write(draft_of(Path(file)), state.rows("written"))
+        elif file == STDIO and is_terminal():
+            for row in state.rows("written"):
+                say(line_of(row).decode().rstrip())
+        else:
+            output.writelines(map(line_of, state.rows("written")))
+    if not (state.count or state.leased):
+        _warn_of_no_rows(prefixes)
+    report = {"file": file, "rows": state.count, "leased": state.leased, "revision": state.head.revision}
+    remote.show(report, _exported, err=file == STDIO)
+
+
+@contextmanager
+def _tidy_stop() -> Iterator[None]:
+    """Let SIGTERM remove the unfinished file."""
+    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+@contextmanager
+def _copy_of_cluster(remote: Remote, prefixes: tuple[str, ...]) -> Iterator[BinaryIO]:
+    remote.ask("status")  # A wrong address fails here at once.
+    grant = _grant_of(remote)
+    allowed = grant.prefixes if grant else ("",)
+    if "" not in allowed and not prefixes:
+        say(f"the key file is only for {', '.join(allowed)}, so the export has only those keys", err=True)
+    shapes = [key for prefix in prefixes for key in shape_keys(prefix) if key.startswith(allowed)]
+    with scratch_file() as copy:
+        PrefixSource(remote, [*(prefixes or allowed), *shapes], is_limited="" not in allowed).write(copy)
+        copy.flush()
+        yield copy
+
+
+class _State:
+    """The rows of a backup that an export has. The counts are known after a pass."""
+
+    def __init__(self, backup: BinaryIO, name: str, prefixes: tuple[str, ...]) -> None:
+        self._backup, self._name, self.prefixes = backup, name, prefixes
+        self.count = self.leased = 0
+        self.head = (reader := self._reader()).head
+        if self.head.app:
+            raise QuorateError(f"{name} has the state of {self.head.app}, which has no rows: use `restore`")
+        warn_of_marks(self.head)
+        self.shapes = Shapes()
+        for pairs in reader.pairs():  # This also finds damage before a pipe gets its first line.
+            for key, value in pairs:
+                self.shapes.add(key, value)
+
+    def _reader(self) -> BackupReader:
+        self._backup.seek(0)
+        return BackupReader(self._backup, self._name)
+
+    def rows(self, verb: str) -> Iterator[Row]:
+        """One pass, which shows its progress."""
+        reader, self.count, self.leased = self._reader(), 0, 0
+        with closing(Progress(verb)) as progress:
+            for pairs in reader.pairs():
+                for key, value in pairs:
+                    if not key.startswith(self.prefixes) or is_passing(key):
+                        continue
+                    deadline = reader.deadlines.get(key, 0)
+                    if key in reader.ttls_ms:
+                        self.leased += 1
+                    elif not 0 < deadline <= self.head.made_at * 1000 or moves(key_bytes(key)):
+                        self.count += not is_schema(key)
+                        yield Row(key, value, 0 if deadline and is_claim(key_bytes(key)) else deadline)
+                progress.show(self.count, reader.bytes)
+
+
+def _exported(report: dict[str, Any]) -> str:
+    where = "" if report["file"] == STDIO else f" to {report['file']}"
+    leased = f"; left out {counted(report['leased'], 'key')} with a lease" if report["leased"] else ""
+    return f"exported {counted(report['rows'], 'row')} of revision {report['revision']}{where}{leased}"
+
+
+# --- import -----------------------------------------------------------------------------------------------------------
+
+
+@click.command("import")
+@click.argument("file", type=NonEmptyPath(allow_dash=True, dir_okay=False))
+@_prefix_option
+@click.option("--overwrite", is_flag=True, help="Also replace the rows that exist with another value or deadline.")
+@click.option("--jobs", is_flag=True, help="Also add the items of queues.  A job that has run since then runs again.")
+@click.option(
+    "--not-unique",
+    multiple=True,
+    metavar="TABLE[.FIELD]",
+    help="Let rows share the values of this index, or of all indexes of this table.  Can be repeated.",
+)
+@click.option("--dry-run", is_flag=True, help="Say what would happen, and write nothing.")
+@remote_command(timeout_s=_TIMEOUT_S)
+def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any) -> None:
+    """Add the missing rows of an export, while the application runs.
+
+    FILE has the JSON lines of `export`, also as jq or an editor has saved them; - is stdin.  All of it is checked
+    before the first write.  Rows arrive in batches, and none is deleted.  If it is interrupted, run it again.
+
+    Rows keep their deadlines.  A row whose unique value another row has is skipped and reported.
+    """
+    destination = remote.peers or Destination(tuple(remote.address.split(",")), remote.key_file)
+    with closing(CheckedFile()) as checked, ExitStack() as opened:
+        with _failing_with("nothing was imported"):
+            shapes = _read(file, prefixes, checked)
+            check_server(remote.ask("status"))
+            client = opened.enter_context(sync_client_to(destination, remote.timeout_s))
+            importer = Importer(Store(client, _grant_of(remote)), checked, shapes, Options(**options))
+            importer.check()
+        with _failing_with("nothing was imported" if options["dry_run"] else "the rows so far stay, so run it again"):
+            importer.run()
+        for key, holder, why in checked.blocked():
+            say(f"warning: skipped {key}: {holder} has its value of {why}", err=True)
+    remote.show(asdict(importer.counts) | {"dry_run": options["dry_run"]}, _imported)
+
+
+@contextmanager
+def _failing_with(outcome: str) -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        raise QuorateError(f"cannot hold the rows in a temporary file ({error}): set TMPDIR; {outcome}") from None
+    except QuorateError as error:
+        error.args = (f"{error}; {outcome}",)
+        raise
+
+
+def _read(name: str, prefixes: tuple[str, ...], checked: CheckedFile) -> Shapes:
+    """Check a whole file, and keep the rows of the prefixes. Returns all its shapes."""
+    shapes, count, size, shown = Shapes(), 0, 0, "stdin" if name == STDIO else name
+    if name == STDIO and sys.stdin is None:
+        raise QuorateError("stdin is closed")
+    try:
+        with (
+            nullcontext(sys.stdin.buffer) if name == STDIO else open(name, "rb") as file,
+            closing(Progress("checked")) as progress,
+        ):
+            for line, row in rows_in(file):
+                shapes.add(row.key, row.value)
+                if row.key.startswith(prefixes or ""):
+                    checked.add(line, row)
+                    count, size = count + 1, size + len(row.key) + len(row.value)
+                progress.show(count, size)
+    except OSError as error:
+        raise QuorateError(f"cannot read {shown}: {error.strerror or error}") from None
+    except LineError as error:
+        raise QuorateError(f"{shown}, {error}") from None
+    if not count:
+        _warn_of_no_rows(prefixes)
+    return shapes
+
+
+def _imported(report: dict[str, Any]) -> str:
+    others = {
+        "overwritten": "overwritten",
+        "unchanged": "already there",
+        "kept": "kept with another value (see --overwrite)",
+        "expired": "expired",
+        "jobs": "in queues left out (see --jobs)",
+        "taken": "skipped for a unique value",
+    }
+    parts = [f"{counted(report['added'], 'row')} added"]
+    parts += [f"{report[name]} {words}" for name, words in others.items() if report[name]]
+    return ("dry run, nothing was written: " if report["dry_run"] else "") + ", ".join(parts)

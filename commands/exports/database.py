@@ -1,0 +1,244 @@
+"""The .sqlite file. A first pass over the rows finds the tables, columns and types, and a second one fills them."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from decimal import Decimal
+from itertools import groupby
+from pathlib import Path
+from typing import Final, TypeAlias
+from urllib.parse import unquote
+
+import msgspec
+
+from commands.exports.lines import time_text
+from commands.exports.rows import Row, Shapes, place_of
+from quorate.replicated.encoding.layout import KeyCodec
+from transport.util.decoding import UNDECODABLE
+
+FIELD_COLUMNS_MAX: Final = 1_000
+"""SQLite allows 2,000 columns, and PostgreSQL 1,600."""
+_KEY_PARTS: Final = 16
+_KEY_COLUMNS: Final = tuple(f"_key{at + 1}" for at in range(_KEY_PARTS))
+_OWN_COLUMNS: Final = ("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires", "_value", "_rest")
+_TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
+_INT_KEY: Final = re.compile("(-(?!0{20}))?[0-9]{20}").fullmatch
+_INTS: Final = KeyCodec(int, "a table")
+
+_Cell: TypeAlias = int | float | str | bytes | None
+_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode: Final = msgspec.json.Decoder().decode
+
+
+class _Names:
+    """Gives out names that differ for SQLite, which ignores case."""
+
+    def __init__(self, taken: Iterable[str]) -> None:
+        self._taken = set(taken)
+
+    def new(self, wanted: str) -> str:
+        """The wanted name if it is free, else a similar one."""
+        name = stem = wanted.replace("\0", "_") or "_"
+        number = 1
+        while name.lower() in self._taken:
+            number += 1
+            name = f"{stem}_{number}"
+        self._taken.add(name.lower())
+        return name
+
+
+class _Table:
+    """One table of the file, with the rows of all instances. Its rows are noted first, and then inserted."""
+
+    def __init__(self, name: str, *own: str) -> None:
+        self.name = name
+        self.columns: dict[str, str] = {}
+        """By the stored names of fields."""
+        self._names = _Names(_OWN_COLUMNS)
+        self._types: dict[str, set[type]] = {column: set() for column in own}
+        self._is_int: list[bool] | None = None
+        """For each part of the keys, whether all are written as ints."""
+        self._has_wide_keys = False
+        self._insert = ""
+
+    def column(self, field: str) -> str | None:
+        """The column of a field; None if there is no room for it."""
+        if field not in self.columns and len(self.columns) < FIELD_COLUMNS_MAX:
+            self.columns[field] = self._names.new(field)
+            self._types[self.columns[field]] = set()
+        return self.columns.get(field)
+
+    def cells(self, value: bytes) -> dict[str, _Cell]:
+        """A value by columns."""
+        try:
+            value.decode()
+            members = _members(value)
+        except UNDECODABLE:
+            return {"_value": _cell(value)}
+        cells, rest = dict[str, _Cell](), {}
+        for field, raw in members.items():
+            if column := self.column(field):
+                cells[column] = _cell(bytes(raw))
+            else:
+                rest[field] = raw
+        return cells | {"_rest": msgspec.json.encode(rest).decode()} if rest else cells
+
+    def note(self, cells: dict[str, _Cell]) -> None:
+        """Learn the types of a row."""
+        for column, cell in cells.items():
+            self._types.setdefault(column, set()).add(type(cell))
+
+    def note_key(self, key: str) -> None:
+        """Learn how keys are written (quorate/replicated/encoding/layout.py)."""
+        parts = key.split("#")
+        self._has_wide_keys |= any(type(_key_cell(one, is_int=True)) is str for one in filter(_INT_KEY, parts))
+        self.declare_key([bool(_INT_KEY(one)) for one in parts])
+
+    def declare_key(self, is_int: list[bool]) -> None:
+        """Learn which parts of a key are ints. Where keys or shapes disagree, keys stay text."""
+        before = self._is_int or is_int
+        is_alike = len(before) == len(is_int) <= _KEY_PARTS
+        self._is_int = [*map(all, zip(before, is_int, strict=True))] if is_alike else [False]
+
+    def key_cells(self, key: str) -> dict[str, _Cell]:
+        """A key as the application knows it, so that it joins with the fields of other tables."""
+        is_int = self._is_int or [False]
+        if len(is_int) == 1:
+            return {"_key": _key_cell(key, is_int=is_int[0])}
+        parts = zip(_KEY_COLUMNS, key.split("#"), is_int, strict=False)
+        return {"_key": key} | {column: _key_cell(unquote(part), is_int=one) for column, part, one in parts}
+
+    def create(self, database: sqlite3.Connection) -> None:
+        """Only a column of one type declares it. SQLite would convert the values of another, and round large ones."""
+        if self._is_int:
+            self._types["_key"] = {str}
+            for column, is_int in zip(_KEY_COLUMNS if self._is_int[1:] else ["_key"], self._is_int, strict=False):
+                self._types[column] = {str} if not is_int else {int, str} if self._has_wide_keys else {int}
+        self._types = {own: self._types[own] for own in _OWN_COLUMNS if own in self._types} | self._types
+        columns = []
+        for column, types in self._types.items():
+            names = [_TYPES[one] for one in types if one in _TYPES]
+            columns.append(f"{_quoted(column)} {names[0]}" if len(names) == 1 else _quoted(column))
+        database.execute(f"CREATE TABLE {_quoted(self.name)} ({', '.join(columns)})")
+        self._insert = f"INSERT INTO {_quoted(self.name)} VALUES ({', '.join('?' * len(columns))})"
+
+    def insert(self, database: sqlite3.Connection, cells: dict[str, _Cell]) -> None:
+        """Add a row."""
+        database.execute(self._insert, [*map(cells.get, self._types)])
+
+
+class Database:
+    """Makes one file."""
+
+    def __init__(self, shapes: Shapes) -> None:
+        self._shapes = shapes
+        self._names = _Names(("_keys", "_names"))
+        self._tables: dict[tuple[str, str], _Table] = {}
+        """By class and field. The plain fields of a class share the table with the field ""."""
+        self._keys = _Table("_keys", "_key", "_expires", "_value")
+
+    def survey(self, rows: Iterable[Row], prefixes: tuple[str, ...]) -> None:
+        """The first pass."""
+        for row in rows:
+            table, key, cells = self._placed(row)
+            table.note(cells)
+            if key is not None:
+                table.note_key(key)
+        for name, field, declared in self._shapes.tables_within(prefixes):
+            table = self._table(name, field)
+            for one in declared.fields:
+                table.column(one)
+            if declared.int_keys:
+                table.declare_key(declared.int_keys)
+
+    def write(self, path: Path, rows: Iterable[Row]) -> None:
+        """The second pass, into an empty file that the caller syncs. Raises OSError."""
+        try:
+            with closing(sqlite3.connect(path, isolation_level=None)) as database:
+                database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")
+                self._create(database)
+                self._fill(database, rows)
+                database.execute("COMMIT")
+        except sqlite3.OperationalError as error:
+            raise OSError(str(error)) from None
+
+    def _create(self, database: sqlite3.Connection) -> None:
+        database.execute("CREATE TABLE _names (sql_table TEXT, sql_column TEXT, class TEXT, field TEXT, member TEXT)")
+        self._keys.create(database)
+        for (name, field), table in self._tables.items():
+            table.create(database)
+            columns = [(None, None), *table.columns.items()]
+            names = [(table.name, column, unquote(name), field or None, member) for member, column in columns]
+            database.executemany("INSERT INTO _names VALUES (?, ?, ?, ?, ?)", names)
+
+    def _fill(self, database: sqlite3.Connection, rows: Iterable[Row]) -> None:
+        for _, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
+            plain: dict[_Table, dict[str, _Cell]] = {}
+            for table, key, cells in map(self._placed, of_instance):
+                if key is not None:
+                    table.insert(database, cells | table.key_cells(key))
+                elif table is self._keys:
+                    table.insert(database, cells)
+                else:
+                    plain.setdefault(table, {}).update(cells)
+            for table, cells in plain.items():
+                table.insert(database, cells)
+
+    def _placed(self, row: Row) -> tuple[_Table, str | None, dict[str, _Cell]]:
+        """The table of a row, its key there if it has one, and its other cells."""
+        place = place_of(row.key)
+        expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
+        if place and place.row is not None and place.state != "errors":
+            table = self._table(place.name, place.field)
+            cells = table.cells(row.value) | expiry | {"_instance": unquote(place.instance)}
+            if self._shapes.is_job(place):
+                cells["_state"] = place.state or "ready"
+            return table, place.row, cells
+        if place and place.row is None and not expiry:
+            table = self._table(place.name, "")
+            if column := table.column(place.field):
+                return table, None, {"_instance": unquote(place.instance), column: _cell(row.value)}
+        return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
+
+    def _table(self, name: str, field: str) -> _Table:
+        if (name, field) not in self._tables:
+            wanted = f"{unquote(name)}_{field}" if field else unquote(name)
+            # SQLite keeps the names that begin with "sqlite_" for itself.
+            wanted = "_" + wanted if f"{wanted}_".lower().startswith("sqlite_") else wanted
+            self._tables[name, field] = _Table(self._names.new(wanted), "_instance", *(["_key"] if field else []))
+        return self._tables[name, field]
+
+
+def _cell(raw: bytes) -> _Cell:
+    """A JSON value. What SQLite has no exact type for stays as it was written."""
+    with suppress(*UNDECODABLE, ArithmeticError):
+        value = _decode(raw)
+        if value is None or type(value) is str:
+            return value
+        if isinstance(value, int):
+            return _exact(int(value))
+        if type(value) is float and Decimal(repr(value)) == Decimal(raw.decode()):
+            return value
+    return _text_or_blob(raw)
+
+
+def _exact(number: int) -> int | str:
+    return number if -(1 << 63) <= number < 1 << 63 else str(number)
+
+
+def _text_or_blob(raw: bytes) -> str | bytes:
+    try:
+        return raw if b"\0" in raw else raw.decode()
+    except UnicodeDecodeError:
+        return raw
+
+
+def _key_cell(text: str, *, is_int: bool) -> _Cell:
+    return _exact(_INTS.decode(text)) if is_int else text.replace("\ufffd!", "\ufffd")
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'

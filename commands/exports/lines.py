@@ -1,0 +1,226 @@
+"""The .jsonl file: one object for each row. Later releases must go on reading it.
+
+Tools such as jq hold every number as a double, and write JSON anew. So a line relies on nothing that they change: a
+large integer is a string in a wrapper, whole floats are listed, and JSON in another spelling is a text.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from math import isfinite
+from typing import Annotated, Any, BinaryIO, Final, TypeAlias
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from commands.exports.rows import Row
+from storage.kv.messages.protocol import put_error
+from transport.util.decoding import UNDECODABLE
+
+_NUMBER: Final = "$number"
+_EXACT_END: Final = 1 << 53
+_DEEPEST: Final = 100
+"""jq reads 128 levels of objects."""
+_PIECE_BYTES: Final = 1 << 20
+_LONGEST_CHARS: Final = 64 << 20
+"""Leaves room for the largest value, escaped or indented."""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MS: Final = timedelta(milliseconds=1)
+_NEEDS_CARE: Final = re.compile(rb"[0-9](?:[0-9]{15}|\.0\b|e)|\$number").search
+_LINE_ENDS: Final = re.compile("\x85|\u2028|\u2029".encode())
+"""Some editors take these for the end of a line."""
+_NEXT_TOKEN: Final = re.compile("[^ \t\r\n,\ufeff\x1a\x1e]").search
+
+_Path: TypeAlias = tuple[str | int, ...]
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class LineError(ValueError):
+    """A line cannot be imported."""
+
+    def __init__(self, number: int, why: object) -> None:
+        super().__init__(f"line {number}: {why}")
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+
+
+def line_of(row: Row) -> bytes:
+    """The line, with its end."""
+    expiry = {"expires": time_text(row.deadline)} if row.deadline else {}
+    line = _encode({"key": row.key, **_value_members(row.value), **expiry}) + b"\n"
+    return line if line.isascii() else _LINE_ENDS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), line)
+
+
+def time_text(deadline: int) -> str:
+    """A deadline as both formats have it."""
+    return (_EPOCH + deadline * _MS).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _value_members(value: bytes) -> dict[str, Any]:
+    with suppress(*UNDECODABLE):
+        tree = msgspec.json.decode(value)
+        if _encode(tree) == value:
+            floats: list[_Path] = []
+            if _NEEDS_CARE(value) or value.count(b"[") + value.count(b"{") > _DEEPEST:
+                tree = _protected(tree, (), floats)
+            return {"value": tree, "floats": floats} if floats else {"value": tree}
+    try:
+        return {"text": value.decode()}
+    except UnicodeDecodeError:
+        return {"base64": b64encode(value).decode()}
+
+
+def _protected(tree: Any, path: _Path, floats: list[_Path]) -> Any:
+    """A value that survives jq. Raises ValueError if it has to be a text."""
+    kind = type(tree)
+    if len(path) > _DEEPEST or (kind is dict and _NUMBER in tree):
+        raise ValueError
+    if kind is dict:
+        return {name: _protected(one, (*path, name), floats) for name, one in tree.items()}
+    if kind is list:
+        return [_protected(one, (*path, at), floats) for at, one in enumerate(tree)]
+    if (kind is int and abs(tree) >= _EXACT_END) or (kind is float and repr(tree) == "-0.0"):
+        return {_NUMBER: repr(tree)}
+    if kind is float and tree.is_integer():
+        floats.append(path)
+    return tree
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+class _Line(msgspec.Struct, forbid_unknown_fields=True):
+    """jq gives null for a member that a line lacks, as in `{key, value, expires}`."""
+
+    key: str
+    value: Any | UnsetType = UNSET
+    text: str | None = None
+    base64: bytes | None = None
+    floats: list[_Path] | None = None
+    expires: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+
+    def stored(self) -> bytes:
+        """The value as the store has it."""
+        forms = [one for one in (self.base64, None if self.text is None else self.text.encode()) if one is not None]
+        if self.value is not UNSET and not (forms and self.value is None):
+            root = [self.value]
+            for path in self.floats or ():
+                _make_float(root, (0, *path))
+            forms.append(_encode(root[0]))
+        if len(forms) != 1:
+            raise ValueError('a row needs exactly one of "value", "text" and "base64"')
+        return forms[0]
+
+
+def _make_float(holder: Any, path: _Path) -> None:
+    with suppress(LookupError, TypeError):  # an edit has removed it
+        for step in path[:-1]:
+            holder = holder[step]
+        if type(holder[path[-1]]) is int:
+            holder[path[-1]] = float(holder[path[-1]])
+
+
+def rows_in(file: BinaryIO) -> Iterator[tuple[int, Row]]:
+    """Each row with the number of its first line. Raises LineError."""
+    for number, tree in _Reader(file).objects():
+        try:
+            line = msgspec.convert(tree, _Line)
+            row = Row(line.key, line.stored(), max(1, (line.expires - _EPOCH) // _MS) if line.expires else 0)
+            row.key.encode()  # refuses half a surrogate pair
+        except (*UNDECODABLE, OverflowError) as error:
+            raise LineError(number, f'{error}; a line looks like {{"key": "a", "value": 1}}') from None
+        if refusal := put_error(row.key, row.value):
+            raise LineError(number, refusal.message)
+        yield number, row
+
+
+def _finite(text: str) -> float:
+    if not isfinite(number := float(text)):
+        raise ValueError(f"{text:.40} is no number that can be stored")
+    return number
+
+
+def _object_of(pairs: list[tuple[str, Any]]) -> Any:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        raise ValueError("an object has a name twice")
+    if _NUMBER not in found:
+        return found
+    with suppress(TypeError, *UNDECODABLE):
+        if len(found) == 1:
+            return msgspec.json.decode(found[_NUMBER], type=int | float)
+    raise ValueError(f'a large number looks like {{"{_NUMBER}": "123"}}')
+
+
+_parse: Final = json.JSONDecoder(object_pairs_hook=_object_of, parse_float=_finite, parse_constant=_finite).raw_decode
+
+
+class _Reader:
+    """Reads JSON values with any white space, also from an array, and holds only a piece of the file."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._text, self._at, self._line = "", 0, 1
+        first = file.read(_PIECE_BYTES)
+        if first.startswith((b"SQLite format", b"QUORATE ")):
+            raise LineError(1, "this is a database or a backup; `export FILE.jsonl` makes lines, also --from a backup")
+        if first.startswith((b"\x1f\x8b", b"PK\3\4")):
+            raise LineError(1, "the file is compressed; unpack it first")
+        self._decoder = codecs.getincrementaldecoder(json.detect_encoding(first))()
+        self._add(first)
+
+    def objects(self) -> Iterator[tuple[int, Any]]:
+        """Each value with the number of its first line."""
+        is_in_array = False
+        while True:
+            token = _NEXT_TOKEN(self._text, self._at)
+            self._move(token.start() if token else len(self._text))
+            if token is None:
+                if not self._read_on():
+                    break
+            elif token[0] == ("]" if is_in_array else "["):
+                is_in_array = not is_in_array
+                self._at += 1
+            else:
+                yield self._line, self._value()
+        if is_in_array:
+            raise LineError(self._line, "the array has no end, so the file was cut off")
+
+    def _value(self) -> Any:
+        while True:
+            try:
+                tree, end = _parse(self._text, self._at)
+            except json.JSONDecodeError as error:
+                # No token spans lines, so only a fault in the last line can be the piece's end.
+                may_go_on = self._text.find("\n", error.pos) < 0 and len(self._text) < _LONGEST_CHARS
+                if not (may_go_on and self._read_on()):
+                    why = error.msg.removesuffix(" at").removesuffix(" starting")
+                    raise LineError(self._line, f"the row that begins here is cut off or no JSON ({why})") from None
+            except (ValueError, RecursionError) as error:
+                raise LineError(self._line, error) from None
+            else:
+                self._move(end)
+                return tree
+
+    def _move(self, to: int) -> None:
+        self._line += self._text.count("\n", self._at, to)
+        self._at = to
+
+    def _read_on(self) -> bool:
+        self._add(piece := self._file.read(max(_PIECE_BYTES, len(self._text) - self._at)))
+        return bool(piece)
+
+    def _add(self, piece: bytes) -> None:
+        self._text, self._at = self._text[self._at :], 0
+        try:
+            self._text += self._decoder.decode(piece, final=not piece)
+        except UnicodeDecodeError as error:
+            line = self._line + self._text.count("\n") + error.object.count(b"\n", 0, error.start)
+            raise LineError(line, f"it is not {error.encoding.upper()}; save the file as UTF-8") from None

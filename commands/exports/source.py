@@ -1,0 +1,121 @@
+"""Reading some prefixes of a cluster at one revision, into a temporary backup.
+
+The copy lets a read begin again at another server, and keeps a slow pipe from outlasting the server's frozen view.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+
+from msgspec import convert
+
+from actors.etcd.store_client import result_of
+from commands.backups.backup_source import Progress, Source
+from commands.common.remote import Remote
+from commands.exports.rows import Row, check_server
+from storage.backup.file_format import BackupPage, BackupWriter, Head
+from storage.kv.messages.commit_protocol import Fetch
+from storage.kv.messages.etcd_protocol import DeadlinesRequest, EtcdError, RangeFrom, RangePage, RangeRequest
+from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import Failed, decode_result, encode
+from storage.kv.state.records import deadline_of
+from transport.client.errors import NotFound
+from transport.version import __version__
+
+if TYPE_CHECKING:
+    from transport.client.one_server import OneServerClient
+
+
+class _Page(NamedTuple):
+    revision: int
+    rows: list[Row]
+    leased: Iterable[str] = ()
+
+
+class PrefixSource(Source):
+    """The keys of some prefixes. is_limited: the key file is not for all keys."""
+
+    def __init__(self, remote: Remote, prefixes: Iterable[str], *, is_limited: bool) -> None:
+        super().__init__(remote)
+        self._pages = _ranged if is_limited else _viewed
+        self._spans: list[Span] = []
+        for span in sorted(prefix_span(key_bytes(prefix)) for prefix in prefixes):
+            if not self._spans or span[0] >= self._spans[-1][1]:
+                self._spans.append(span)
+
+    def _copy(self, client: OneServerClient, file: BinaryIO, progress: Progress) -> BackupWriter:
+        status = self._discover_servers(client)
+        check_server(status)
+        now = _ask(client, DeadlinesRequest())
+        pages = self._pages(client, self._spans) if now.header.revision else iter([_Page(0, [])])
+        first = next(pages)
+        if first.revision < now.header.revision:
+            raise NotFound("the server is behind its cluster: export from another one")
+        doubt = status.get("doubt", "")
+        head = Head(first.revision, status["cluster_id"], now.wall_ms / 1000, __version__, doubt=doubt)
+        writer = BackupWriter(file, head)
+        for _, rows, leased in chain([first], pages):
+            deadlines = {row.key: row.deadline for row in rows if row.deadline}
+            writer.add([row[:2] for row in rows], dict.fromkeys(leased, 1), None, deadlines)
+            progress.show(writer.keys, writer.bytes)
+        writer.end()
+        return writer
+
+
+def _viewed(client: OneServerClient, spans: list[Span]) -> Iterator[_Page]:
+    """Pages of a backup's view, which jump from span to span. They may have other keys too."""
+    view, start = secrets.randbits(63), ""
+    while True:
+        page = convert(client.call("backup", {"view": view, "start": start}), BackupPage)
+        rows = [Row(*pair, deadline_of(head)) for pair, head in zip(page.pairs, page.heads, strict=True)]
+        yield _Page(page.revision, rows, page.ttls_ms)
+        if not page.next:
+            return
+        following = key_bytes(page.next)
+        # Only the store's last page closes the view.
+        wanted = next((first for first, end in spans if following < end), b"\xff" * 8)
+        start = key_text(max(following, wanted))
+
+
+def _ranged(client: OneServerClient, spans: list[Span]) -> Iterator[_Page]:
+    """Pages of ranges, which a limited key may read.
+
+    A server keeps a view while a range of several pages is unfinished. So one is left unfinished until all is read.
+    """
+    for span in spans:
+        pin = RangeRequest(*span, keys_only=True)
+        if (pinned := _ask(client, RangeFrom(pin))).next:
+            break
+    revision = pinned.revision
+    # Unlike a range, a fetch refuses to show a part of an instance that is being deleted.
+    probe = Fetch([], [], [(key_text(start), key_text(end)) for start, end in spans], revision)
+    if isinstance(answer := decode_result(client.read(encode(probe))), Failed):
+        raise NotFound(answer.message)
+    requests = [RangeRequest(*span, revision=revision) for span in spans]
+    firsts = [_ask(client, RangeFrom(request)) for request in requests]  # while the history has the revision
+    for request, first in zip(requests, firsts, strict=True):
+        yield _with_deadlines(client, page := first, revision)
+        while page.next:
+            page = _ask(client, RangeFrom(request, page.next, revision))
+            yield _with_deadlines(client, page, revision)
+    if pinned.next:
+        _ask(client, RangeFrom(pin, pin.range_end, revision))
+
+
+def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> _Page:
+    found = _ask(client, DeadlinesRequest([kv.key for kv in page.kvs], revision))
+    if found.has_overdue:  # a range lacks the delayed items that are about to become ready
+        raise NotFound("many keys are expiring just now: run it again, or raise --timeout")
+    rows = [Row(key_text(kv.key), kv.value, at) for kv, at in zip(page.kvs, found.deadlines, strict=True)]
+    return _Page(revision, rows, [key_text(kv.key) for kv in page.kvs if kv.lease])
+
+
+def _ask(client: OneServerClient, query: RangeFrom | DeadlinesRequest) -> Any:
+    """The answer. After a refusal, such as of a view that was dropped, the copy begins again."""
+    try:
+        return result_of(client.read(encode(query)))
+    except EtcdError as error:
+        raise NotFound(f"the server cannot show one revision ({error.message}): run it again") from None

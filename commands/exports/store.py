@@ -1,0 +1,92 @@
+"""The requests of an import. They go on at another server when one fails."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.etcd.store_client import result_of
+from actors.gateway.admission.permissions import missing_right
+from quorate.errors import Compacted
+from quorate.replicated.calls.links import decoded
+from storage.kv.messages.commit_protocol import RANGES_MAX, Fetched, IndexFetch, Range, Retry, Rows, TimedCommit
+from storage.kv.messages.etcd_protocol import DeadlinesRequest, DeadlinesResponse
+from storage.kv.messages.keys import all_key_bytes
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, encode
+from transport.keys import Grant, Role
+from transport.protocol import ForStore
+from transport.system.clock import boot_time
+
+if TYPE_CHECKING:
+    from quorate.sync_client import SyncClient
+
+POLL_S: Final = 0.05
+
+
+class Store:
+    """Each read is of the present. A commit checks that nothing has changed since a revision before them."""
+
+    def __init__(self, client: SyncClient, grant: Grant | None) -> None:
+        self._client, self._grant = client, grant
+        self.is_limited = grant is not None
+        self._wall_ms, self._told_at = round(time.time() * 1000), boot_time()
+
+    def why_not(self, role: Role, key: str) -> str:
+        """Why the key file does not allow that; "" if it does."""
+        return missing_right(self._grant.role, self._grant.prefixes, role, [key]) if self._grant else ""
+
+    def ask_time(self) -> None:
+        """Go by the cluster's clock, which the store knows as of its last entry. This machine's may be wrong."""
+        self._told_at = boot_time()
+        self.commit(TimedCommit())
+        self._wall_ms = self.deadlines([]).wall_ms
+
+    def now_ms(self) -> int:
+        """The time of day."""
+        return self._wall_ms + round((boot_time() - self._told_at) * 1000)
+
+    def deadlines(self, keys: list[str]) -> DeadlinesResponse:
+        """The deadlines of keys, and the revision."""
+        found: DeadlinesResponse = result_of(self._read(DeadlinesRequest(all_key_bytes(keys))))
+        return found
+
+    def values(self, keys: list[str]) -> list[bytes | None]:
+        """The value of each key."""
+        values: list[bytes | None] = []
+        while len(values) < len(keys):
+            values += [value for value, _ in self._fetch(IndexFetch(keys[len(values) :], [], [])).rows]
+        return values
+
+    def pages(self, ranges: list[Range], limit: int) -> list[Rows]:
+        """The first rows of each range. Raises IndexUnready."""
+        pages: list[Rows] = []
+        while left := ranges[len(pages) : len(pages) + RANGES_MAX]:
+            some = self._fetch(IndexFetch([], [(*one, False, limit) for one in left], [])).pages
+            pages += some[:-1] if len(some) > 1 and some[-1][1] else some  # the answer's size may have cut the last
+        return pages
+
+    def scan(self, folders: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+        """All rows of some prefixes that end in a slash."""
+        ranges = [(folder, folder[:-1] + "0") for folder in folders]
+        while ranges:
+            pages = [*zip(ranges, self.pages(ranges, LIST_LIMIT_MAX), strict=True)]
+            yield from (row for _, (rows, _) in pages for row in rows)
+            ranges = [(rows[-1][0] + "\0", end) for (_, end), (rows, has_more) in pages if has_more]
+
+    def commit(self, commit: TimedCommit) -> Retry | None:
+        """Returns None if it is made."""
+        answer = decoded(self._client.propose(ForStore(encode(commit))), Changed | Retry)
+        return answer if isinstance(answer, Retry) else None
+
+    def _fetch(self, query: IndexFetch) -> Fetched:
+        while True:
+            try:
+                answer: Fetched = decoded(self._read(query), Fetched)
+            except Compacted:  # a large delete is under way in these keys
+                time.sleep(POLL_S)
+            else:
+                return answer
+
+    def _read(self, query: Any) -> bytes:
+        return self._client.read(ForStore(encode(query)))

@@ -1,0 +1,189 @@
+"""Keeps the unique values of an import unique.
+
+Servers refuse no write for an index. So an import does what a command does: it looks each value up, and its commit
+checks that the answer still holds. The stored shapes say which indexes are unique. One that no shape names counts as
+unique unless rows already share a value in it: a skipped row can be added later, and a duplicate does harm at once.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from itertools import chain, starmap
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from commands.exports.checked_file import CheckedFile
+from commands.exports.rows import Place, Row, Shapes, place_of
+from commands.exports.store import POLL_S, Store
+from quorate.replicated.calls.links import IndexUnready
+from quorate.replicated.transactions.index_reads import StoredIndex
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.index_entries import Definition, definition_in, table_of
+from transport.errors import QuorateError
+
+_HOLDERS: Final = 2
+"""So many rows are fetched for a value. That tells one holder from several."""
+_DEFINITIONS: Final = 200
+"""So many always fit into one commit."""
+
+
+class _Unique(Struct, frozen=True):
+    index: StoredIndex
+    label: str
+    is_declared: bool
+
+    def entry(self, value: bytes | None) -> str | None:
+        """A row's entry, unless it has None in it, which any number of rows may share."""
+        entry = self.index.entry(value)
+        return None if entry is None or "a" in entry.split("#") else entry
+
+    @property
+    def why(self) -> str:
+        """The end of the report about a skipped row."""
+        doubt = f"; no stored shape says if that is unique, so add --not-unique {self.label} if it is not"
+        return self.label + ("" if self.is_declared else doubt)
+
+
+class _Value(NamedTuple):
+    unique: _Unique
+    entry: str
+
+
+class Verdict(NamedTuple):
+    """What may become of a batch."""
+
+    blocked: dict[str, tuple[str, str]]
+    """For each row that must not be written: the holder of its value, and `_Unique.why`."""
+    lookups: list[tuple[str, str, int]]
+    present: list[str]
+    """The rows that keep a unique value. The commit validates them and the lookups."""
+
+
+class UniqueValues:
+    """Judges batches. exempt: the labels of indexes and tables that are not checked."""
+
+    def __init__(
+        self, store: Store, file: CheckedFile, shapes: Shapes, exempt: Collection[str], *, is_dry: bool
+    ) -> None:
+        self._store, self._file, self._shapes, self._exempt, self._is_dry = store, file, shapes, exempt, is_dry
+        self._of_table: dict[str, list[_Unique]] = {}
+        """For the tables of the latest batch."""
+        self._copied: set[str] = set()
+
+    def judge(self, rows: list[Row], before: dict[str, bytes | None]) -> Verdict:
+        """Find the rows whose value another row would have after the batch. before: their stored values."""
+        places = {row.key: place for row in rows if (place := place_of(row.key)) and place.is_row}
+        self._learn({place.table: place for place in places.values()})
+        wanted: defaultdict[_Value, list[str]] = defaultdict(list)
+        leaving, present = set[tuple[_Unique, str]](), set[str]()
+        for key, value, _ in rows:
+            for unique in self._of_table[places[key].table] if key in places else ():
+                if (entry := unique.entry(value)) != unique.entry(before[key]):
+                    leaving.add((unique, key))
+                    if entry:
+                        wanted[_Value(unique, entry)].append(key)
+                elif entry:
+                    present.add(key)
+        holders = self._holders([*wanted])
+        blocked = _blocked(wanted, holders, leaving)
+        lookups = [
+            (*value.unique.index.span(value.entry), len(holders[value]))
+            for value, keys in wanted.items()
+            if any(key not in blocked for key in keys)
+        ]
+        return Verdict(blocked, lookups, [*present - blocked.keys()])
+
+    def pretend(self, rows: Iterable[Row]) -> None:
+        """In a dry run, take rows of the latest batch as written."""
+        for row in rows:
+            if (place := place_of(row.key)) and place.is_row:
+                for unique in self._of_table[place.table]:
+                    self._file.enter(unique.index.key, row.key, unique.entry(row.value))
+
+    def _learn(self, tables: dict[str, Place]) -> None:
+        """Find the unique indexes of the tables that the batch before did not have."""
+        new = {table: place for table, place in tables.items() if table not in self._of_table}
+        folders = [place.index_folder for place in new.values()]
+        stored = self._store.scan(one for one in folders if not self._store.why_not("read", one))
+        defined: defaultdict[str, list[Definition]] = defaultdict(list)
+        for key, value, _ in chain(starmap(Row, stored), *map(self._file.rows, folders)):
+            if definition := definition_in(value):
+                defined[table_of(key + "/")].append(definition)
+        found = {table: self._uniques(place, defined[table]) for table, place in new.items()}
+        self._of_table = found | {table: self._of_table[table] for table in tables.keys() - new.keys()}
+
+    def _uniques(self, place: Place, defined: list[Definition]) -> list[_Unique]:
+        declared = self._shapes.indexes(place)
+        definitions = {one.value: one for one in (*defined, *filter(None, map(definition_in, declared)))}
+        found = []
+        for value, definition in definitions.items():
+            label = f"{place.field}.{','.join(str(part.name) for part in definition.parts)}"
+            if label in self._exempt or place.field in self._exempt or not declared.get(value, True):
+                continue
+            unique = _Unique(
+                StoredIndex(place.table, definition, definition.key(place.table)), label, value in declared
+            )
+            sources = self._file.rows(place.table), self._store.scan([place.table])
+            if unique.is_declared or not any(
+                self._file.has_repeats(filter(None, (unique.entry(row[1]) for row in rows))) for rows in sources
+            ):
+                found.append(unique)
+        return found
+
+    def _holders(self, values: list[_Value]) -> dict[_Value, list[str]]:
+        """The rows that have each value now."""
+        if self._is_dry:
+            return {value: self._copied_holders(*value) for value in values}
+        while True:
+            try:
+                pages = self._store.pages([unique.index.span(entry) for unique, entry in values], _HOLDERS)
+                break
+            except IndexUnready as unready:
+                self._provide({unique.index.key: unique for unique, _ in values}, unready)
+        # A page with more to come stands for several holders, also if their size has cut it short.
+        return {
+            value: [value.unique.index.row_key(place) for place, _ in rows] * (1 + has_more)
+            for value, (rows, has_more) in zip(values, pages, strict=True)
+        }
+
+    def _provide(self, needed: dict[str, _Unique], unready: IndexUnready) -> None:
+        state, unique = unready.answer.state, needed[unready.answer.key]
+        if state == "building":
+            time.sleep(POLL_S)
+        elif state == "missing":
+            values = zip(needed.items(), self._store.values([*needed]), strict=True)
+            missing = [(key, one.index.definition.value) for (key, one), value in values if value is None]
+            self._store.commit(TimedCommit(writes=dict(missing[:_DEFINITIONS])))
+        else:
+            raise QuorateError(
+                f"the servers cannot keep the index {unique.label} of {unique.index.table} to check its values: "
+                f"finish the upgrade, drop another index, or add --not-unique {unique.label}"
+            )
+
+    def _copied_holders(self, unique: _Unique, entry: str) -> list[str]:
+        """A dry run must define no index, and has to see its own rows. So it keeps a copy of the index."""
+        index = unique.index
+        if index.key not in self._copied:
+            self._copied.add(index.key)
+            for key, value in self._store.scan([index.table]):
+                self._file.enter(index.key, key, unique.entry(value), replaces=False)
+        return self._file.holders(index.key, entry, _HOLDERS)
+
+
+def _blocked(
+    wanted: dict[_Value, list[str]], holders: dict[_Value, list[str]], leaving: set[tuple[_Unique, str]]
+) -> dict[str, tuple[str, str]]:
+    """A row that is blocked keeps its stored values, and may so block further ones."""
+    blocked: dict[str, tuple[str, str]] = {}
+    while True:
+        count = len(blocked)
+        for value, keys in wanted.items():
+            has = holders[value]
+            staying = [key for key in has if len(has) > 1 or key in blocked or (value.unique, key) not in leaving]
+            rivals = staying[:1] + [key for key in keys if key not in blocked]
+            blocked |= dict.fromkeys(rivals[1:], (rivals[0], value.unique.why))
+        if len(blocked) == count:
+            return blocked

@@ -1,0 +1,285 @@
+"""`export` and `import` on real servers."""
+
+import json
+import time
+from dataclasses import dataclass
+
+import pytest
+
+from commands.backups.backup_source import Progress
+from commands.exports.lines import line_of, rows_in
+from commands.exports.rows import Row
+from quorate import Compacted, Duplicate, Queue, Replicated, SyncClient, Table, command, delete_instance, query
+from storage.backup.chain import moment_text
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.etcd_protocol import CompactionRequest
+from storage.kv.messages.protocol import VALUE_BYTES_MAX, encode
+from tests.cluster.harness import generate
+from tests.support.command import typed
+from tests.support.exports import AWKWARD, jq
+from tests.support.pages import changed, commands
+from tests.support.terminal import Terminal
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SHOP = "replicated/shop/default/"
+
+
+@dataclass
+class User:
+    email: str | None
+    team: str = "red"
+
+
+class Shop(Replicated, name="shop"):
+    users: Table[int, User] = Table(unique=["email"], index=["team"])
+    notes: Table[str, str]
+    mail: Queue[str]
+
+    @command
+    def change(self, how):
+        return how(self)
+
+    @query
+    def emails(self):
+        return {key: user.email for key, user in self.users.by("team").find("red")}
+
+
+def set_emails(shop, emails):
+    shop.change(lambda it: it.users.update({key: User(email) for key, email in emails.items()}))
+
+
+def attempt(server, *words, key=None):
+    key = key or server.key
+    return typed(*map(str, words), "--address", server.address, "--format=json", *([f"--key={key}"] if key else []))
+
+
+def counts(server, *words, key=None):
+    done = attempt(server, *words, key=key)
+    assert done.code == 0, done
+    return {name: count for name, count in done.json.items() if count and type(count) is int}
+
+
+def rows_of(file):
+    with file.open("rb") as lines:
+        return {row.key: row for _, row in rows_in(lines)}
+
+
+def started(cluster, *options, program=None):
+    server = cluster.add(*options)
+    server.program = program or server.program
+    server.start()
+    server.wait_status("it has indexes", lambda status: status["level"] >= 4)
+    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    return server
+
+
+def connected(server):
+    return SyncClient(server.address, key=server.key, timeout_s=DEADLINE_S)
+
+
+def limited(cluster, role, *prefixes):
+    path = cluster.folder / f"{role}{len(''.join(prefixes))}.key"
+    return generate(path, "--client-of", str(cluster.key), "--role", role, *(f"--prefix={one}" for one in prefixes))
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "rows.jsonl"
+
+
+@pytest.fixture
+def server(cluster, request):
+    return started(cluster, program=request.getfixturevalue("previous") if getattr(request, "param", "") else None)
+
+
+@pytest.fixture
+def client(server):
+    with connected(server) as client:
+        yield client
+
+
+@pytest.fixture
+def shop(client):
+    shop = Shop.on(client)
+    set_emails(shop, {1: "ann", 2: "bob", 3: None, 4: None})
+    shop.emails()
+    return shop
+
+
+@pytest.mark.parametrize("server", ["", "previous"], indirect=True)
+def test_an_empty_store_gets_all_back_but_locks(server, client, shop, file):
+    client.kv.put_many({f"odd/\0\ufffdxff{at}/": value for at, value in enumerate(AWKWARD)})
+    client.kv.put("large", b"\xff" * VALUE_BYTES_MAX)
+    before = {key: value for key, (value, _) in server.state().items()}
+    with client.lock("door", ttl_s=600):
+        assert counts(server, "export", file)["leased"] == 1
+    for key in before:
+        client.kv.delete(key)
+    file.write_bytes(jq(file.read_bytes(), "."))
+    assert counts(server, "import", file, "--dry-run") == {"added": len(AWKWARD) + 5}
+    assert server.state() == {}
+    assert counts(server, "import", file) == {"added": len(AWKWARD) + 5}
+    after = server.state()
+    assert {key: value for key, (value, _) in after.items()} == before
+    assert counts(server, "import", file, "--overwrite") == {"unchanged": len(AWKWARD) + 5}
+    assert server.state() == after
+    assert shop.emails() == {1: "ann", 2: "bob", 3: None, 4: None}
+    with pytest.raises(Duplicate):
+        set_emails(shop, {9: "ann"})
+
+
+def test_one_table_is_undone_while_a_call_and_a_watch_run(server, shop, file):
+    shop.change(lambda it: it.notes.update(a="old"))
+    counts(server, "export", file)
+    shop.change(lambda it: (it.users.pop(1), it.notes.pop("a")))
+    set_emails(shop, {2: "robert", 5: "eve"})
+    answers, reports = iter(shop.emails.watch()), []
+    assert 1 not in next(answers)
+
+    def count_users(it):
+        it.notes["count"] = str(len(it.users))
+        reports[:] = reports or [server.cli("import", str(file), "--prefix", SHOP + "users/").out]
+
+    shop.change(count_users)
+    assert reports == ["1 row added, 2 already there, 1 kept with another value (see --overwrite)\n"]
+    assert shop.change(lambda it: dict(it.notes)) == {"count": "5"}
+    assert next(answers) == {1: "ann", 2: "robert", 3: None, 4: None, 5: "eve"}
+    assert counts(server, "import", file, "--overwrite") == {"added": 1, "overwritten": 1, "unchanged": 3}
+    assert shop.emails()[2] == "bob"
+
+
+def test_without_a_shape_an_index_is_unique_unless_rows_share_a_value(server, client, shop, file):
+    counts(server, "export", file, "--prefix", SHOP + "users/")
+    shop.change(lambda it: it.users.clear())
+    set_emails(shop, {9: "ann"})
+    client.kv.delete("replicated/shop/~shape")
+    done = attempt(server, "import", file)
+    assert (done.json["added"], done.json["taken"], "add --not-unique users.email" in done.err) == (3, 1, True)
+    assert counts(server, "import", file, "--not-unique", "users.email") == {"added": 1, "unchanged": 3}
+
+
+def test_deadlines_are_kept_by_the_clusters_clock(server, client, file, monkeypatch):
+    assert counts(server, "export", file) == {}
+    client.propose(encode(TimedCommit(writes={"lasting": b"1"}, expiries={"lasting": 600_000})))
+    now_ms = round(time.time() * 1000)
+    rows = Row("later", b"1", now_ms + 3_600_000), Row("over", b"1", now_ms - 5_000), Row("lasting", b"1")
+    file.write_bytes(b"".join(map(line_of, rows)))
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: now_ms / 1000 + 86_400)
+        assert counts(server, "import", file, "--overwrite") == {"added": 1, "overwritten": 1, "expired": 1}
+    counts(server, "export", file)
+    deadlines = {key: row.deadline for key, row in rows_of(file).items()}
+    assert deadlines == {"lasting": 0, "later": pytest.approx(rows[0].deadline, abs=time.time() * 1000 - now_ms)}
+
+
+def test_a_bad_last_line_stops_all_writes(server):
+    good = b"".join(line_of(Row(f"k{n}", b"1")) for n in range(2_000))
+    for bad in (b'{"key":', line_of(Row("k0", b"2"))):
+        assert "stdin, line 2001" in server.cli("import", "-", stdin=good + bad).error
+    assert server.state() == {}
+
+
+def test_limited_keys_are_obeyed(cluster, file, tmp_path):
+    cluster.key = generate(tmp_path / "cluster.key")
+    server = started(cluster)
+    reader, writer = limited(cluster, "read", SHOP), limited(cluster, "write", SHOP)
+    with connected(server) as client:
+        set_emails(shop := Shop.on(client), {1: "ann", 2: "bob"})
+        client.kv.put("secret", "1")
+        client.kv.put(SHOP + "leased", "1", lease=client.kv.grant(600))
+        assert counts(server, "export", file, key=reader)["rows"] == 2
+        assert "not for 'secret'" in attempt(server, "export", file, "--prefix=secret", key=reader).error
+        counts(server, "export", file)
+        delete_instance(shop)
+        set_emails(shop, {9: "ann"})
+        assert "not for 'secret'" in attempt(server, "import", file, key=writer).error
+        line = "import", file, "--prefix", SHOP
+        assert "may read, not write" in attempt(server, *line, key=reader).error
+        assert "cannot see the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error
+        assert counts(server, *line, "--dry-run", key=reader) == {"added": 1, "taken": 1}
+        assert counts(server, *line, key=writer) == {"added": 1, "taken": 1}
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_an_export_has_one_revision_when_history_ends_and_the_leader_dies(cluster, file, monkeypatch, is_limited):
+    cluster.key = generate(file.with_name("cluster.key"))
+    leader = cluster.form().leader()
+    leader.wait_status("it has deadlines", lambda status: status["level"] >= 4)
+    keys, values = [*(f"a/{n}" for n in range(4_200)), "b/last"], {}
+    key = limited(cluster, "read", "a/", "b/") if is_limited else None
+    with connected(cluster.followers()[0]) as client:
+
+        def rewrite():
+            value = b"%d" % len(values)
+            client.propose(encode(TimedCommit(writes=dict.fromkeys(keys, value), expiries={"b/last": 3_600_000})))
+            values[revision := client.kv.list(limit=1).revision] = value
+            client.propose(encode(CompactionRequest(revision)))
+
+        def after_page(progress, *_):
+            assert not file.exists()
+            if progress._verb == "read":
+                rewrite()
+                rewrite()
+                if leader.is_running:
+                    leader.kill()
+
+        rewrite()
+        monkeypatch.setattr(Progress, "show", after_page)
+        revision = counts(leader, "export", file, "--prefix=a/", "--prefix=b/", key=key)["revision"]
+        with pytest.raises(Compacted):
+            client.kv.get("b/last", revision=revision)
+    assert {key: row.value for key, row in rows_of(file).items()} == dict.fromkeys(keys, values[revision])
+    assert rows_of(file)["b/last"].deadline
+
+
+def test_an_import_outlasts_its_leader(cluster, file, monkeypatch):
+    leader = cluster.form().leader()
+    leader.wait_status("it has deadlines", lambda status: status["level"] >= 4)
+    file.write_bytes(b"".join(line_of(Row(f"k{n}", b"1")) for n in range(2_000)))
+    monkeypatch.setattr(Progress, "show", lambda it, keys, _: (it._verb, keys) == ("imported", 500) and leader.kill())
+    assert counts(leader, "import", file) == {"added": 2_000}
+    assert (len(cluster.same_state()), leader.is_running) == (2_000, False)
+
+
+def shipped(server):
+    wait_until("all is shipped", lambda: (saved := server.ask("backup.ship")) and not saved["why_not"])
+    now = time.time()
+    wait_until("the moment, which is rounded up, is over", lambda: time.time() > now + 0.001)
+    return moment_text(now)
+
+
+def test_encrypted_backups_are_read_at_a_time_without_a_server(cluster, tmp_path):
+    (target := tmp_path / "backups").mkdir()
+    key = "--backup-key", str(generate(tmp_path / "backup.key"))
+    server = started(cluster, "--backup-to", str(target), *key)
+    server.put("seat", "1")
+    before = shipped(server)
+    server.put("seat", "2")
+    shipped(server)
+    server.kill()
+    line = "export", "-", "--from", str(target)
+    assert [json.loads(typed(*line, *key, *at).out)["value"] for at in (["--at", before], [])] == [1, 2]
+    assert "key" in typed(*line).error
+
+
+def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
+    (target := tmp_path / "backups").mkdir()
+    server, terminal = started(cluster, "--backup-to", str(target)), Terminal(tmp_path / "home", cluster)
+    emails = {1: "ann@example.com", 2: "bob", 3: None, 4: None}
+    with connected(server) as client:
+        set_emails(shop := Shop.on(client), emails)
+        ours = {"s3://acme/shop": str(target), "2026-03-01 14:05 UTC": shipped(server)}
+        shop.change(lambda it: it.users.clear())
+        set_emails(shop, {2: "wrong"})
+        shipped(server)
+        terminal.type(*(changed(line, ours) for line in commands("docs/undo.md")))
+        assert shop.emails() == emails
+        assert terminal.type(*commands("docs/sql.md")[:2]).strip() == "red|4"
+        terminal.type(*commands("docs/sql.md")[2:])
+        assert "default,2,bob,red" in (terminal.folder / "users.csv").read_text()
+        search, delete = commands("docs/erasing.md")
+        assert delete.split()[-1] in terminal.type(search)
+        terminal.type(delete)
+        assert "ann@" not in server.cli("export", "-").out

@@ -47,6 +47,7 @@ SCALE = "scale.json"
 CALLS = "calls.json"
 WORK = "work.json"
 BACKUPS = "backups.json"
+EXPORTS = "exports.json"
 BUCKET = "bucket.json"
 HEADLINE_CALLS: Sequence[tuple[str, float]] = (
     ("a query of one row", 2),

@@ -194,6 +194,12 @@ SECTIONS: Final = {
             "a new base is made",
         ),
         Limit(
+            "fields of one table that get a column in an [export for SQL](sql.md)",
+            _count,
+            "commands.exports.database FIELD_COLUMNS_MAX",
+            "the others are JSON in `_rest`",
+        ),
+        Limit(
             "deleted keys that a server remembers from before its history",
             _count,
             "storage.kv.state.tombstones TOMBSTONES_MAX",

@@ -22,6 +22,7 @@ from msgspec import UNSET, UnsetType
 from commands.exports.rows import Row
 from storage.kv.messages.protocol import put_error
 from transport.util.decoding import UNDECODABLE
+from transport.util.text import escaped
 
 _NUMBER: Final = "$number"
 _EXACT_END: Final = 1 << 53
@@ -45,7 +46,7 @@ class LineError(ValueError):
     """A line cannot be imported."""
 
     def __init__(self, number: int, why: object) -> None:
-        super().__init__(f"line {number}: {why}")
+        super().__init__(f"line {number}: {escaped(str(why)):.400}")
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ The keys are described in quorate/replicated/encoding/layout.py and storage/kv/s
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from transport.errors import QuorateError

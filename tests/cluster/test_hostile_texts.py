@@ -93,12 +93,14 @@ ARGUMENTS = {
     "page": ["--for", "0.01"],
     "backup": ["kept"],
     "restore": ["kept"],
+    "export": ["-"],
+    "import": ["rows.jsonl"],
     "debug bundle": ["bundle.tar.gz"],
 }
 ENDLESS = (["kv", "watch"], ["members", "--watch"], ["top", "--address"])
 """What goes on until it is interrupted."""
 
-DIRECT = {"kv watch", "lock", "elect"}
+DIRECT = {"kv watch", "lock", "elect", "export", "import"}
 """What finds its servers by itself, and so needs true addresses."""
 
 
@@ -210,6 +212,7 @@ def test_no_command_obeys_what_others_wrote(
     """At a terminal nothing of it but text is left; in a pipe, and as JSON, no line is its own."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "txn.json").write_text(json.dumps({"then": [{"op": "get", "key": f"k{HOSTILE}"}]}))
+    (tmp_path / "rows.jsonl").write_text(json.dumps({"key": "k", HOSTILE: 1}))
     (tmp_path / "cluster.key").write_text(generate())
     at = server.address if command in DIRECT else address
     line = [*command.split(), "--address", at, "--timeout", "2", *ARGUMENTS.get(command, [])]

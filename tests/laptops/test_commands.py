@@ -34,6 +34,10 @@ def test_the_commands_of_clients_work(system: str, shared: Cluster, tmp_path: Pa
         f"backup {tmp_path}/many --keep 2",
         f"kv delete {system}",
         f"restore {tmp_path}/many --replace",
+        f"export {tmp_path}/rows.sqlite --from {tmp_path}/many",
+        f"export {tmp_path}/rows.jsonl",
+        f"kv delete {system}",
+        f"import {tmp_path}/rows.jsonl",
         f"kv get {system}",
     ]
     alone = ["--help", "version", f"keys generate {tmp_path}/key", f"tokens generate {tmp_path}/tokens --name a"]

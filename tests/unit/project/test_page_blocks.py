@@ -31,6 +31,7 @@ COMMANDS = "recipes/test_page_commands.py::"
 TOOLS = "operating/test_page_commands.py::"
 GUIDE = "recipes/test_guide.py::"
 HOSTED = "recipes/test_hosted.py::"
+EXPORTS = "cluster/test_export.py::test_the_pages_undo_ask_and_erase"
 EXPIRY = "unit/quorate/replicated/test_expiry.py::"
 RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
@@ -107,6 +108,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
         ],
     },
+    "docs/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
+    "docs/erasing.md": {"Erase a person": [EXPORTS]},
+    "docs/sql.md": {"Ask by SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
     "docs/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
     "docs/events.md": {
         "Send and watch events": [EVENTS],

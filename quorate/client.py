@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from contextvars import Context
 from functools import cached_property
 from pathlib import Path
@@ -22,6 +23,9 @@ from transport.client.requests import CallLimits
 from transport.keys import ClusterKey
 
 T = TypeVar("T")
+
+_FINISH_S = 1.0
+"""How long `close` waits for short work in the background."""
 
 
 class Client(TransportClient):
@@ -102,6 +106,9 @@ class Client(TransportClient):
         try:
             if self._stop_consumers:
                 await self._stop_consumers(self)
+            if self._finishing and self._loop is asyncio.get_running_loop():
+                work = asyncio.gather(*map(asyncio.wrap_future, self._finishing.copy()), return_exceptions=True)
+                await asyncio.wait([work], timeout=_FINISH_S)
         finally:
             await self._close()
 
@@ -115,6 +122,7 @@ class Client(TransportClient):
     def _reset(self) -> None:
         super()._reset()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._finishing: set[Future[None]] = set()
         self._copies: dict[str, Any] = {}
         """The local copies of replicated objects, by prefix (replicated/following/local_copy.py)."""
         self._feeds: dict[str, Any] = {}

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Protocol, Self, TypeVar
 from weakref import WeakSet, ref
 
 from quorate.client import Client
+from quorate.key_value import KeyValue
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.settings.destination import Destination
 from quorate.sync_client import AnyClient, SyncClient
@@ -116,6 +119,23 @@ def spawn(client: Client, work: Coroutine[Any, Any, T], context: Context | None 
 def before_close(client: AnyClient, stop_consumers: Callable[[AnyClient], Any]) -> None:
     """Have `close` call this while the client still works.  A Client awaits the result."""
     client._stop_consumers = stop_consumers
+
+
+def finish_before_close(client: Client, work: Future[None]) -> None:
+    """Have `close` wait a moment for work on the client's loop, which a short program would otherwise never finish."""
+    client._finishing.add(work)
+    work.add_done_callback(client._finishing.discard)
+
+
+def plain_store(client: Client) -> KeyValue:
+    """`client.kv` for the library's own keys.  A test that wraps `read` or `propose` sees only its own requests."""
+    machine: Any = SimpleNamespace(read=partial(Client.read, client), propose=partial(Client.propose, client))
+    return KeyValue(machine)
+
+
+def cluster_of(client: Client) -> str:
+    """The id of the cluster that has answered the client; its addresses while it does not know that."""
+    return client._calls.origin.cluster_id or " ".join(map(str, client._seeds))
 
 
 def copies_of(client: Client) -> dict[str, Any]:

@@ -13,7 +13,8 @@ They start in a second or two, and serve until the last test has ended.  There i
 For a state machine of your own, the parameter is its class, or `(3, Class)`; without pytest, `Servers(3, Class)`.
 `check_state_machine` finds mistakes in the class that would make servers differ.
 
-`count_requests` counts the requests that the calls of a replicated class make.
+`count_requests` counts the requests that the calls of a replicated class make.  `check_shape` finds the changes of
+such a class that would harm its stored data.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from quorate.machine_check import check_state_machine as check_state_machine
 from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.calls.costs import RequestCount as RequestCount
 from quorate.replicated.calls.costs import count_requests as count_requests
+from quorate.replicated.shape_file import check_shape as check_shape
 from storage.state_machine import StateMachine
 from transport.system import require_posix
 from transport.system.open_files import raise_open_files

@@ -22,6 +22,8 @@ The files here:
 - indexes.py: `Index`, and the checks of unique ones
 - rows.py: the decoded rows of one run
 - backends.py: sends calls to a cluster, or runs them in memory
+- shape_file.py: `check_shape`, which compares a class with a committed file
+- stored_shapes.py: warns of a class that does not fit the shapes in the store
 - query_watch.py: a query's `watch`
 - shared_watch.py: lets the loops over equal queries share their runs
 """

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from asyncio import CancelledError, get_running_loop, sleep
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Final, TypeVar
 from weakref import ref
 
@@ -22,11 +23,12 @@ from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
 from quorate.replicated.calls.runner import run_in_store, runner_of
 from quorate.replicated.following.change_feed import until_changed
 from quorate.replicated.following.stale import read_stale, read_stale_async
+from quorate.replicated.stored_shapes import Progress, ShapeCheck
 from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient
 from transport.client.blocking import CLOSED
-from transport.client.errors import OutcomeUnknown, TooLarge, Unreachable
+from transport.client.errors import ClientError, OutcomeUnknown, TooLarge, Unreachable
 from transport.protocol import Stale
 
 R = TypeVar("R")
@@ -54,6 +56,9 @@ _BODIES: Final[ContextVar[tuple[ref[LoopBody], ...]]] = ContextVar("quorate_loop
 class _Backend:
     """The client and the prefix of an instance."""
 
+    shape_check: ShapeCheck | None = None
+    """That of the instance's class."""
+
     def __init__(self, client: AnyClient, prefix: str) -> None:
         if not isinstance(client, AnyClient):
             raise TypeError(f"on() takes a Client or a SyncClient, not {type(client).__name__}")
@@ -70,6 +75,12 @@ class _Backend:
         client = async_client(self.client)
         return submit(client, partial(until_changed, client, outcome.transaction, outcome.revision))
 
+    def check_shape(self, written: Collection[str] = ()) -> None:
+        """Compare the class with the stored shapes, once.  A store in memory has had no earlier release."""
+
+    def note_joined(self, other: _Backend) -> None:
+        """Note that a method has called another object, whose class may have no calls of its own."""
+
     def _check_blocking(self, instead: str) -> None:
         if isinstance(self.client, Client):
             raise TypeError(f"a Client cannot block; write {instead}, or use a SyncClient")
@@ -78,33 +89,68 @@ class _Backend:
 class ClusterBackend(_Backend):
     """Runs calls through a client."""
 
+    _progress = Progress()
+    _joined: Mapping[ShapeCheck | None, str] = MappingProxyType({})
+    """The prefix of the latest instance of each class that its methods have called."""
+
+    def check_shape(self, written: Collection[str] = ()) -> None:
+        """Compare the class with the stored shapes, once.  written: the keys that a call has changed."""
+        if self.shape_check and not (self._progress.has_written if written else self._progress.has_read):
+            self._progress = self.shape_check.after_call(self.client, self.prefix, written)
+        for check, prefix in self._joined.items():
+            if check:
+                check.after_call(self.client, prefix, written)
+
+    def note_joined(self, other: _Backend) -> None:
+        """Note that a method has called another object, whose class may have no calls of its own."""
+        self._joined = {**self._joined, other.shape_check: other.prefix}
+
+    def _checked(self, outcome: Outcome[R]) -> Outcome[R]:
+        self.check_shape(outcome.transaction.writes)
+        return _noted(outcome)
+
+    def _check_after(self, error: Exception) -> None:
+        """A method's own error may be the first sign of a changed class.  An outage is no time for more requests."""
+        if not isinstance(error, ClientError):
+            self.check_shape()
+
     def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call and wait for it."""
         self._check_blocking("`await method.aio(...)` or `async for`")
         try:
-            return _noted(runner_of(self.client).run(call, self.prefix, current_guard()))
+            return self._checked(runner_of(self.client).run(call, self.prefix, current_guard()))
         except OutcomeUnknown:
             _tell_loops(is_unknown=True)
+            raise
+        except Exception as error:
+            self._check_after(error)
             raise
 
     async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call without blocking the loop."""
         try:
-            return _noted(await runner_of(self.client).run_async(call, self.prefix, current_guard()))
+            return self._checked(await runner_of(self.client).run_async(call, self.prefix, current_guard()))
         except (OutcomeUnknown, CancelledError) as error:
             _tell_loops(is_unknown=isinstance(error, OutcomeUnknown))
+            raise
+        except Exception as error:
+            self._check_after(error)
             raise
 
     def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """Run a query on the local copy."""
         self._check_blocking("`await method.stale_aio(...)`")
         current_guard()
-        return read_stale(async_client(self.client), self.prefix, query)
+        answer = read_stale(async_client(self.client), self.prefix, query)
+        self.check_shape()
+        return answer
 
     async def stale_async(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """Run a query on the local copy without blocking the loop."""
         current_guard()
-        return await read_stale_async(async_client(self.client), self.prefix, query)
+        answer = await read_stale_async(async_client(self.client), self.prefix, query)
+        self.check_shape()
+        return answer
 
 
 class MemoryBackend(_Backend):

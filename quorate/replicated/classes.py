@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections import defaultdict
+from collections import ChainMap, defaultdict
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.memory import client_in_real_time
 from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.containers import Table
+from quorate.replicated.encoding.dropped_fields import Dropper, check_dropped
 from quorate.replicated.encoding.layout import instance_prefix, path_segment
+from quorate.replicated.encoding.shapes import Shape, describe, substitute
 from quorate.replicated.fields import Field, make_field
 from quorate.replicated.methods import Method
 from quorate.replicated.rows import ABSENT
+from quorate.replicated.stored_shapes import ShapeCheck
 from quorate.sync_client import AnyClient
 
 T = TypeVar("T", bound="Replicated")
@@ -40,19 +45,34 @@ class Replicated:
     Each annotation is a field.  A method runs in its caller as a transaction, and may run more than once.
 
     name: where the state is stored.  Keep it when you rename the class.  A base of other classes needs none.
+    stored_as: the stored name of each field that was renamed, as in `{"wallets": "accounts"}`.  No row moves.
+    dropped: the fields that have ended, as in `["users.phone", "old_table"]`.  A record's field leaves each row that
+        is written.  Subclasses inherit this and `stored_as`.
     """
 
     _quorate_name: ClassVar[str | None] = None
     _quorate_is_ready: ClassVar[bool] = True
+    _quorate_stored_as: ClassVar[dict[str, str]]
+    _quorate_dropped: ClassVar[list[str]]
+    _quorate_check: ClassVar[ShapeCheck]
     _quorate_rows = None
 
-    def __init_subclass__(cls, *, name: str | None = None, **options: Any) -> None:
+    def __init_subclass__(
+        cls,
+        *,
+        name: str | None = None,
+        stored_as: Mapping[str, str] | None = None,
+        dropped: Iterable[str] = (),
+        **options: Any,
+    ) -> None:
         super().__init_subclass__(**options)
         if name is not None:
             path_segment(name, "a class")
         if "__init__" in vars(cls):
             raise TypeError(f"{cls.__name__} cannot have an __init__; declare fields with defaults, as in `n: int = 0`")
         cls._quorate_name = name
+        cls._quorate_stored_as = _checked_names(cls, {} if stored_as is None else stored_as)
+        cls._quorate_dropped = _checked_paths(cls, dropped)
         cls._quorate_is_ready = False
         # An annotation may name a class further down in the file.  Then the first use tries again.
         with suppress(NameError):
@@ -110,12 +130,24 @@ def _prefix(cls: type[Replicated], instance: str) -> str:
     return instance_prefix(cls._quorate_name, instance)
 
 
-def _handle(cls: type[T], backend: Backend) -> T:
+def shape_of(cls: type[Replicated]) -> Shape:
+    """What the stored data of a class looks like."""
+    _prefix(cls, "default")
+    _complete(cls)
+    return cls._quorate_check.shape()
+
+
+def _complete(cls: type[Replicated]) -> None:
     if not cls._quorate_is_ready:
         try:
             _add_fields(cls, {})
         except NameError as error:
             raise TypeError(f"{cls.__name__} needs the types of its fields at run time: {error}") from None
+
+
+def _handle(cls: type[T], backend: Backend) -> T:
+    _complete(cls)
+    backend.shape_check = cls._quorate_check
     handle = object.__new__(cls)
     vars(handle).update(_quorate_backend=backend, _quorate_attributes=defaultdict(dict))
     return handle
@@ -126,7 +158,9 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
     annotations, arguments = {}, _type_arguments(cls, local_names)
     for base in reversed(cls.__mro__):
         for name, annotation in _own_annotations(base, local_names if base is cls else {}).items():
-            annotations[name] = _substitute(annotation, arguments[base]) if base in arguments else annotation
+            annotations[name] = substitute(annotation, arguments[base]) if base in arguments else annotation
+    fields: dict[str, Field] = {}
+    stored_as = dict(ChainMap(*(vars(base).get("_quorate_stored_as", {}) for base in cls.__mro__)))
     for name, annotation in annotations.items():
         if (get_origin(annotation) or annotation) in (ClassVar, Final):
             continue
@@ -135,9 +169,9 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
         default = getattr(cls, name, ABSENT)
         if isinstance(default, Method):
             raise TypeError(f"{cls.__name__}.{name} is both a field and a method; rename one")
-        setattr(
-            cls, name, make_field(cls, name, annotation, default.default if isinstance(default, Field) else default)
-        )
+        default = default.default if isinstance(default, Field) else default
+        fields[name] = make_field(cls, name, stored_as.get(name, name), annotation, default)
+        setattr(cls, name, fields[name])
     for name, value in vars(cls).items():
         if (
             isinstance(value, list | dict | set | Table)
@@ -146,7 +180,50 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
             and not name.isupper()
         ):
             raise TypeError(f"{cls.__name__}.{name} would not be replicated; annotate it with its type, or as ClassVar")
+    _add_shape(cls, fields, stored_as)
     cls._quorate_is_ready = True
+
+
+def _checked_names(cls: type, stored_as: object) -> dict[str, str]:
+    if isinstance(stored_as, Mapping) and all(
+        isinstance(name, str) and name.isidentifier() for pair in stored_as.items() for name in pair
+    ):
+        return dict(stored_as)
+    raise TypeError(
+        f'stored_as of {cls.__name__} takes fields of the class itself, as in {{"new_name": "old_name"}}, '
+        f"not {stored_as!r:.80}"
+    )
+
+
+def _checked_paths(cls: type, dropped: object) -> list[str]:
+    if isinstance(dropped, Iterable) and not isinstance(dropped, str | Mapping):
+        paths = list(dropped)
+        if all(isinstance(one, str) and all(steps := one.split(".")) and steps[0].isidentifier() for one in paths):
+            return paths
+    raise TypeError(f'dropped of {cls.__name__} takes a list, as in ["users.phone", "old_table"], not {dropped!r:.80}')
+
+
+def _add_shape(cls: type[Replicated], fields: dict[str, Field], stored_as: dict[str, str]) -> None:
+    """Check the stored names, and tell the fields what is dropped.  Without that, the shape is made when needed."""
+    label, stored = cls.__name__, dict[str, Field]()
+    if strays := cls._quorate_stored_as.keys() - fields:
+        raise TypeError(f'{label} has no field {min(strays)!r}; write stored_as={{"new_name": "old_name"}}')
+    for field in fields.values():
+        if stored.setdefault(field.stored_name, field) is not field:
+            raise TypeError(f"two fields of {label} are stored as {field.stored_name!r}; remove or rename one")
+    paths = (path.partition(".") for base in cls.__mro__ for path in vars(base).get("_quorate_dropped", ()))
+    dropped = [stored_as.get(first, first) + dot + rest if dot else first for first, dot, rest in paths]
+    shape = cache(
+        partial(describe, cls._quorate_name or "", {name: one.form() for name, one in stored.items()}, dropped)
+    )
+    # A base without a name may leave its types to its subclasses.
+    if dropped and cls._quorate_name is not None:
+        check_dropped(shape(), label)
+        for name, field in stored.items():
+            if shape().dropped_in(name):
+                field.drop_with(Dropper(shape(), name))
+    indexes = {name: field.layouts() for name, field in stored.items()}
+    cls._quorate_check = ShapeCheck(label, cls._quorate_name, indexes, shape)
 
 
 def _type_arguments(cls: type, local_names: dict[str, Any]) -> dict[type, dict[Any, Any]]:
@@ -160,16 +237,9 @@ def _type_arguments(cls: type, local_names: dict[str, Any]) -> dict[type, dict[A
                 # A name that only a type checker knows leaves the variables open.
                 with suppress(NameError):
                     alias = get_type_hints(alone, localns=local_names, include_extras=True)["base"]
-                    given = [_substitute(one, found.get(child, {})) for one in get_args(alias)]
+                    given = [substitute(one, found.get(child, {})) for one in get_args(alias)]
                     found.setdefault(base, dict(zip(variables, given, strict=False)))
     return found
-
-
-def _substitute(annotation: Any, arguments: dict[Any, Any]) -> Any:
-    if isinstance(annotation, TypeVar):
-        return arguments.get(annotation, annotation)
-    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
-    return annotation[tuple(arguments.get(one, one) for one in variables)] if variables else annotation
 
 
 def _own_annotations(cls: type, local_names: dict[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, get_args, get_origin
 
 from quorate.replicated.containers import Container, Counter, Table, declared_indexes, is_view_of, open_view
@@ -15,13 +16,29 @@ from storage.kv.state.indexes import INDEXES_MAX
 
 
 class Field:
-    """A field of a replicated class.  `default` is ABSENT if the class gives none."""
+    """A field of a replicated class.  `name` is the stored one.  `default` is ABSENT if the class gives none."""
+
+    _codec: ValueCodec
 
     def __init__(self, name: str, label: str, annotation: Any, default: Any) -> None:
         self.annotation = annotation
         self.default = default
-        self._name = name
+        self.stored_name = name
         self._label = label
+
+    def form(self) -> tuple[str, tuple[Any, ...]]:
+        """Its kind and its types, for the shape of its class."""
+        if not _is_container(self.annotation):
+            return "value", (self.annotation,)
+        return (get_origin(self.annotation) or self.annotation).__name__, get_args(self.annotation) or (int,)
+
+    def layouts(self) -> Iterable[IndexLayout]:
+        """Its indexes."""
+        return self._codec.indexes
+
+    def drop_with(self, dropper: Callable[[bytes], bytes]) -> None:
+        """Have a function take the dropped fields out of its rows."""
+        self._codec.dropper = dropper
 
     def _rows_of(self, state: Any) -> Rows:
         rows: Rows | None = state._quorate_rows
@@ -44,11 +61,11 @@ class ValueField(Field):
         if state is None:
             return self
         rows = self._rows_of(state)
-        return rows.get(state._quorate_backend.prefix + self._name, self._codec, self._encoded_default)
+        return rows.get(state._quorate_backend.prefix + self.stored_name, self._codec, self._encoded_default)
 
     def __set__(self, state: Any, value: Any) -> None:
         rows = self._rows_of(state)
-        rows.put(state._quorate_backend.prefix + self._name, self._codec, value)
+        rows.put(state._quorate_backend.prefix + self.stored_name, self._codec, value)
 
 
 class ContainerField(Field):
@@ -103,12 +120,12 @@ class IndexedField(ContainerField):
         return open_indexed(state._quorate_rows, prefix, self._codec, self._keys, self._layouts)
 
 
-def make_field(owner: type, name: str, annotation: Any, default: Any) -> Field:
+def make_field(owner: type, name: str, stored_name: str, annotation: Any, default: Any) -> Field:
     """The descriptor for an annotation.  Raises TypeError if such a field cannot be stored."""
     if (get_origin(annotation) or annotation) is Table and (indexes := _indexes_of(owner, name)):
-        return IndexedField(name, f"{owner.__name__}.{name}", annotation, default, indexes)
+        return IndexedField(stored_name, f"{owner.__name__}.{name}", annotation, default, indexes)
     kind = ContainerField if _is_container(annotation) else ValueField
-    return kind(name, f"{owner.__name__}.{name}", annotation, default)
+    return kind(stored_name, f"{owner.__name__}.{name}", annotation, default)
 
 
 def _indexes_of(owner: type, name: str) -> Declared:

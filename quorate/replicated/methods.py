@@ -130,6 +130,7 @@ def _join(running: Any, handle: Any, label: str) -> Any:
         for cls in known:
             _check_same_types(cls, kind)
         known.add(kind)
+        own.note_joined(other)
         if other.prefix != own.prefix:
             run = rows.reader()
             run.other_scopes = run.other_scopes or set()
@@ -142,9 +143,12 @@ def _join(running: Any, handle: Any, label: str) -> Any:
 @lru_cache(maxsize=1024)
 def _check_same_types(one: type, other: type) -> None:
     """A run decodes a row once, so two classes that reach it must agree on its type."""
-    for name in dir(one):
-        mine, theirs = getattr(one, name, None), getattr(other, name, None)
-        if isinstance(mine, Field) and isinstance(theirs, Field) and mine.annotation != theirs.annotation:
+    mine, theirs = (
+        {field.stored_name: field for name in dir(cls) if isinstance(field := getattr(cls, name, None), Field)}
+        for cls in (one, other)
+    )
+    for name, field in mine.items():
+        if name in theirs and field.annotation != theirs[name].annotation:
             raise TypeError(
                 f"{one.__name__} and {other.__name__} give the field {name!r} of one instance different types; "
                 "use one of them in a call"

@@ -98,13 +98,13 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             item = None
             with suppress(TypeError):
                 item = self._codec.decode(raw, key)
-            rows.note_decoded(item, raw)
+            rows.note_decoded(item, self._codec.without_dropped(raw))
             yield FailedItem(item_id, item, failure.error, failure.attempts)
             rows.reader()
 
     def resend(self, item_id: str) -> None:
         """Move a failed item to the end of the queue, with all its attempts ahead.  Raises KeyError for no such id."""
-        self._rows.writer(self._codec.label).append(self._key, self._take_failed(item_id))
+        self._rows.writer(self._codec.label).append(self._key, self._codec.without_dropped(self._take_failed(item_id)))
 
     def drop(self, item_id: str) -> None:
         """Delete a failed item.  Raises KeyError for no such id."""

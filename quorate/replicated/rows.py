@@ -272,7 +272,7 @@ class Rows:
         else:
             for key, row in self._rows.items():
                 if row.value is not ABSENT and (raw := row.codec.encode(row.value)) != row.saved:
-                    self._transaction.put(key, raw)
+                    self._transaction.put(key, row.codec.without_dropped(raw))
         return not self.indexes or self._check_indexes()
 
     def query_error(self, label: str) -> TypeError:
@@ -295,7 +295,7 @@ class Rows:
             known = to_json(value)
             row = self._rows[key] = _Row(codec, value, known)
             if self.is_command:
-                row.objects, row.before = self._unknown.read(value, raw, known)
+                row.objects, row.before = self._unknown.read(value, codec.without_dropped(raw), known)
                 if known != raw and to_json(codec.decode(raw, key)) != known:
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.
                     row.saved = None
@@ -327,7 +327,7 @@ class Rows:
                     old = row.codec.decode(raw, key)
                 except TypeError:
                     continue  # An assignment is the way to repair an unreadable row.
-                row.before = self._unknown.replaced(old, raw, to_json(old))
+                row.before = self._unknown.replaced(old, row.codec.without_dropped(raw), to_json(old))
         self._unread.clear()
 
     def _save_with_unknown_fields(self) -> None:
@@ -343,4 +343,4 @@ class Rows:
             else:
                 drafts.append(Draft(key, row.codec, row.value, raw, row.before, row.displaced or [], row.was_deleted))
         for key, raw in self._unknown.merge(drafts, unchanged):
-            self._transaction.put(key, raw)
+            self._transaction.put(key, self._rows[key].codec.without_dropped(raw))

@@ -5,5 +5,8 @@
 - index_layout.py: turns an index's attributes into its definition
 - stored_forms.py: finds out what a Pydantic serializer makes of an indexed field
 - unknown_fields.py: keeps the fields of newer code
+- shapes.py: describes what a class stores
+- shape_changes.py: says what a change of that does to the data
+- dropped_fields.py: takes dropped fields out of a row
 - alignment.py: matches the items of a changed collection with the stored ones
 """

@@ -9,7 +9,8 @@ import copy
 import dataclasses
 import inspect
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -88,6 +89,8 @@ class ValueCodec:
         self.label = label
         self.indexes: Iterable[IndexLayout] = ()
         """The indexes of the field, if it is a table."""
+        self.dropper: Callable[[bytes], bytes] | None = None
+        """Takes the dropped fields out of a row, if the class has any here."""
         self._whole: _Place = (None, None, annotation)
         try:
             self._decode = msgspec.json.Decoder(annotation, dec_hook=_load_model).decode
@@ -99,8 +102,12 @@ class ValueCodec:
         try:
             return self._decode(raw)
         except (msgspec.DecodeError, ValueError) as error:
+            if self.dropper:  # The record may forbid unknown fields.
+                with suppress(msgspec.DecodeError, ValueError):
+                    return self._decode(self.dropper(raw))
             raise TypeError(
                 f"{self.label} cannot read {key!r}: {_one_line(error)}; "
+                "if a newer release has written it, read it with that one; otherwise "
                 "give a new field a default and a field with a new type a new name, or replace or delete a wrong row"
             ) from None
 
@@ -112,6 +119,10 @@ class ValueCodec:
         except _FAILURES as error:
             raise self._refusal(error) from None
         return raw
+
+    def without_dropped(self, raw: bytes) -> bytes:
+        """A row's JSON without the fields that the class has dropped."""
+        return self.dropper(raw) if self.dropper else raw
 
     def check_reads_back(self, value: Any, raw: bytes) -> None:
         """Raises TypeError unless these bytes decode to this value."""

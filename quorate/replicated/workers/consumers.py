@@ -495,8 +495,11 @@ class _Consumer:
 
     def _decode(self, job: Job) -> str:
         """Returns the text of the error, if there is one."""
+        queue = self._settings.queue
+        queue.backend.check_shape()
         try:
-            job.item = self._settings.queue.codec.decode(job.value, self._queue + job.item_name.place)
+            job.item = queue.codec.decode(job.value, self._queue + job.item_name.place)
+            job.kept = queue.codec.without_dropped(job.value)
         except Exception as error:
             return text_of(error)
         return ""

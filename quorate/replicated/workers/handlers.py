@@ -80,6 +80,8 @@ class Job(ClaimFence):
     def __init__(self, client: Client, prefix: str, claim: str, value: bytes) -> None:
         super().__init__(client, prefix + claim)
         self.claim, self.value = claim, value
+        self.kept = value
+        """The value without the fields that its class has dropped."""
         self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
         self.item: Any = None
         """The value, once it is decoded."""
@@ -98,7 +100,7 @@ class Job(ClaimFence):
 
     def unload(self) -> None:
         """Free the item, which may be large."""
-        self.item, self.value, self.task = None, b"", None
+        self.item, self.value, self.kept, self.task = None, b"", b"", None
 
     def whereabouts(self) -> str:
         """For the log: the calls that its handler is in, innermost first. Empty if unknown, as for a greenlet."""
@@ -198,7 +200,7 @@ class Handler:
             transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
         def call_for(job: Job) -> Invocation[Any]:
-            invocation = call_of(command, (*self._args, job.item), self._kwargs, job.value)
+            invocation = call_of(command, (*self._args, job.item), self._kwargs, job.kept)
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
 

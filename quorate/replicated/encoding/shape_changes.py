@@ -1,0 +1,213 @@
+"""Compares two shapes of a class, and says what each change does to the data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import StrEnum
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.replicated.encoding.shapes import ANY, Record, Shape, Type
+
+_TEXTS: Final = ("UUID", "date", "datetime", "time", "timedelta", "Decimal", "EmailStr")
+_ALSO_READS: Final = {
+    "float": ("int",),
+    "Decimal": ("int", "float"),
+    "str": _TEXTS,
+    "datetime": ("AwareDatetime", "NaiveDatetime"),
+    "list": ("set", "tuple"),
+    "set": ("list", "tuple"),
+}
+_MIGRATE: Final = "add a field with a new name, and migrate"
+_TWO_RELEASES: Final = "ship a release that only reads such values before one that writes them"
+
+
+class Harm(StrEnum):
+    """What a change does."""
+
+    HIDES = "hides data"
+    UNREADABLE = "cannot read old rows"
+    ROLLBACK = "breaks a rollback"
+
+
+class Finding(NamedTuple):
+    """One harm of one change.  is_removal: `dropped=` ends it."""
+
+    path: str
+    harm: Harm
+    change: str
+    advice: str
+    is_removal: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.path} {self.harm}: {self.change}; {self.advice}"
+
+    @property
+    def id(self) -> str:
+        """What accepts this finding, and no later change of the same field."""
+        return f"{self.path}:{sha256((self.harm + self.change).encode()).hexdigest()[:6]}"
+
+
+def compare(old: Shape, new: Shape) -> list[Finding]:
+    """The harms of going from one shape to another."""
+    found = []
+    if old.name != new.name:
+        found.append(Finding("name", Harm.HIDES, f"{old.name!r} became {new.name!r}", f'keep name="{old.name}"'))
+    for name in sorted(old.fields):
+        if name in new.fields:
+            found += _field_changes(old, new, name)
+        elif name not in new.dropped:
+            heirs = [one for one in new.fields.keys() - old.fields if str(new.fields[one]) == str(old.fields[name])]
+            heir = heirs[0] if len(heirs) == 1 else "NEW_NAME"
+            advice = f'rename it with stored_as={{"{heir}": "{name}"}}, or end it with dropped=["{name}"]'
+            found.append(Finding(name, Harm.HIDES, "the field is gone", advice, is_removal=True))
+    for name in sorted(new.fields.keys() & old.dropped):
+        found.append(Finding(name, Harm.UNREADABLE, "a dropped field may have left rows here", "choose another name"))
+    return [*dict.fromkeys(found)]
+
+
+def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[Finding]:
+    before, after = old.fields[name], new.fields[name]
+    # A counter is stored as a plain int is.
+    if before.kind != after.kind and {before.kind, after.kind} != {"value", "Counter"}:
+        yield Finding(name, Harm.HIDES, f"{before} became {after}", _MIGRATE)
+    elif before.kind == "Table" and _key_form(before.of[0]) != _key_form(after.of[0]):
+        yield Finding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", _MIGRATE)
+    else:
+        for reading in (_Reading(old, new, name, Harm.UNREADABLE), _Reading(new, old, name, Harm.ROLLBACK)):
+            yield from reading.findings()
+
+
+def _key_form(key: Type) -> object:
+    """A value that is equal for the types of keys that are spelled alike."""
+    if key.kind == "tuple":
+        return [*map(_key_form, key.of)]
+    kind = _plain_kind(key.options()[0])
+    return "str" if kind in ("UUID", "date") else kind
+
+
+def _plain_kind(one: Type) -> str:
+    return type(msgspec.json.decode(one.name)).__name__ if one.kind == "member" else one.kind
+
+
+class _Reading:
+    """What goes wrong when code of one shape reads what code of another has written to a field of the class."""
+
+    def __init__(self, writer: Shape, reader: Shape, field: str, harm: Harm) -> None:
+        self._writer, self._reader, self._field, self._harm = writer, reader, field, harm
+        self._is_upgrade = harm is Harm.UNREADABLE
+        self._dropped = reader.dropped_in(field)
+        self._seen: set[tuple[str, str]] = set()
+
+    def findings(self) -> Iterator[Finding]:
+        field = self._field
+        for written, read in zip(self._writer.fields[field].of, self._reader.fields[field].of, strict=False):
+            yield from self._values(written, read, field)
+
+    def _values(self, written: Type, read: Type, path: str) -> Iterator[Finding]:
+        if ANY in read.options():
+            return
+        for option in written.options():
+            if readers := [one for one in read.options() if self._can_read(option, one)]:
+                likeness = [self._likeness(option, one) for one in readers]
+                yield from self._parts(option, readers[likeness.index(max(likeness))], path)
+            else:
+                yield self._misfit(option, written, read, path)
+
+    def _misfit(self, option: Type, written: Type, read: Type, path: str) -> Finding:
+        if option.kind in ("member", "record") and any(one.kind == option.kind for one in read.options()):
+            what = f"the member {option}"
+            if option.kind == "record":
+                record = self._writer.records[option.name]
+                form = "record" if record.positions is None else "array"
+                what = f"the {form} of {', '.join(sorted(record.tags().values() or record.fields))}"
+            if self._is_upgrade:
+                return Finding(path, self._harm, f"{what} is gone", "keep it until no row has it")
+            return Finding(path, self._harm, f"{what} is new", _TWO_RELEASES)
+        if self._is_upgrade:
+            return Finding(path, self._harm, f"{written} became {read}", _MIGRATE)
+        is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
+        return Finding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else _MIGRATE)
+
+    def _can_read(self, written: Type, read: Type) -> bool:
+        """Whether two types fit, whatever their parts are."""
+        if written.kind == "record":
+            record = self._writer.records[written.name]
+            if read.kind != "record":
+                return read.kind == ("dict" if record.positions is None else "list")
+            other = self._reader.records[read.name]
+            has_its_tags = all(other.tags().get(name, tag) == tag for name, tag in record.tags().items())
+            return has_its_tags and (record.positions is None) == (other.positions is None)
+        if read.kind in ("member", "tuple"):
+            return (written.kind, written.name, len(written.of)) == (read.kind, read.name, len(read.of))
+        return _is_kind_read(written, (read,)) and all(
+            _is_within(name, written.limits.get(name), limit) for name, limit in read.limits.items()
+        )
+
+    def _likeness(self, written: Type, read: Type) -> tuple[int, ...]:
+        """Ranks the members of a union that could read a type."""
+        if not written.kind == read.kind == "record":
+            return 0, str(written) == str(read), written == read
+        mine, theirs = self._writer.records[written.name].fields, self._reader.records[read.name].fields
+        same = sum(str(one) == str(theirs.get(name)) for name, one in mine.items())
+        return 1, len(mine.keys() & theirs), same, -len(theirs), written == read
+
+    def _parts(self, written: Type, read: Type, path: str) -> Iterator[Finding]:
+        if read.kind == "record":
+            if (written.name, read.name) not in self._seen:
+                self._seen.add((written.name, read.name))
+                yield from self._records(self._writer.records[written.name], read.name, path)
+        elif written.kind == "record":
+            for name, one in sorted(self._writer.records[written.name].fields.items()):
+                yield from self._values(one, read.of[-1], f"{path}.{name}")
+        else:
+            if self._is_upgrade and read.kind == "set" != written.kind:
+                yield Finding(path, Harm.HIDES, f"{written} became a set, which has no order or repeats", _MIGRATE)
+            for at, one in enumerate(written.of):
+                yield from self._values(one, read.of[min(at, len(read.of) - 1)], path)
+
+    def _records(self, written: Record, reader: str, path: str) -> Iterator[Finding]:
+        read = self._reader.records[reader]
+        for at, name in enumerate(written.positions or ()):
+            if self._is_upgrade and (place := read.place_of(name)) not in (name, str(at)):
+                change = f"{name} has moved to position {place}"
+                yield Finding(f"{path}.{at}", Harm.HIDES, change, "keep the order of a record that is an array")
+        for name, one in sorted(written.fields.items()):
+            if name in read.fields:
+                yield from self._values(one, read.fields[name], f"{path}.{name}")
+            else:
+                yield from self._unknown(read, f"{path}.{name}", is_dropped=(reader, name) in self._dropped)
+        for name in read.required:
+            if self._is_upgrade and name not in written.required:
+                yield Finding(f"{path}.{name}", self._harm, "they may lack this required field", "give it a default")
+            elif name not in written.fields:
+                advice = "ship a release that gives it a default before one that removes it"
+                yield Finding(f"{path}.{name}", self._harm, "old code requires this field", advice)
+
+    def _unknown(self, read: Record, path: str, *, is_dropped: bool) -> Iterator[Finding]:
+        if self._is_upgrade:
+            if not is_dropped:
+                harm = self._harm if read.forbids_unknown else Harm.HIDES
+                advice = f'keep its name, or end it with dropped=["{path}"]'
+                yield Finding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
+        elif is_dropped:
+            yield Finding(path, self._harm, "old code drops this field", "choose another name")
+        elif read.forbids_unknown:
+            yield Finding(path, self._harm, "old code forbids unknown fields here", "put the value in a new table")
+
+
+def _is_kind_read(written: Type, readers: tuple[Type, ...]) -> bool:
+    kind = _plain_kind(written)
+    return any(one.kind in ("any", kind, written.kind) or kind in _ALSO_READS.get(one.kind, ()) for one in readers)
+
+
+def _is_within(name: str, written: str | None, read: str) -> bool:
+    """Whether a writer's constraint is at least as strict as a reader's."""
+    if written is None or name in ("multiple_of", "pattern", "tz"):
+        return written == read
+    try:
+        return float(written) >= float(read) if name in ("ge", "gt", "min_length") else float(written) <= float(read)
+    except ValueError:
+        return written == read

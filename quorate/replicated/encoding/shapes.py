@@ -1,0 +1,271 @@
+"""The shape of a class: what its stored data looks like.  Its JSON is a stored format, in files and in the store.
+
+A shape has nothing that is not stored, such as the names of Python's classes, the order of named fields, or the values
+of defaults.  msgspec's own description does not serve: it ends at a Pydantic model, and refuses that one's unions.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+
+import attrs
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from quorate.replicated.encoding.values import field_names, real_class, to_json
+
+_LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
+"""The constraints on a value.  msgspec and Pydantic have the same names for them."""
+_QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
+_KINDS: Final[dict[Any, str]] = {NoneType: "None", Any: "any", object: "any", msgspec.Raw: "any", bytearray: "bytes"}
+_PARTS: Final = {"Table": 2, "Queue": 1, "Counter": 1, "value": 1, "dict": 2, "list": 1, "set": 1}
+
+
+class Type(Struct, frozen=True, omit_defaults=True):
+    """A field of the class, or a value in it."""
+
+    kind: str
+    """A key of _PARTS, "tuple", "union", "member", "record", "any", or the name of a class such as "int"."""
+    of: tuple[Type, ...] = ()
+    name: str = ""
+    """A record's key in `Shape.records`, or the JSON of a member of an enum or a Literal."""
+    limits: dict[str, str] = {}
+
+    def __post_init__(self) -> None:
+        if len(self.of) != _PARTS.get(self.kind, len(self.of)):
+            raise ValueError(f"a {self.kind} lacks its types")
+
+    def __str__(self) -> str:
+        if self.kind in ("union", "value"):
+            return " | ".join(map(str, self.of))
+        if self.kind == "member":
+            return self.name
+        details = [*map(str, self.of), *(f"{name}={limit}" for name, limit in sorted(self.limits.items()))]
+        return f"{self.kind}[{', '.join(details)}]" if details else self.kind
+
+    def options(self) -> tuple[Type, ...]:
+        """The members of a union, or else the type itself."""
+        return self.of if self.kind == "union" else (self,)
+
+    def record_names(self) -> Iterator[str]:
+        """The outermost records in it."""
+        if self.kind == "record":
+            yield self.name
+        for part in self.of:
+            yield from part.record_names()
+
+
+ANY: Final = Type("any")
+
+
+class Record(Struct, frozen=True, omit_defaults=True):
+    """The fields of a record, by their stored names.  One that is stored as an array has "0", "1" and so on."""
+
+    fields: dict[str, Type]
+    required: tuple[str, ...] = ()
+    positions: tuple[str, ...] | None = None
+    """The names in Python of an array's fields.  Only they show that two fields have changed places."""
+    forbids_unknown: bool = False
+
+    def tags(self) -> dict[str, str]:
+        """The fields that have only one value, which tells the records of a union apart."""
+        return {name: one.name for name, one in self.fields.items() if one.kind == "member"}
+
+    def place_of(self, name: str) -> str:
+        """The key in `fields` for a step of a path."""
+        return str(self.positions.index(name)) if self.positions and name in self.positions else name
+
+
+class Shape(Struct, frozen=True, omit_defaults=True):
+    """A class's fields by their stored names.  A record is named after the first path to it, so it can hold itself."""
+
+    name: str
+    fields: dict[str, Type]
+    records: dict[str, Record] = {}
+    dropped: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for holder in (self.fields, *(record.fields for record in self.records.values())):
+            if missing := {name for one in holder.values() for name in one.record_names()} - self.records.keys():
+                raise ValueError(f"the record {min(missing)!r} is missing")
+
+    def holders(self, path: str) -> list[str]:
+        """The records that the last name of a path such as "users.address.zip" belongs to."""
+        first, *steps = path.split(".")
+        found = [*self.fields.get(first, ANY).record_names()] if steps else []
+        for step in steps[:-1]:
+            records = [self.records[name] for name in found]
+            found = [name for one in records for name in one.fields.get(one.place_of(step), ANY).record_names()]
+        return found
+
+    def dropped_in(self, field: str) -> set[tuple[str, str]]:
+        """What is dropped within a field of the class, as pairs of a record and a name."""
+        paths = [path for path in self.dropped if path.startswith(field + ".")]
+        return {(record, path.rpartition(".")[2]) for path in paths for record in self.holders(path)}
+
+
+def describe(name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str]) -> Shape:
+    """The shape of fields, each given as its kind and its annotations.  Raises NameError for an undefined type."""
+    describer = _Describer()
+    types = {
+        field: Type(kind, tuple(describer.type_of(one, field) for one in annotations))
+        for field, (kind, annotations) in sorted(fields.items())
+    }
+    return Shape(name, types, describer.records, tuple(sorted(set(dropped))))
+
+
+def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
+    """An annotation with types in place of its type variables."""
+    if isinstance(annotation, TypeVar):
+        return arguments.get(annotation, annotation)
+    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
+    return annotation[tuple(arguments.get(one, one) for one in variables)] if variables else annotation
+
+
+class _Describer:
+    """Turns annotations into types, and collects their records."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, Record] = {}
+        self._names: list[tuple[Any, str]] = []
+        """The name of each record's annotation, which need not be hashable."""
+        self._open_aliases: list[Any] = []
+
+    def type_of(self, annotation: Any, path: str) -> Type:
+        origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
+        if origin is Annotated:
+            return _limited(self.type_of(arguments[0], path), arguments[1:])
+        if origin in (Union, UnionType):
+            # Python caches annotations, so the order of a union can depend on the order of imports.
+            return _union(self.type_of(one, path) for one in sorted(arguments, key=str) if one is not msgspec.UnsetType)
+        if origin is Literal:
+            return _union(map(_member, arguments))
+        if origin is None or isinstance(origin, type):
+            return self._class(annotation, real_class(origin or NoneType), path)
+        if hasattr(origin, "__value__"):
+            bound = dict(zip(origin.__type_params__, arguments, strict=False))
+            return self._alias(origin, substitute(origin.__value__, bound), path)
+        if arguments and getattr(origin, "_name", "") in _QUALIFIERS:
+            return self.type_of(arguments[0], path)
+        return self.type_of(getattr(origin, "__supertype__", None) or getattr(origin, "__bound__", None) or Any, path)
+
+    def _class(self, annotation: Any, cls: Any, path: str) -> Type:
+        if issubclass(cls, Enum):
+            return _union(map(_member, cls.__members__.values()))
+        if getattr(cls, "__pydantic_root_model__", False):
+            return self._alias(cls, _model_fields(cls)["root"][0], path)
+        if field_names(cls) is not None or hasattr(cls, "__required_keys__") or hasattr(cls, "_field_defaults"):
+            return Type("record", name=self._record(annotation, cls, path))
+        if cls in _KINDS or issubclass(cls, str | bytes) or not issubclass(cls, Collection):
+            return Type(_KINDS.get(cls, cls.__name__))
+        parts = tuple(self.type_of(one, path) for one in get_args(annotation) if one is not ...)
+        if issubclass(cls, Mapping):
+            return Type("dict", (*parts, ANY, ANY)[:2])
+        if cls is tuple and parts and ... not in get_args(annotation):
+            return Type("tuple", parts)
+        return Type("set" if issubclass(cls, Set) else "list", (*parts, ANY)[:1])
+
+    def _alias(self, alias: Any, meaning: Any, path: str) -> Type:
+        if alias in self._open_aliases:
+            return ANY
+        self._open_aliases.append(alias)
+        found = self.type_of(meaning, path)
+        self._open_aliases.pop()
+        return found
+
+    def _record(self, annotation: Any, cls: Any, path: str) -> str:
+        for known, name in self._names:
+            if known == annotation:
+                return name
+        name = path
+        while any(name == taken for _, taken in self._names):
+            name += "+"
+        self._names.append((annotation, name))
+        fields = _model_fields(cls) if hasattr(cls, "model_fields") else _fields(annotation, cls)
+        config, positions = getattr(cls, "__struct_config__", None), None
+        if issubclass(cls, tuple) or (config and config.array_like):
+            positions, fields = tuple(fields), {str(at): one for at, one in enumerate(fields.values())}
+        outer, self._open_aliases = self._open_aliases, []  # The record's name ends a recursion through it.
+        self.records[name] = Record(
+            {field: self.type_of(fields[field][0], f"{name}.{field}") for field in sorted(fields)},
+            tuple(field for field in sorted(fields) if fields[field][1]),
+            positions,
+            issubclass(cls, tuple)
+            or bool(config and config.forbid_unknown_fields)
+            or getattr(cls, "model_config", {}).get("extra") == "forbid",
+        )
+        self._open_aliases = outer
+        return name
+
+
+def _model_fields(model: Any) -> dict[str, tuple[Any, bool]]:
+    """The annotation of each stored field of a Pydantic model, and whether it is required."""
+    if not model.__pydantic_complete__:
+        model.model_rebuild()
+    return {
+        name: (Annotated[(field.annotation, None, *field.metadata)], field.is_required())
+        for name, field in model.model_fields.items()
+        if not field.exclude
+    }
+
+
+def _fields(annotation: Any, cls: Any) -> dict[str, tuple[Any, bool]]:
+    """The same for any other record."""
+    if issubclass(cls, Struct):
+        config: Any = cls.__struct_config__
+        tag = {} if config.tag is None else {config.tag_field: (Literal[config.tag], config.array_like)}
+        return tag | {one.encode_name: (one.type, one.required) for one in msgspec.structs.fields(annotation)}
+    hints = _hints(annotation)
+    if attrs.has(cls):
+        required = {one.name: one.default is attrs.NOTHING for one in attrs.fields(cls)}
+    elif dataclasses.is_dataclass(cls):
+        required = {one.name: one.default is one.default_factory for one in dataclasses.fields(cls)}
+    elif hasattr(cls, "_field_defaults"):
+        required = {name: name not in cls._field_defaults for name in cls._fields}
+    else:
+        # `__required_keys__` overlooks a qualifier in an annotation that is a string.
+        marks = {name: getattr(get_origin(hint), "_name", "") for name, hint in hints.items()}
+        required = {
+            name: mark == "Required" or (mark != "NotRequired" and name in cls.__required_keys__)
+            for name, mark in marks.items()
+        }
+    return {name: (hints.get(name, Any), is_required) for name, is_required in required.items()}
+
+
+def _hints(annotation: Any) -> dict[str, Any]:
+    """The annotations of a class, with its type arguments and those of its bases filled in."""
+    cls = get_origin(annotation) or annotation
+    local_names = {one.__name__: one for one in (cls, *getattr(cls, "__type_params__", ()))}
+    try:
+        hints = get_type_hints(cls, include_extras=True)
+    except NameError:
+        hints = get_type_hints(cls, localns=local_names, include_extras=True)
+    for base in vars(cls).get("__orig_bases__", cls.__bases__):
+        if isinstance(origin := get_origin(base) or base, type) and hasattr(origin, "__parameters__"):
+            written = get_type_hints(origin, include_extras=True)
+            hints |= {name: one for name, one in _hints(base).items() if hints.get(name) == written[name]}
+    bound = dict(zip(getattr(cls, "__parameters__", ()), get_args(annotation), strict=False))
+    return {name: substitute(hint, bound) for name, hint in hints.items()}
+
+
+def _member(value: Any) -> Type:
+    return Type("None") if value is None else Type("member", name=to_json(value).decode())
+
+
+def _union(types: Iterable[Type]) -> Type:
+    options = {repr(option): option for one in types for option in one.options()}
+    ordered = tuple(options[key] for key in sorted(options))
+    return ordered[0] if len(ordered) == 1 else Type("union", ordered)
+
+
+def _limited(plain: Type, notes: Iterable[Any]) -> Type:
+    """A type with the constraints among the notes of an `Annotated`.  One such as `date.today()` is left out."""
+    notes = [inner for note in notes for inner in (note, *getattr(note, "metadata", ()))]
+    found = ((name, getattr(note, name, None)) for note in notes for name in _LIMITS)
+    limits = {name: str(limit) for name, limit in found if isinstance(limit, int | float | str)}
+    return _union(one if one.kind == "None" else replace(one, limits=one.limits | limits) for one in plain.options())

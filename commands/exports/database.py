@@ -7,7 +7,7 @@ import sqlite3
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from decimal import Decimal
-from itertools import groupby
+from itertools import chain, count, groupby
 from pathlib import Path
 from typing import Final, TypeAlias
 from urllib.parse import unquote
@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import msgspec
 
 from commands.exports.lines import time_text
-from commands.exports.rows import Row, Shapes, place_of
+from commands.exports.rows import Declared, Row, Shapes, place_of
 from quorate.replicated.encoding.layout import KeyCodec
 from transport.util.decoding import UNDECODABLE
 
@@ -30,6 +30,7 @@ _INTS: Final = KeyCodec(int, "a table")
 
 _Cell: TypeAlias = int | float | str | bytes | None
 _members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_items: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode: Final = msgspec.json.Decoder().decode
 
 
@@ -71,11 +72,15 @@ class _Table:
             self._types[self.columns[field]] = set()
         return self.columns.get(field)
 
-    def cells(self, value: bytes) -> dict[str, _Cell]:
+    def cells(self, value: bytes, declared: Declared | None) -> dict[str, _Cell]:
         """A value by columns."""
         try:
             value.decode()
-            members = _members(value)
+            if declared and declared.is_array:
+                names = chain(declared.fields, map(str, count(len(declared.fields))))
+                members = dict(zip(names, _items(value), strict=False))
+            else:
+                members = _members(value)
         except UNDECODABLE:
             return {"_value": _cell(value)}
         cells, rest = dict[str, _Cell](), {}
@@ -151,6 +156,8 @@ class Database:
             table = self._table(name, field)
             for one in declared.fields:
                 table.column(one)
+            table.note({} if declared.fields else {"_value": None})
+            table.note({"_state": None} if declared.is_queue else {})
             if declared.int_keys:
                 table.declare_key(declared.int_keys)
 
@@ -193,7 +200,7 @@ class Database:
         expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
         if place and place.row is not None and place.state != "errors":
             table = self._table(place.name, place.field)
-            cells = table.cells(row.value) | expiry | {"_instance": unquote(place.instance)}
+            cells = table.cells(row.value, self._shapes.of(place)) | expiry | {"_instance": unquote(place.instance)}
             if self._shapes.is_job(place):
                 cells["_state"] = place.state or "ready"
             return table, place.row, cells

@@ -70,7 +70,7 @@ class Importer:
         """Read the store's shapes, and raise Refused unless the key file allows the whole import."""
         for rows in _batches([row] for row in self._file.rows()):
             keys = {key for folder in {_instance_of(row.key) for row in rows} for key in shape_keys(folder)}
-            allowed = [key for key in keys if not self._store.why_not("read", key)]
+            allowed = [key for key in sorted(keys) if not self._store.why_not("read", key)]
             for key, value in zip(allowed, self._store.values(allowed), strict=True):
                 if value:
                     self._shapes.add(key, value)

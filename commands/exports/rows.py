@@ -6,16 +6,24 @@ The keys are described in quorate/replicated/encoding/layout.py and storage/kv/s
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.stored_shapes import IndexParts, StoredShape
 from transport.errors import QuorateError
+from transport.util.decoding import UNDECODABLE
 
 _INSTANCE: Final = "replicated/([^/]+)/([^/]+)/"
 _FIELD: Final = re.compile(_INSTANCE + "([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
 _WAITING: Final = re.compile(_INSTANCE + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
 _PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~queue/[^/]+/errors/alone-)").match
-_SCHEMA: Final = re.compile(r"replicated/[^/]+/(~shape\Z|[^/]+/~index/)").match
+_INDEX: Final = re.compile(_INSTANCE + "~index/").match
+_SHAPES: Final = re.compile(r"replicated/(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
 _ITEM: Final = re.compile(r"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z").search
 
 
@@ -73,7 +81,7 @@ def is_passing(key: str) -> bool:
 
 def is_schema(key: str) -> bool:
     """Whether a key holds shapes or defines an index. It travels with the rows, but does not count as one."""
-    return "/~" in key and _SCHEMA(key) is not None
+    return "/~" in key and bool(_INDEX(key) or _SHAPES(key))
 
 
 def check_server(status: dict[str, Any]) -> None:
@@ -88,42 +96,69 @@ def check_server(status: dict[str, Any]) -> None:
 
 
 def shape_keys(prefix: str) -> list[str]:
-    """Where the shapes are stored that describe the keys of a prefix, if not within it."""
-    parts = prefix.split("/")
-    return [f"replicated/{parts[1]}/~shape"] if len(parts) > 2 and parts[0] == "replicated" else []
+    """Where the shapes can be that describe the keys of a prefix (quorate/replicated/stored_shapes.py)."""
+    root, *names = prefix.split("/")[:-1] or [""]
+    if root != "replicated" or not names:
+        return []
+    of_instance = [f"replicated/{names[0]}/{instance}/~index/~shape" for instance in names[1:2]]
+    return [*of_instance, f"replicated/{names[0]}/~shape", f"replicated/~shape.{names[0]}"]
 
 
 class Declared(NamedTuple):
     """What a shape says of a table or a queue."""
 
     is_queue: bool
-    fields: list[str]
     int_keys: list[bool]
     """For each part of its keys, whether it is an int."""
-    indexes: dict[bytes, bool]
-    """For each definition, whether it is unique."""
+    fields: list[str]
+    """Those of its records."""
+    is_array: bool
+    """Whether its one kind of record is stored as an array of `fields`."""
 
 
 class Shapes:
-    """The latest declaration of each table. Data of release 0.4.0 has none."""
+    """What the stored shapes say. Data of release 0.4.0 has none."""
 
     def __init__(self) -> None:
         self._declared: dict[tuple[str, str], Declared] = {}
+        """The latest, by class and field."""
+        self._unique: defaultdict[tuple[str, str], dict[str, list[IndexParts]]] = defaultdict(dict)
+        """The same, for each of the Python classes that share a name."""
+        self._was_unique: defaultdict[tuple[str, str, IndexParts], bool] = defaultdict(bool)
 
     def add(self, key: str, value: bytes) -> None:
-        """Take the shapes in a key, if it has some."""
+        """Take the shapes in a key, if it has some that this release can read."""
+        if "~shape" not in key or not (found := _SHAPES(key)):
+            return
+        name = found[1] or found[2]
+        with suppress(*UNDECODABLE):
+            for entry in msgspec.json.decode(value, type=list[StoredShape]):
+                for field, kind in entry.shape.fields.items():
+                    if kind.kind in ("Table", "Queue"):
+                        self._declared[name, field] = _declared(entry.shape, kind)
+                        indexes = entry.indexes.get(field, [])
+                        self._unique[name, field][entry.by] = [one.parts for one in indexes if one.unique]
+                        for one in indexes:
+                            self._was_unique[name, field, one.parts] |= one.unique
+
+    def of(self, place: Place) -> Declared | None:
+        """The declaration of a key's field."""
+        return self._declared.get((place.name, place.field))
 
     def is_job(self, place: Place) -> bool:
         """Whether a key belongs to a queue. A field may have changed its kind, so the key must also look like it."""
         if place.state or not _ITEM(place.row or ""):
             return bool(place.state)
-        declared = self._declared.get((place.name, place.field))
+        declared = self.of(place)
         return declared is None or declared.is_queue
 
-    def indexes(self, place: Place) -> dict[bytes, bool]:
-        """Those of a table."""
-        declared = self._declared.get((place.name, place.field))
-        return declared.indexes if declared else {}
+    def unique(self, place: Place) -> list[IndexParts]:
+        """The indexes of a table that are surely unique."""
+        return [parts for some in self._unique[place.name, place.field].values() for parts in some]
+
+    def may_be_unique(self, place: Place, parts: IndexParts) -> bool:
+        """An index that once was unique may be so again, since a rollback stores no shape."""
+        return self._was_unique.get((place.name, place.field, parts), True)
 
     def tables_within(self, prefixes: tuple[str, ...]) -> Iterator[tuple[str, str, Declared]]:
         """The class, field and declaration of each table that can have keys with one of the prefixes."""
@@ -133,3 +168,14 @@ class Shapes:
                 if table.startswith(prefix) or prefix.startswith(table):
                     yield name, field, declared
                     break
+
+
+def _declared(shape: Shape, field: Type) -> Declared:
+    is_queue, key = field.kind == "Queue", field.of[0]
+    parts = [] if is_queue else [part.options()[0] for part in (key.of if key.kind == "tuple" else [key])]
+    int_keys = [part.kind == "int" or part.name.removeprefix("-").isdigit() for part in parts]  # or an enum's member
+    records = [shape.records[one.name] for one in field.of[-1].options() if one.kind == "record"]
+    if len(records) == 1 and records[0].positions:
+        return Declared(is_queue, int_keys, [*records[0].positions], is_array=True)
+    fields = [name for record in records if record.positions is None for name in record.fields]
+    return Declared(is_queue, int_keys, fields, is_array=False)

@@ -19,9 +19,10 @@ from commands.exports.checked_file import CheckedFile
 from commands.exports.rows import Place, Row, Shapes, place_of
 from commands.exports.store import POLL_S, Store
 from quorate.replicated.calls.links import IndexUnready
+from quorate.replicated.stored_shapes import parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, definition_in, table_of
+from storage.kv.messages.index_entries import Definition, Part, definition_in, table_of
 from transport.errors import QuorateError
 
 _HOLDERS: Final = 2
@@ -116,16 +117,17 @@ class UniqueValues:
         self._of_table = found | {table: self._of_table[table] for table in tables.keys() - new.keys()}
 
     def _uniques(self, place: Place, defined: list[Definition]) -> list[_Unique]:
-        declared = self._shapes.indexes(place)
-        definitions = {one.value: one for one in (*defined, *filter(None, map(definition_in, declared)))}
+        declared = self._shapes.unique(place)
+        # A stored definition also has the defaults of its parts.
+        definitions = {parts: Definition([*starmap(Part, parts)]) for parts in declared}
+        definitions |= {parts_of(one): one for one in reversed(defined)}
         found = []
-        for value, definition in definitions.items():
-            label = f"{place.field}.{','.join(str(part.name) for part in definition.parts)}"
-            if label in self._exempt or place.field in self._exempt or not declared.get(value, True):
+        for parts, definition in definitions.items():
+            label = f"{place.field}.{','.join(str(name) for name, _ in parts)}"
+            if label in self._exempt or place.field in self._exempt or not self._shapes.may_be_unique(place, parts):
                 continue
-            unique = _Unique(
-                StoredIndex(place.table, definition, definition.key(place.table)), label, value in declared
-            )
+            index = StoredIndex(place.table, definition, definition.key(place.table))
+            unique = _Unique(index, label, parts in declared)
             sources = self._file.rows(place.table), self._store.scan([place.table])
             if unique.is_declared or not any(
                 self._file.has_repeats(filter(None, (unique.entry(row[1]) for row in rows))) for rows in sources

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 from weakref import WeakSet
 
 import msgspec
@@ -24,6 +24,7 @@ from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
 from quorate.replicated.encoding.shapes import Shape
 from quorate.sync_client import AnyClient
+from storage.kv.messages.index_entries import Definition
 from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
@@ -35,12 +36,22 @@ _log = logger("quorate.calls")
 _classes: Final[WeakSet[ShapeCheck]] = WeakSet()
 
 
+IndexParts: TypeAlias = tuple[tuple[str | int, str], ...]
+
+
+def parts_of(definition: Definition) -> IndexParts:
+    """The name and the kind of each part.  Its default may differ at each start."""
+    return tuple((part.name, part.kind) for part in definition.parts)
+
+
 class _Index(msgspec.Struct):
-    parts: list[str | int]
+    parts: IndexParts
     unique: bool
 
 
-class _Entry(msgspec.Struct):
+class StoredShape(msgspec.Struct):
+    """An entry of the list."""
+
     by: str
     """The name in Python.  Only it tells the next version of a class from another class with the same `name=`."""
     shape: Shape
@@ -94,15 +105,15 @@ class ShapeCheck:
             _log.debug("the shape of %s is not checked or not stored: %r", self._label, error)
 
     async def _check(self, client: Client, key: str, *, stores: bool) -> None:
-        store, own = plain_store(client), _Entry(self._label, self.shape())
+        store, own = plain_store(client), StoredShape(self._label, self.shape())
         for table, layouts in self._fields.items():
             for layout in sorted(layouts, key=lambda one: one.names):
-                index = _Index([part.name for part in layout.definition.parts], layout.is_unique)
+                index = _Index(parts_of(layout.definition), layout.is_unique)
                 own.indexes.setdefault(table, []).append(index)
         while True:
             found = await store.get(key)
             stored = msgspec.json.decode(found.value, type=list[msgspec.Raw]) if found else []
-            entries = [msgspec.json.decode(one, type=_Entry) for one in stored]
+            entries = [msgspec.json.decode(one, type=StoredShape) for one in stored]
             self._warn(_findings(entries, own))
             if own in entries or not stores:
                 return
@@ -135,7 +146,7 @@ def _key_for(client: Client, prefix: str) -> str:
     return ""
 
 
-def _findings(entries: list[_Entry], own: _Entry) -> list[Finding]:
+def _findings(entries: list[StoredShape], own: StoredShape) -> list[Finding]:
     """What a process says of its shape.
 
     Hidden data shows in no other way, so each process reports it.  The other harms raise errors if they come true, and

@@ -3,20 +3,23 @@
 import json
 import time
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import pytest
 
 from commands.backups.backup_source import Progress
 from commands.exports.lines import line_of, rows_in
 from commands.exports.rows import Row
+from commands.exports.store import Store
 from quorate import Compacted, Duplicate, Queue, Replicated, SyncClient, Table, command, delete_instance, query
 from storage.backup.chain import moment_text
+from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.etcd_protocol import CompactionRequest
 from storage.kv.messages.protocol import VALUE_BYTES_MAX, encode
 from tests.cluster.harness import generate
 from tests.support.command import typed
-from tests.support.exports import AWKWARD, jq
+from tests.support.exports import AWKWARD, jq, sql
 from tests.support.pages import changed, commands
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -32,9 +35,15 @@ class User:
     team: str = "red"
 
 
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
 class Shop(Replicated, name="shop"):
     users: Table[int, User] = Table(unique=["email"], index=["team"])
     notes: Table[str, str]
+    points: Table[str, Point]
     mail: Queue[str]
 
     @command
@@ -104,6 +113,7 @@ def client(server):
 def shop(client):
     shop = Shop.on(client)
     set_emails(shop, {1: "ann", 2: "bob", 3: None, 4: None})
+    wait_until("the shape is stored", lambda: client.kv.get("replicated/~shape.shop"))
     shop.emails()
     return shop
 
@@ -150,14 +160,72 @@ def test_one_table_is_undone_while_a_call_and_a_watch_run(server, shop, file):
     assert shop.emails()[2] == "bob"
 
 
+def test_writes_just_before_a_commit_keep_their_row_and_their_unique_value(server, shop, file, monkeypatch):
+    counts(server, "export", file, "--prefix", SHOP + "users/")
+    shop.change(lambda it: it.users.clear())
+    rivals, commit = [{9: "ann"}, {2: "newer"}], Store.commit
+
+    def late(store, made):
+        if rivals:
+            set_emails(shop, rivals.pop())
+        return commit(store, made)
+
+    monkeypatch.setattr(Store, "commit", late)
+    done = attempt(server, "import", file)
+    assert f"skipped {SHOP}users/{1:020}: {SHOP}users/{9:020} has its value of users.email\n" in done.err
+    assert shop.emails() == {2: "newer", 3: None, 4: None, 9: "ann"}
+
+
+def test_values_are_swapped_back_across_batches_as_the_dry_run_says(server, shop, file):
+    emails = {n: f"u{n}" for n in range(1_200)}
+    set_emails(shop, emails)
+    counts(server, "export", file)
+    set_emails(shop, {n: f"u{1_199 - n}" for n in emails})
+    twins = [Row(f"{SHOP}users/{n:020}", b'{"email":"twin"}') for n in (2_000, 2_001)]
+    file.write_bytes(file.read_bytes() + b"".join(map(line_of, twins)))
+    for how in (["--dry-run"], []):
+        assert counts(server, "import", file, "--overwrite", *how) == {"overwritten": 1_200, "added": 1, "taken": 1}
+    assert shop.emails() == emails | {2_000: "twin"}
+
+
+def test_the_shape_tells_unique_from_plain_also_in_a_deleted_instance(server, shop, file):
+    delete_instance(shop)
+    for number, email, fate in [(1, b"ann", "added"), (2, b"bob", "added"), (3, b"ann", "taken")]:
+        file.write_bytes(line_of(Row(f"{SHOP}users/{number:020}", b'{"email":"%s","team":"red"}' % email)))
+        assert counts(server, "import", file) == {fate: 1}
+        assert (number in shop.emails()) == (fate == "added")
+
+
 def test_without_a_shape_an_index_is_unique_unless_rows_share_a_value(server, client, shop, file):
     counts(server, "export", file, "--prefix", SHOP + "users/")
     shop.change(lambda it: it.users.clear())
     set_emails(shop, {9: "ann"})
-    client.kv.delete("replicated/shop/~shape")
+    client.kv.delete("replicated/~shape.shop")
     done = attempt(server, "import", file)
     assert (done.json["added"], done.json["taken"], "add --not-unique users.email" in done.err) == (3, 1, True)
     assert counts(server, "import", file, "--not-unique", "users.email") == {"added": 1, "unchanged": 3}
+
+
+def test_jobs_come_on_request_and_without_their_claims(server, client, shop, file):
+    shop.change(lambda it: [it.mail.append("claimed"), it.mail.append("ready"), it.mail.append("late", delay_s=9_999)])
+    shop.change(lambda it: it.notes.update({"0" * 24: "its key looks like a job's"}))
+    client.propose(encode(Claim(SHOP + "mail/", 600_000, ["token"])))
+    counts(server, "export", file)
+    counts(server, "export", database := file.with_suffix(".sqlite"))
+    assert dict(sql(database, "SELECT _value, _state FROM shop_mail"))["late"] == "delayed"
+    delete_instance(shop)
+    assert counts(server, "import", file) == {"added": 5, "jobs": 3}
+    assert counts(server, "import", file, "--jobs") == {"added": 3, "unchanged": 5}
+    assert shop.change(lambda it: list(it.mail)) == ["claimed", "ready"]
+    assert [key.split("/")[5] for key in server.state() if "~queue" in key] == ["delayed"]
+
+
+def test_sql_has_empty_tables_text_keys_and_fields_of_arrays_by_the_shape(server, shop, tmp_path):
+    shop.change(lambda it: (it.users.clear(), it.notes.update({"0" * 20: "x"}), it.points.update(p=Point(1, 2))))
+    counts(server, "export", file := tmp_path / "a.sqlite", "--prefix", SHOP)
+    assert sql(file, "SELECT email, team FROM shop_users") == []
+    assert sql(file, "SELECT x, y FROM shop_points") == [(1, 2)]
+    assert sql(file, "SELECT _key FROM shop_notes") == [("0" * 20,)]
 
 
 def test_deadlines_are_kept_by_the_clusters_clock(server, client, file, monkeypatch):

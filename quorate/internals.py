@@ -134,8 +134,8 @@ def plain_store(client: Client) -> KeyValue:
 
 
 def cluster_of(client: Client) -> str:
-    """The id of the cluster that has answered the client; its addresses while it does not know that."""
-    return client._calls.origin.cluster_id or " ".join(map(str, client._seeds))
+    """The addresses that the client was given.  It may learn its cluster's id only after its first call."""
+    return " ".join(map(str, client._seeds))
 
 
 def copies_of(client: Client) -> dict[str, Any]:

@@ -120,6 +120,7 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[SyncClient]:
     own = cluster.form().followers()[0]
     with SyncClient(own.address, key=key, timeout_s=80) as client:
         Shop.on(client).fill()
+        wait_until("the shape is checked", lambda: not async_client(client)._finishing)
         wait_until("it has found its server", lambda: has_own_server(client))
         assert async_client(client)._own_reads.address == own.address
         yield client

@@ -11,8 +11,7 @@ from quorate.testing import Servers, count_requests
 from tests.cluster.harness import generate
 from tests.support.releases import LEVEL_4, program_of
 from tests.support.waiting import wait_until
-from tests.unit.quorate.replicated.releases import NO_PHONE, options, release
-from tests.unit.quorate.replicated.test_shape_file import ADDED, CHANGES, MEMBER
+from tests.unit.quorate.replicated.releases import ADDED, CHANGES, MEMBER, NO_PHONE, options, release
 
 RENAMED = {"accounts": "wallets"}
 

@@ -48,7 +48,10 @@ def test_the_class_is_tested_in_memory(tmp_path):
     reader = Reader(tmp_path / "laptop")
     ((line, _),) = reader.lines("Test it without a server")
 
-    assert "1 passed" in reader.said(line)
+    assert "2 passed" in reader.said(f"CI= {line}")
+    desk = tmp_path / "laptop/desk.py"
+    desk.write_text(desk.read_text().replace("seats", "places"))
+    assert "seats hides data" in reader.said(f"CI=true {line} || true")
 
 
 def test_one_host_books_sends_mail_and_restarts_with_version_2(tmp_path):

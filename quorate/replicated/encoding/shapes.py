@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from enum import Enum
+from inspect import signature
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -226,7 +227,7 @@ def _fields(annotation: Any, cls: Any) -> dict[str, tuple[Any, bool]]:
     elif dataclasses.is_dataclass(cls):
         required = {one.name: one.default is one.default_factory for one in dataclasses.fields(cls)}
     elif hasattr(cls, "_field_defaults"):
-        required = {name: name not in cls._field_defaults for name in cls._fields}
+        required = {name: one.default is one.empty for name, one in signature(cls).parameters.items()}
     else:
         # `__required_keys__` overlooks a qualifier in an annotation that is a string.
         marks = {name: getattr(get_origin(hint), "_name", "") for name, hint in hints.items()}

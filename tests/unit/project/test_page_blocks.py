@@ -42,6 +42,7 @@ EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
 LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
 SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
+VERSIONS = "unit/quorate/replicated/test_versions.py::test_the_releases_of_the_page_follow_each_other"
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_poll"
 FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
@@ -207,7 +208,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
     },
     "docs/versions.md": {
-        "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_issues_tickets_for_old_bookings"],
+        "Changing a class between versions": [VERSIONS],
+        "Rename a table": [VERSIONS],
+        "Split a field": [VERSIONS],
+        "Add an enum's member and roll back": [VERSIONS] * 2,
+        "End a field": [VERSIONS],
     },
     "docs/recovery.md": {
         "Choose a store": ["cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"],

@@ -48,6 +48,26 @@ class Bank(Base, name="bank"):
     rates: dict[str, int] = {}
 """
 NO_PHONE = {'    phone: str = ""\n': ""}
+HIDES, OLD, BACK = "hides data", "cannot read old rows", "breaks a rollback"
+CENTS, STATE, PHONE = "accounts.cents", "accounts.state", "accounts.phone"
+MEMBER = {'"paid"': '"paid"\n    LOST = "lost"'}
+ADDED = {"    cap:": "    visits: Counter\n    cap:"}
+CHANGES = {
+    "1 table renamed": ({"accounts": "wallets"}, {("accounts", HIDES)}),
+    "2 name": ({'"bank"': '"vault"'}, {("name", HIDES)}),
+    "3 plain field renamed": ({"cap": "most"}, {("cap", HIDES)}),
+    "4 optional field renamed": ({"phone": "mobile"}, {(PHONE, HIDES)}),
+    "5 key": ({"Table[int": "Table[str"}, {("accounts", HIDES)}),
+    "6 dict to table": ({"dict[str, int] = {}": "Table[str, int]"}, {("rates", HIDES)}),
+    "7 required field renamed": ({"cents": "sum"}, {(CENTS, HIDES), (CENTS, BACK), ("accounts.sum", OLD)}),
+    "7 type": ({"cents: int": "cents: str"}, {(CENTS, OLD), (CENTS, BACK)}),
+    "8 no default": ({"    phone": "    who: str\n    phone"}, {("accounts.who", OLD)}),
+    "9 float": ({"cents: int": "cents: float"}, {(CENTS, BACK)}),
+    "9 None": ({"cents: int": "cents: int | None"}, {(CENTS, BACK)}),
+    "10 new member": (MEMBER, {(STATE, BACK)}),
+    "11 member's value": ({'"paid"': '"settled"'}, {(STATE, OLD), (STATE, BACK)}),
+    "12 field removed": (NO_PHONE, {(PHONE, HIDES)}),
+}
 _numbers = count()
 
 

@@ -143,6 +143,7 @@ async def test_the_calls_of_one_batch_leave_what_they_would_one_by_one(quorate_s
         await site.take.aio(*(("set", key, 100) for key in stories))
         await site.take.aio(*(("change", key, None) for key in stories))  # so that no call waits for a fetch
         calls = [[(kind, key, ttl_s) for kind, _, ttl_s in steps] for key, story in stories.items() for steps in story]
+        await asyncio.gather(*map(asyncio.wrap_future, client._finishing.copy()))  # The shape takes a revision.
         before = (await client.kv.list(limit=1)).revision
         await asyncio.gather(*(site.take.aio(*steps) for steps in calls), return_exceptions=True)
         page = await client.kv.list("replicated/site/batch/logins/")

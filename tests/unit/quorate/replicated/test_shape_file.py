@@ -5,30 +5,24 @@ import re
 
 import pytest
 
-from examples.bookings import desk, desk_v2
+from examples.bookings import desk, desk_v2, test_desk
 from quorate.testing import check_shape
-from tests.unit.quorate.replicated.releases import ARRAYS, KINDS, NO_PHONE, options, release
-
-HIDES, OLD, BACK = "hides data", "cannot read old rows", "breaks a rollback"
-CENTS, STATE, PHONE = "accounts.cents", "accounts.state", "accounts.phone"
-MEMBER = {'"paid"': '"paid"\n    LOST = "lost"'}
-ADDED = {"    cap:": "    visits: Counter\n    cap:"}
-CHANGES = {
-    "1 table renamed": ({"accounts": "wallets"}, {("accounts", HIDES)}),
-    "2 name": ({'"bank"': '"vault"'}, {("name", HIDES)}),
-    "3 plain field renamed": ({"cap": "most"}, {("cap", HIDES)}),
-    "4 optional field renamed": ({"phone": "mobile"}, {(PHONE, HIDES)}),
-    "5 key": ({"Table[int": "Table[str"}, {("accounts", HIDES)}),
-    "6 dict to table": ({"dict[str, int] = {}": "Table[str, int]"}, {("rates", HIDES)}),
-    "7 required field renamed": ({"cents": "sum"}, {(CENTS, HIDES), (CENTS, BACK), ("accounts.sum", OLD)}),
-    "7 type": ({"cents: int": "cents: str"}, {(CENTS, OLD), (CENTS, BACK)}),
-    "8 no default": ({"    phone": "    who: str\n    phone"}, {("accounts.who", OLD)}),
-    "9 float": ({"cents: int": "cents: float"}, {(CENTS, BACK)}),
-    "9 None": ({"cents: int": "cents: int | None"}, {(CENTS, BACK)}),
-    "10 new member": (MEMBER, {(STATE, BACK)}),
-    "11 member's value": ({'"paid"': '"settled"'}, {(STATE, OLD), (STATE, BACK)}),
-    "12 field removed": (NO_PHONE, {(PHONE, HIDES)}),
-}
+from tests.unit.quorate.replicated.releases import (
+    ADDED,
+    ARRAYS,
+    BACK,
+    CENTS,
+    CHANGES,
+    HIDES,
+    KINDS,
+    MEMBER,
+    NO_PHONE,
+    OLD,
+    PHONE,
+    STATE,
+    options,
+    release,
+)
 
 
 @pytest.fixture
@@ -189,6 +183,4 @@ def test_the_example_has_its_shape_and_its_second_version_is_harmless(file, monk
     check_shape(desk.Desk, file)
     check_shape(desk_v2.Desk, file)
     monkeypatch.setenv("CI", "true")
-    from examples.bookings.test_desk import test_stored_bookings_stay_readable
-
-    test_stored_bookings_stay_readable()
+    test_desk.test_stored_bookings_stay_readable()

@@ -1,16 +1,15 @@
 """The classes of docs/versions.md on a real server: two versions, several instances, several clients."""
 
-import asyncio
-import re
+import ast
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 from uuid import UUID, uuid4
 
 import pytest
 
-from quorate import Client, Replicated, SyncClient, Table, command, query
+from quorate import Replicated, SyncClient, Table, command, query
 from quorate.testing import Servers
-from tests.unit.project.sources import ROOT
+from tests.support.pages import programs
+from tests.unit.quorate.replicated.releases import release
 
 
 @pytest.fixture(scope="module")
@@ -20,45 +19,62 @@ def address():
         yield servers.addresses[0]
 
 
-@pytest.fixture
-def page() -> SimpleNamespace:
-    """What the page defines."""
-    names = {"__name__": __name__}
-    text = "".join((ROOT / "docs" / name).read_text() for name in ("replicated.md", "versions.md"))
-    for program in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
-        if 'name="desk"' in program:
-            exec(program, names)
-    return SimpleNamespace(**names)
+class TicketDesk(Replicated, name="desk"):
+    """Two tables that one command writes."""
+
+    seats: Table[str, str]
+    tickets: Table[str, UUID]
+
+    @command
+    def book(self, seat: str, who: str) -> str:
+        """Take a free seat."""
+        if seat in self.seats:
+            raise ValueError(f"{seat} is taken")
+        self.seats[seat], self.tickets[seat] = who, uuid4()
+        return who
+
+    @query
+    def all_tickets(self) -> dict[str, UUID]:
+        """The tickets by seat."""
+        return dict(self.tickets.items())
 
 
-async def test_the_migration_issues_tickets_for_old_bookings(address, page) -> None:
-    """It takes more than one page, and leaves other instances alone."""
-    seats = [f"{n:03}" for n in range(520)]
-    async with Client(address, timeout_s=60) as client:
-        old = page.Desk.on(client, "a/b")
-        await asyncio.gather(*(old.book.aio(seat, "ann") for seat in seats))
-        with pytest.raises(TypeError, match="aio"):
-            old.count()
-
-    def upgrade() -> None:
-        with SyncClient(address, timeout_s=60) as client:
-            new = page.TicketDesk.on(client, "a/b")
-            new.book("Z", "ann")
-            page.migrate(new)
-            tickets = new.all_tickets()
-            page.migrate(new)
-            assert [*tickets] == [*seats, "Z"]
-            assert new.all_tickets() == tickets
-            assert page.Desk.on(client, "a").count() == 0
-            assert client.kv.get("replicated/desk/a%2Fb/seats/Z").value == b'{"who":"ann"}'
-
-    await asyncio.to_thread(upgrade)
+def page_releases():
+    """The program after each block of the page, which replaces the definitions of the same names.  Each is checked."""
+    parts = {}
+    for block in programs("docs/versions.md"):
+        parts |= {getattr(node, "name", node): ast.unparse(node) for node in ast.parse(block).body}
+        module = release({"Site(Replicated": "Site(Base"}, source="\n".join(parts.values()))
+        module.test_shape()
+        yield module
 
 
-def test_no_answer_or_exception_rests_on_a_deleted_row(address, page) -> None:
+def test_the_releases_of_the_page_follow_each_other(address, tmp_path, monkeypatch) -> None:
+    """The first release reads the rows in between."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("CI", raising=False)
+    first, renamed, split, _, team, ended = page_releases()
+    with SyncClient(address, timeout_s=60) as client:
+        old = first.Site.on(client, "a/b")
+        old.do(lambda site: site.users.update({number: first.User("Ann Lee") for number in range(520)}))
+        assert renamed.Site.on(client, "a/b").ask(lambda site: len(site.members)) == 520
+        split.migrate(split.Site.on(client, "a/b"))
+
+        team.Site.on(client, "a/b").do(lambda site: setattr(site.members[4], "plan", team.Plan.TEAM))
+        with pytest.raises(TypeError, match="newer release"):
+            old.ask(lambda site: [*site.users.values()])
+        team.prepare_rollback(team.Site.on(client, "a/b"))
+        assert old.ask(lambda site: [*site.users.values()]) == [first.User("Ann Lee")] * 520
+
+        ended.erase(ended.Site.on(client, "a/b"))
+        rows = client.kv.list("replicated/site/a%2Fb/users/").items
+        assert [row.value for row in rows] == [b'{"plan":"free","first":"Ann","last":"Lee"}'] * 520
+
+
+def test_no_answer_or_exception_rests_on_a_deleted_row(address) -> None:
     """The client has seen the rows before another one deletes them."""
     with SyncClient(address, timeout_s=60) as client, SyncClient(address, timeout_s=60) as other:
-        desk = page.TicketDesk.on(client)
+        desk = TicketDesk.on(client)
         for seat in "ABC":
             desk.book(seat, "ann")
         assert [*desk.all_tickets()] == ["A", "B", "C"]
@@ -67,7 +83,7 @@ def test_no_answer_or_exception_rests_on_a_deleted_row(address, page) -> None:
         with pytest.raises(ValueError, match="taken"):
             desk.book("B", "bob")
         other.kv.delete("replicated/desk/default/seats/B")
-        assert desk.book("B", "bob").who == "bob"
+        assert desk.book("B", "bob") == "bob"
 
 
 @dataclass

@@ -10,13 +10,16 @@ from collections.abc import Generator, ItemsView, Iterable, Iterator, KeysView, 
 from copy import copy
 from datetime import timedelta
 from itertools import islice, repeat, tee
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, overload
 
 from quorate.replicated.encoding.index_layout import Declared, declared
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.transactions.prefetch import Origin, Reading
 from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.commit_protocol import Range
 from storage.kv.messages.protocol import NUMBER_MAX
 from transport.client.errors import BadRequest
 
@@ -105,13 +108,19 @@ def results(source: Iterable[T], limit: int | None = None) -> Iterator[T]:
     return made
 
 
+def check_limit(limit: int | None) -> None:
+    """Raise ValueError unless this is None or a number of rows."""
+    if limit is not None and (limit < 0 or not hasattr(limit, "__index__")):
+        raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
+
+
 class Table(Container, MutableMapping[K, V]):
     """A mapping that is sorted by key, with one row of the store for each item.
 
         seats: Table[str, Booking]
 
     A key is a str, int, UUID, date, datetime or enum, or a tuple of them.
-    Loops read the rows in pages; `len` reads none.
+    Loops read the rows in pages; `len` and `count` read none.
 
         users: Table[int, User] = Table(unique=["email"], index=["plan", ("team", "name")])
 
@@ -142,7 +151,7 @@ class Table(Container, MutableMapping[K, V]):
     def __getitem__(self, key: K) -> V:
         rows, stored = self._rows, self._key + self._keys.encode(key)
         if rows.lacks(stored):
-            rows.prefetch().expect_beside(key, self._key, self._keys)
+            rows.prefetch().expect_beside(key, self._origin())
         value: V = rows.get(stored, self._codec)
         if value is ABSENT:
             raise KeyError(key)
@@ -157,16 +166,13 @@ class Table(Container, MutableMapping[K, V]):
     def __delitem__(self, key: K) -> None:
         rows, stored = self._rows, self._key + self._keys.encode(key)
         if rows.lacks(stored):
-            rows.prefetch().expect_beside(key, self._key, self._keys)
+            rows.prefetch().expect_beside(key, self._origin())
         if not rows.has(stored):
             raise KeyError(key)
         rows.delete(stored, self._codec)
 
     def __len__(self) -> int:
-        rows = self._rows
-        if lacking := rows.flushed().lacking_for_count(self._key):
-            rows.prefetch().before_count(lacking, self._key, self._keys, sys._getframe(1))
-        return rows.count(self._key, prefix_end(self._key))
+        return self._count((self._key, prefix_end(self._key)), sys._getframe(1))
 
     def __iter__(self) -> Iterator[K]:
         return self._all_keys(reverse=False)
@@ -263,19 +269,48 @@ class Table(Container, MutableMapping[K, V]):
         prefix: the start of a str key, or the first parts of a tuple key.
         reverse: begin with the highest key.
         """
-        if limit is not None and limit < 0:
-            raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
-        _, low, high = stored_range(self, start, stop, prefix)
+        check_limit(limit)
+        rows, caller, (low, high) = self._rows, sys._getframe(1), self._span(start, stop, prefix)
         if low >= high:
             return results(())
-        self._rows.note_scan(self._key, self._keys, self._codec)
-        return results(self._rows.items(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
+        rows.note_scan(self._key, self._keys, self._codec)
+        if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
+            rows.prefetch().before_range(loop, (low, high), Reading(self._origin(), self._span, reverse, limit), caller)
+        return results(rows.items(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
+
+    def count(
+        self,
+        *,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
+        prefix: str | tuple[Any, ...] | None = None,
+        limit: int | None = None,
+    ) -> int:
+        """How many rows `range` would yield with these arguments.  It fetches none of them."""
+        check_limit(limit)
+        rows, caller, span = self._rows, sys._getframe(1), self._span(start, stop, prefix)
+        if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
+            rows.prefetch().before_range(loop, span, Reading(self._origin(), self._span, is_count=True), caller)
+        count = self._count(span, caller)
+        return count if limit is None else min(count, limit)
+
+    def _count(self, span: Range, caller: FrameType) -> int:
+        rows = self._rows
+        if lacking := rows.flushed().lacking_for_count(*span):
+            rows.prefetch().before_count(lacking, self._origin(), caller)
+        return rows.count(*span)
+
+    def _origin(self) -> Origin:
+        return Origin(self._key, self._keys, self._codec)
+
+    def _span(self, start: Any, stop: Any, prefix: Any) -> Range:
+        return stored_range(self, start, stop, prefix)[1:]
 
     def _checked(self, key: object) -> str:
         """The stored form of a key that a method tests for.  Its absence may be a guess."""
         rows, stored = self._rows, self._key + self._keys.encode(key)
         if rows.lacks(stored):
-            rows.prefetch().before_check(key, stored, self._key, self._keys, sys._getframe(2))
+            rows.prefetch().before_check(key, stored, self._origin(), sys._getframe(2))
         return stored
 
     def _all_keys(self, *, reverse: bool) -> Iterator[K]:

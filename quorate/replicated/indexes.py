@@ -7,20 +7,24 @@ checks all.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from heapq import merge
-from itertools import chain, groupby
-from operator import itemgetter
+from itertools import chain, compress, groupby, islice
+from operator import is_not, itemgetter
+from types import FrameType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from quorate.errors import Duplicate
-from quorate.replicated.containers import Container, Table, open_view, results
+from quorate.replicated.containers import Container, Table, check_limit, open_view, results
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
+from quorate.replicated.transactions.loops import Bounds
+from quorate.replicated.transactions.prefetch import Origin, Reading
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
 from transport.telemetry.logs import logger
@@ -31,6 +35,7 @@ V = TypeVar("V")
 _Claim: TypeAlias = tuple[str, Any, str | None, bool]
 """A row's key, its value and entry in an index, and whether no other row has had that entry."""
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
+_FEW_ROWS = 16
 
 
 @cache
@@ -38,10 +43,71 @@ def _warn_once(index: str, trouble: str) -> None:
     logger("quorate.calls").warning("%s %s; index a plain field that holds a copy", index, trouble)
 
 
+class _Changes:
+    """Finds the rows whose indexed attributes may have changed, among many that a run holds.
+
+    Nothing reports a change in place, so each lookup has to compare them all. This runs no Python code for each row.
+    """
+
+    def __init__(self, rows: Rows, table: str, layout: IndexLayout) -> None:
+        self._rows, self._table, self._has_time = rows, table, layout.has_time
+        self._records: dict[str, Any] = {}
+        self._columns = [(getter, dict[str, Any]()) for getter in layout.getters]
+        """Each attribute as it was last seen, in the order of `_records`."""
+        if rows.reassigned is None:
+            rows.reassigned = []
+        self._reassigned = rows.reassigned
+        self._rows_seen = self._reassigned_seen = 0
+
+    def take(self) -> list[str]:
+        """The keys of the rows that have come, gone or changed since the last time."""
+        keys = self._rows.keys_after(self._rows_seen)
+        self._rows_seen += len(keys)
+        keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
+        self._reassigned_seen = len(self._reassigned)
+        try:
+            for getter, column in self._columns:
+                now = [*map(getter, self._records.values())]
+                if self._has_time or now != [*column.values()]:
+                    keys += compress(column, map(is_not, now, column.values()))
+        except AttributeError:  # The method may yet complete a record.
+            keys += self._records
+        for key in keys:
+            self._remember(key, self._rows.value(key))
+        return keys
+
+    def _remember(self, key: str, record: Any) -> None:
+        if record is ABSENT:
+            self._records.pop(key, None)
+            for _, column in self._columns:
+                column.pop(key, None)
+            return
+        self._records[key] = record
+        for getter, column in self._columns:
+            try:
+                column[key] = getter(record)
+            except AttributeError:
+                column[key] = ABSENT
+
+
 class RunIndex:
     """An index that includes this run's uncommitted writes."""
 
-    __slots__ = ("_codec", "_keys", "_own", "_reuses", "_rows", "_rows_seen", "_settled", "_values", "layout", "stored")
+    __slots__ = (
+        "_before",
+        "_changes",
+        "_codec",
+        "_keys",
+        "_own",
+        "_ranks",
+        "_reuses",
+        "_rows",
+        "_rows_seen",
+        "_settled",
+        "_values",
+        "layout",
+        "stored",
+    )
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         self.layout, self.stored = layout, stored_index(layout.definition, table)
@@ -49,6 +115,11 @@ class RunIndex:
         self._own = Overlay(self.stored)
         self._values: dict[str, Any] = {}
         """For each of the table's rows that the run holds, the value by which it is in `_own`."""
+        self._ranks: dict[str, int] = {}
+        """In which order those rows came, as of the latest lookup."""
+        self._before: Overlay | None = None
+        """Where they were before the run, as of the latest count."""
+        self._changes: _Changes | None = None
         self._settled: set[str] = set()
         """The rows that were alone with their values when they were assigned. A rival that comes later is checked."""
         self._rows_seen = 0
@@ -60,11 +131,11 @@ class RunIndex:
         rows, table = self._rows, self.stored.table
         rows.note_scan(table, self._keys, self._codec)
         if rows.is_command:
-            self._follow_rows()
-        held, run = {*self._values}, rows.reader()
+            self._follow_changes()
+        ranks, held, run = self._ranks, len(self._ranks), rows.reader()
         own = [(place, key, b"") for place, key in self._own.between(*span, reverse=reverse)]
-        stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted and wanted + len(held))
-        others = (row for row in stored if row[1] not in held)
+        stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
+        others = (row for row in stored if ranks.get(row[1], held) >= held)
         for _, key, raw in merge(others, own, reverse=reverse) if own else others:
             if rows.is_command and (rows.holds(key) or key in run.writes):
                 place = self.stored.place(key, self._entry(self._value(key)))
@@ -72,6 +143,38 @@ class RunIndex:
                     continue
             yield self._keys.decode(key, len(table)), rows.found(key, self._codec, raw)
             rows.reader()
+
+    def count(self, span: Range, limit: int | None, caller: FrameType) -> int:
+        """How many rows `items` would yield, up to a limit."""
+        run = self._rows.reader()
+        reads = run.reads_of(self.stored)
+        if self._rows.is_command:
+            self._follow_changes()
+        count = reads.count(run, span)
+        if count is None:
+            others = (1 for row in reads.rows(run, span, wanted=limit or 0) if row[1] not in self._values)
+            count = sum(islice(others, limit))
+        elif self._values:
+            count -= self._places_before(caller).count(*span)
+        count += self._own.count(*span)
+        return count if limit is None else min(count, limit)
+
+    def _places_before(self, caller: FrameType) -> Overlay:
+        run = self._rows.reader()
+        before = self._before = self._before or Overlay(self.stored)
+        keys = self._held_after(len(before.places))
+        if lacking := [key for key in keys if not run.knows_before(key)]:
+            self._rows.prefetch().before_count(lacking, self.origin, caller)
+        before.add_writes(run.all_before(keys))
+        return before
+
+    def _held_after(self, first: int) -> list[str]:
+        return [*islice(reversed(self._values), len(self._values) - first)]
+
+    @property
+    def origin(self) -> Origin:
+        """Where its rows come from."""
+        return Origin(self.stored.table, self._keys, self._codec, self.stored)
 
     def find_few(self, span: Range) -> Iterator[tuple[Any, Any]] | None:
         """The same as `items` in far fewer steps, for a query whose rows fit into one page. Otherwise None."""
@@ -161,7 +264,7 @@ class RunIndex:
 
     def finish(self) -> None:
         """For a unique index: check the rows that the run has written, which it may have changed in place."""
-        self._follow_rows()
+        self._follow_rows(self._values)
         run, settled = self._rows.reader(), self._settled
         if self.layout.is_computed:
             self._check_stored_forms()
@@ -227,9 +330,20 @@ class RunIndex:
         self._own.set(key, self._entry(value))
         self._settled.discard(key)
 
-    def _follow_rows(self) -> None:
+    def _follow_changes(self) -> None:
+        """Before a lookup: put the run's rows where their attributes say."""
+        if len(self._ranks) <= _FEW_ROWS:
+            self._follow_rows(self._values)
+        else:
+            self._changes = self._changes or _Changes(self._rows, self.stored.table, self.layout)
+            self._follow_rows([key for key in self._changes.take() if key in self._values])
+        if len(self._ranks) < len(self._values):
+            self._ranks.update(dict.fromkeys(self._held_after(len(self._ranks)), len(self._ranks)))
+
+    def _follow_rows(self, suspects: Iterable[str]) -> None:
         values, table = self._values, self.stored.table
-        for key, value in values.items():
+        for key in suspects:
+            value = values[key]
             if (now := self._value(key)) is not value and (now != value or self.layout.has_time):
                 self._note(key)
         for key in self._rows.keys_after(self._rows_seen):
@@ -274,7 +388,7 @@ class Index(Container, Generic[K, V]):
     def find(self, value: object, *, reverse: bool = False, limit: int | None = None) -> Iterator[tuple[K, V]]:
         """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none."""
         index = self._index
-        span = index.stored.span(index.layout.entry(value))
+        span = self._foreseen(self._span_of_value, (value,), reverse, limit)
         if limit is None and not reverse and not index.layout.is_scanned:
             self._rows.note_lookup(value, index.stored.table, index.layout)
             if few := index.find_few(span):
@@ -296,6 +410,42 @@ class Index(Container, Generic[K, V]):
         prefix: the start of a str, or the first parts of a tuple.
         reverse: begin with the highest value.
         """
+        return self._items(self._foreseen(self._span, (start, stop, prefix), reverse, limit), reverse, limit)
+
+    def count(
+        self,
+        value: object = ...,
+        *,
+        start: object = None,
+        stop: object = None,
+        prefix: str | tuple[Any, ...] | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> int:
+        """How many rows `find` would yield for a value, or else `range` for these bounds.  It fetches none of them."""
+        if value is ...:
+            span = self._foreseen(self._span, (start, stop, prefix), False, limit, is_count=True)
+        elif start is None and stop is None and prefix is None:
+            span = self._foreseen(self._span_of_value, (value,), False, limit, is_count=True)
+        else:
+            raise TypeError(f"{self._index.layout.label}.count takes a value or a range; name a range's start=")
+        return self._index.count(span, limit, sys._getframe(1)) if span[0] < span[1] else 0
+
+    def _foreseen(
+        self, span_of: Callable[..., Range], bounds: Bounds, reverse: bool, limit: int | None, *, is_count: bool = False
+    ) -> Range:
+        """The range that a method asks for.  In a loop, its fetch brings those of the next passes."""
+        check_limit(limit)
+        index, span, caller = self._index, span_of(*bounds), sys._getframe(2)
+        if (loop := self._rows.loop_at(caller, index.stored.key, bounds)) and not index.layout.is_scanned:
+            reading = Reading(index.origin, span_of, reverse, limit, is_count)
+            self._rows.prefetch().before_range(loop, span, reading, caller)
+        return span
+
+    def _span_of_value(self, value: object) -> Range:
+        return self._index.stored.span(self._index.layout.entry(value))
+
+    def _span(self, start: object, stop: object, prefix: object) -> Range:
         layout, base = self._index.layout, self._index.stored.span()[0]
         low = base if prefix is None else base + layout.prefix(prefix)
         high = prefix_end(low)
@@ -308,7 +458,7 @@ class Index(Container, Generic[K, V]):
             if start is None and len(fixed) < len(layout.names):
                 nothing = (layout.prefix(fixed) if fixed else "") + layout.definition.text([None])
                 low = max(low, prefix_end(base + nothing))
-        return self._items((low, high), reverse, limit)
+        return low, high
 
     def duplicates(self) -> Iterator[list[K]]:
         """The keys of each group of rows that share a value other than None.  This reads the whole index."""
@@ -328,8 +478,6 @@ class Index(Container, Generic[K, V]):
                 yield keys
 
     def _items(self, span: Range, reverse: bool, limit: int | None) -> Iterator[tuple[K, V]]:
-        if limit is not None and limit < 0:
-            raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
         if span[0] >= span[1]:
             return results(())
         return results(self._index.items(span, reverse=reverse, wanted=limit or 0), limit)

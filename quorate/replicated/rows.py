@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from itertools import islice
-from types import MappingProxyType
+from types import CodeType, FrameType, MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
@@ -19,6 +19,7 @@ from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.unknown_fields import Draft, Part, UnknownFields
 from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
+from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
 from quorate.replicated.transactions.transaction import Transaction
 from transport.telemetry.logs import logger
@@ -65,6 +66,9 @@ class Rows:
     """The classes through which the run has reached each instance, once it has called through a handle."""
     indexes: Mapping[tuple[str, ValueCodec], dict[tuple[str, ...], RunIndex]] = MappingProxyType({})
     """The indexes of each table that the run has used, by their attributes."""
+    reassigned: list[str] | None = None
+    """The keys whose objects were replaced or deleted, from the time at which an index has asked for them."""
+    _loops: dict[tuple[CodeType, int, str], Loop] | None = None
     _mended_bytes = 0
 
     def __init__(
@@ -121,6 +125,19 @@ class Rows:
         """Note that the method finds rows by a value, which may be its first read and one of its arguments."""
         if self._habits.opening is None and self._transaction.guesses:
             self.prefetch().note_lookup(value, table, layout)
+
+    def loop_at(self, caller: FrameType, source: str, bounds: Bounds) -> Loop | None:
+        """Note that a place reads a range of a table or an index. From its second pass on, returns its loop."""
+        if self._transaction.foresight is None:
+            return None
+        if self._loops is None:
+            self._loops = {}
+        place = caller.f_code, caller.f_lineno, source
+        if loop := self._loops.get(place):
+            loop.note(bounds)
+        else:
+            self._loops[place] = Loop(bounds)
+        return loop
 
     def require(self, keys: list[str]) -> None:
         """Fetch together those of these rows that are not here."""
@@ -228,6 +245,8 @@ class Rows:
             row.before, row.was_deleted = old.before, old.was_deleted or old.value is ABSENT
             row.displaced = old.displaced or []
             row.displaced.append(old.value)
+            if self.reassigned is not None:
+                self.reassigned.append(key)
         elif type(value) not in SCALARS and not self._transaction.has_found_absent(key):
             self._unread.add(key)
         self._rows[key] = self._assigned[key] = row
@@ -238,6 +257,8 @@ class Rows:
         """Delete a row, with its unknown fields."""
         self.writer(codec.label).delete(key)
         self._rows[key] = _Row(codec, ABSENT)
+        if self.reassigned is not None:
+            self.reassigned.append(key)
         self._assigned.pop(key, None)
         self._unread.discard(key)
 

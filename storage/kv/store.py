@@ -18,7 +18,17 @@ from storage.kv.lease_rights import refusal
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.catalog_protocol import Browse
 from storage.kv.messages.claim_protocol import Claim
-from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
+from storage.kv.messages.commit_protocol import (
+    CloseView,
+    Commit,
+    CountedCommit,
+    CountFetch,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    TimedCommit,
+    ViewFetch,
+)
 from storage.kv.messages.index_entries import MARK
 from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.nesting import DEPTH_MAX, may_be_too_deep
@@ -113,10 +123,12 @@ class KeyValueStore(StateMachine):
             Txn: self._txn,
             Commit: self._commit,
             TimedCommit: self._commit,
+            CountedCommit: self._commit,
             Claim: self._claim,
             Fetch: self._fetch,
             ViewFetch: self._view_fetch,
             IndexFetch: self._index_fetch,
+            CountFetch: self._count_fetch,
             CloseView: self._close_view,
             Grant: self._grant,
             Renew: self._renew,
@@ -509,6 +521,11 @@ class KeyValueStore(StateMachine):
 
     def _index_fetch(self, query: IndexFetch) -> KvResult:
         return self._view_fetch(query) if query.reader else self._fetch(query)
+
+    def _count_fetch(self, query: CountFetch) -> KvResult:
+        if self._level < 5:
+            return Failed("bad_request", "servers count in an index from level 5 on: read its pages instead")
+        return self._index_fetch(query)
 
     def _close_view(self, query: CloseView) -> KvResult:
         self._keys.history.call_views.close(query.reader)

@@ -7,15 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Duplicate, Replicated, SyncClient, Table, command, query
+from quorate import Duplicate, Refused, Replicated, SyncClient, Table, command, query
+from quorate.testing import count_requests
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
+from tests.support.releases import LEVEL_4, program_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
-DEFINITIONS = "replicated/site/default/~index/"
+DEFINITIONS = "replicated/site/default/~index/users/"
 
 
 @dataclass
@@ -45,6 +47,17 @@ class Site(OldSite, name="site"):
     def ids_of(self, email: str) -> list[int]:
         """A lookup."""
         return [key for key, _ in self.users.by("email").find(email)]
+
+    @query
+    def count(self, prefix: str) -> int:
+        """A count."""
+        return self.users.by("email").count(prefix=prefix)
+
+    @command
+    def add_next(self, prefix: str) -> None:
+        """A write that rests on a count."""
+        number = self.count(prefix)
+        self.users[-1 - number] = User(f"{prefix}{number}")
 
 
 @pytest.mark.long
@@ -81,11 +94,16 @@ def test_a_key_that_only_reads_finds_rows_with_and_without_the_definition(cluste
     ):
         OldSite.on(writer).add({1: "a"})
         assert Site.on(reader).ids_of("a") == Site.on(reader).ids_of.stale("a").answer == [1]
+        assert Site.on(reader).count("a") == Site.on(reader).count.stale("a").answer == 1
         assert not writer.kv.list(DEFINITIONS).items
 
         Site.on(writer).add({2: "b"})
         assert writer.kv.list(DEFINITIONS).items
         assert Site.on(reader).ids_of("b") == [2]
+        Site.on(writer).add_next("b")
+        assert Site.on(reader).count("b") == 2
+        with pytest.raises(Refused):
+            Site.on(reader, "other").count("b")
 
 
 @pytest.mark.long
@@ -109,3 +127,34 @@ def test_values_are_unique_on_servers_of_0_3_0_and_after_their_upgrade(cluster: 
         cluster.leader()
         wait_until("the index is defined", lambda: site.ids_of("1") == [1] and client.kv.list(DEFINITIONS).items)
         check(2)
+
+
+@pytest.mark.long
+def test_counts_work_on_servers_of_0_4_0_and_after_their_upgrade(cluster: Cluster, tmp_path: Path) -> None:
+    """The table is too large for the copy of `stale`."""
+    cluster.program = program_of(tmp_path / "old", LEVEL_4)
+    server = cluster.form(1).leader()
+    with SyncClient(server.address, timeout_s=30) as client:
+        site = Site.on(client)
+        OldSite.on(client).add({key: f"a{key}" for key in range(1_500)})
+        answers = iter(site.count.watch("a"))
+        assert next(answers) == 1_500
+
+        def check(count: int) -> None:
+            site.add_next("a")
+            assert site.count("a") == next(answers) == count
+            wait_until("the copy has it", lambda: site.count.stale("a").answer == count)
+
+        check(1_501)
+        server.kill()
+        server.program = PROGRAM
+        server.start()
+        cluster.leader()
+
+        def takes_one_request() -> bool:
+            with count_requests() as cost:
+                site.count("a")
+            return cost.requests == 1
+
+        wait_until("the server counts", takes_one_request)
+        check(1_502)

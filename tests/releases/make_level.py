@@ -320,6 +320,18 @@ def with_stored_forms(run: Callable[[int, Plain], Plain]) -> None:
             run(0, ["commit_timed", revision, [], [], [], [], {}, [], None, {}, [], [lookup]])
 
 
+def with_counts(run: Callable[[int, Plain], Plain]) -> None:
+    """Right and wrong counts in an index whose rows expire, in a missing index, and in a commit of level 4."""
+    scope, definition = "replicated/g/i/", b'[["a","plain",null]]'
+    index = f"{scope}~index/t/{sha256(definition).hexdigest()[:16]}"
+    revision = run(0, ["put", index, definition])[1]
+    for row in range(24):
+        key = f"{scope}t/{row}"
+        run(100, ["commit_counted", revision, [], [], [], [], {key: b'{"a":%d}' % (row % 2)}, [], None, {key: 450}])
+        for tag, name in (("commit_counted", index), ("commit_counted", index[:-4] + "0000"), ("commit_timed", index)):
+            run(0, [tag, revision, [], [], [], [[name + "/i011#", name + "/i011$", row % 4]]])
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -372,6 +384,7 @@ def main(level: int, folder: Path) -> None:
         if level > 4:
             with_turns(run)
             with_stored_forms(run)
+            with_counts(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

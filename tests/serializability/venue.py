@@ -143,6 +143,9 @@ class _PlainTable(dict[Any, Any]):
     def range(self, *, prefix: str = "", reverse: bool = False) -> Iterator[tuple[Any, Any]]:
         return ((key, self[key]) for key in sorted(self, reverse=reverse) if str(key).startswith(prefix))
 
+    def count(self, *, prefix: str) -> int:
+        return len([*self.range(prefix=prefix)])
+
     def by(self, attribute: str) -> _PlainIndex:
         return _PlainIndex(self, attribute)
 
@@ -155,7 +158,10 @@ class _PlainIndex:
     def find(self, value: int) -> Iterator[tuple[int, User]]:
         return self.range(value, value + 1)
 
-    def range(self, start: int = 0, stop: int = CHOICES) -> Iterator[tuple[int, User]]:
+    def count(self, value: int) -> int:
+        return len([*self.find(value)])
+
+    def range(self, start: int = 0, stop: int = 2 * CHOICES) -> Iterator[tuple[int, User]]:
         rows = sorted((getattr(user, self.attribute), key) for key, user in self.table.items())
         return ((key, self.table[key]) for value, key in rows if start <= value < stop)
 
@@ -364,8 +370,9 @@ def log_in_again(state: State, token: int, plan: int) -> object:
 def audit_logins(state: State, *_: int) -> object:
     """Read a `len`, a range and an index that must agree."""
     count, rows, found = len(state.logins), list(state.logins.range()), dict(state.logins.by("plan").range())
-    if count != len(rows) or found != dict(rows):
-        report_torn.get()(f"a len of {count}, the logins {rows}, and {found} in their index")
+    counted = sum(map(state.logins.by("plan").count, range(CHOICES)))
+    if not count == counted == len(rows) or found != dict(rows):
+        report_torn.get()(f"a len of {count}, {counted} counted, the logins {rows}, and {found} in their index")
     return rows
 
 
@@ -404,6 +411,24 @@ def audit_users(state: State, *_: int) -> object:
     if not seen[0] == seen[1] == seen[2] or len({user.email for user in seen[0].values()}) < len(seen[0]):
         report_torn.get()(f"the users, by key, email and plan {seen}")
     return seen
+
+
+def join_plan(state: State, user: int, plan: int) -> object:
+    """Join a plan that has room, or else leave. Only counts tell which, and a phantom would overfill it."""
+    plans = state.users.by("plan")
+    if plans.count(plan % 2) < 2:
+        state.users[CHOICES + user] = User(CHOICES + user, plan % 2)
+    else:
+        state.users.pop(CHOICES + user, None)
+    return [plans.count(one) for one in range(2)]
+
+
+def audit_counts(state: State, *_: int) -> object:
+    """Count in loops, which fetch ahead. The counts of an index must add up to a `len`."""
+    counts = [state.users.by("plan").count(plan) for plan in range(CHOICES)]
+    if sum(counts) != len(state.users):
+        report_torn.get()(f"the plans {counts} of {len(state.users)} users")
+    return counts, [state.benches.count(prefix=bench) for bench in "01"]
 
 
 # --- consumers --------------------------------------------------------------------------------------------------------
@@ -453,10 +478,20 @@ ROWS: Final[list[Operation]] = [
 ]
 MADE_UP_KEYS: Final[list[Operation]] = [try_code, issue_code, transfer_slowly]
 EXPIRY: Final[list[Operation]] = [log_in, use_login, log_in_again, audit_logins]
-INDEXES: Final[list[Operation]] = [register, change_plan, find_user, audit_users]
+INDEXES: Final[list[Operation]] = [register, change_plan, find_user, audit_users, join_plan, audit_counts]
 CONSUMERS: Final[list[Operation]] = [add_task, add_mail]
 """Their second argument is unique."""
 INSTANCES: Final[list[Operation]] = [deposit, audit_gold]
 EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES
-READERS: Final = {balance, audit_money, audit_seats, try_code, audit_logins, find_user, audit_users, audit_gold}
+READERS: Final = {
+    balance,
+    audit_money,
+    audit_seats,
+    try_code,
+    audit_logins,
+    find_user,
+    audit_users,
+    audit_counts,
+    audit_gold,
+}
 OPERATIONS: Final = {operation.__name__: operation for operation in [*EVERYTHING, work]}

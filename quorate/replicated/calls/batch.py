@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Final
 
@@ -20,7 +21,7 @@ from quorate.replicated.calls.contention import Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import Cache, Fetcher
 from quorate.replicated.calls.index_builds import prepare_index
-from quorate.replicated.calls.links import NO_DEADLINES, IndexUnready, Link, decoded, is_unknown_command
+from quorate.replicated.calls.links import NO_DEADLINES, CountsRefused, IndexUnready, Link, decoded, is_unknown_command
 from quorate.replicated.transactions.snapshot import Question, is_long_scan
 from quorate.replicated.transactions.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
@@ -124,6 +125,10 @@ class Batch:
                 raise
             self._snapshot.forget_runs()
             await self._link.sleep(_DELETION_POLL_S)
+        except CountsRefused:
+            self._cache.hot.clear()
+            self._snapshot.forget_runs()
+            self._snapshot.uncounted_until = inf  # until the batch ends
         except IndexUnready as unready:
             self._cache.hot.clear()
             self._snapshot.forget_runs()

@@ -144,6 +144,10 @@ class Call:
     commits: int = 0
     losses: int = 0
     """How often its method began, how many fetches and commits it waited for, and how often it lost."""
+    conflicts: int = 0
+    """Those of its losses that were to other writers: not to a wrong guess, a missing index or a compaction."""
+    building_s: float = 0.0
+    """How long it has waited for the build of an index."""
     requests: int = 0
     """All requests of its batches."""
     running_s: float = 0.0

@@ -164,6 +164,9 @@ class Contention:
     def note_refresh(self) -> None:
         """Find the contested keys in what the first fetch after a loss has changed."""
         losers, self._losers = self._losers, []
+        if self._snapshot.has_only_misguessed:
+            for call in losers:
+                call.conflicts = max(0, call.conflicts - 1)
         _note_contested(losers, joined(map(_range_of, self._snapshot.changed)))
 
     def lose(self, calls: list[Call], error: ClientError | None = None) -> None:
@@ -183,6 +186,8 @@ class Contention:
         self._losers = calls
         if not retry.is_blocked:
             self.lose(calls)
+            for call in calls:
+                call.conflicts += 1
         if not retry.wait_ms:
             return
         self._has_waited = True
@@ -274,4 +279,7 @@ def _contested_key(call: Call, contested: list[Range]) -> str:
     for spans in (reads, map(_range_of, run.writes)):
         if keys := {span[0] for span in spans if overlaps(contested, *span)}:
             return call.contested if call.contested in keys else min(keys)
+    for lookups in run.indexes.values():
+        if any(overlaps(contested, start, end) for start, end, _ in lookups.spans + lookups.counts):
+            return lookups.index.table
     return ""

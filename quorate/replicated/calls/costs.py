@@ -28,6 +28,8 @@ SLOW_S: Final = 1.0
 MANY_LOSSES: Final = 5
 MANY_FETCHES: Final = 20
 """So many fetches in one attempt draw a warning. A batch makes fewer, so no call is blamed for those of others."""
+_ROWS_PER_S: Final = 2_000
+"""The size of a call explains its time if it has handled rows at this rate."""
 
 _log = logger("quorate.calls")
 
@@ -39,10 +41,15 @@ class Cause(StrEnum):
         "other calls keep changing what it reads in {field}: read fewer rows, spread the changes over more rows, "
         "or count with a Counter"
     )
-    FETCHES = "it fetches its rows in many steps: read them with get_many(keys) or one range(), or read fewer in a call"
+    FETCHES = (
+        "it fetches its rows in many steps: read keys with get_many(keys), put the values of lookups into a list "
+        "before their loop, use count() for a number, or read fewer in a call"
+    )
+    BUILD = "it waited for the servers to build an index: later calls will not"
+    ROWS = "it reads or writes thousands of rows: use count() for a number, or split the work into several calls"
     METHOD = (
         "its own code took {running_s:.1f} s in all runs, and other calls of the instance may wait for it: "
-        "move slow work out of the method"
+        "move slow work out of the method, or handle fewer rows in a call"
     )
     WAITING = "it waited for the cluster or for other calls: see `quorate status`, and look for a slow method"
 
@@ -145,7 +152,7 @@ def _attributes(call: Call) -> dict[str, str | int]:
 
 def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | None:
     """Why a call deserves a warning, if it does."""
-    if call.losses >= MANY_LOSSES:
+    if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
     if call.fetches >= MANY_FETCHES * max(1 + call.losses, call.commits):
         return Cause.FETCHES
@@ -153,11 +160,20 @@ def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | No
         return None
     if call.running_s > took_s / 2:
         return Cause.METHOD
-    if call.was_turned_back:
+    if call.building_s > took_s / 2:
+        return Cause.BUILD
+    if call.conflicts:
         return Cause.CONFLICTS
     # An outage or an interrupt itself tells the caller why the call has waited.
     is_told = error is not None and (isinstance(error, ClientError) or not isinstance(error, Exception))
-    return None if is_told else Cause.WAITING
+    if is_told:
+        return None
+    return Cause.ROWS if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s else Cause.WAITING
+
+
+def _rows_of(call: Call) -> int:
+    run = call.transaction
+    return len({*run.read, *run.scanned, *run.writes})
 
 
 def _warn(call: Call, took_s: float, cause: Cause) -> None:

@@ -172,11 +172,18 @@ class Fetcher:
         if self._snapshot.on_miss:
             self.view.note_long_fetch()
         try:
-            return await self._fetch(calls)
+            holds = await self._fetch(calls)
         except (Refused, TooLarge):
             if not self._snapshot.give_up_prefetching():
                 raise
-        return await self._fetch(calls)
+            holds = await self._fetch(calls)
+        # A restart for each request would make the time of a long loop quadratic.
+        while holds and self._snapshot.expect_rest():
+            try:
+                holds = await self._fetch_more(calls)
+            except (Refused, TooLarge):
+                self._snapshot.give_up_prefetching()
+        return holds
 
     async def _fetch(self, calls: list[Call]) -> bool:
         if self.is_unconfirmed and not self._snapshot.missed:

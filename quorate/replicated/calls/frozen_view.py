@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import Final
 
 from quorate.errors import Compacted
-from quorate.replicated.calls.links import IndexUnready, Link, decoded
-from storage.kv.messages.commit_protocol import CloseView, Fetch, Fetched, IndexFetch, Unindexed, ViewFetch
+from quorate.replicated.calls.links import CountsRefused, IndexUnready, Link, decoded
+from storage.kv.messages.commit_protocol import CloseView, CountFetch, Fetch, Fetched, IndexFetch, Unindexed, ViewFetch
 from storage.kv.messages.index_entries import index_of, is_lookup
 from storage.kv.messages.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
@@ -60,6 +60,10 @@ class FrozenView:
             self._want()
             raise
         except (BadRequest, Refused):
+            if isinstance(query, CountFetch):
+                # This needs the same rights and the same revision. If those are at fault, it raises again.
+                await self.ask_leader(Fetch(query.keys, [], [*{*query.named_spans}], query.revision))
+                raise CountsRefused from None
             if isinstance(query, IndexFetch):
                 # Servers before 0.4.0 know no indexes. If the rest of the fetch is at fault, this raises again.
                 pages = [page for page in query.pages if not is_lookup(page[0])]
@@ -89,6 +93,6 @@ class FrozenView:
 
     def _encoded(self, query: Fetch) -> bytes:
         if self._reader:
-            kind = IndexFetch if isinstance(query, IndexFetch) else ViewFetch
+            kind = type(query) if isinstance(query, IndexFetch) else ViewFetch
             return encode(kind(query.keys, query.pages, query.counts, query.revision, self._reader))
         return encode(query)

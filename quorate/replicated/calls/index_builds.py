@@ -32,7 +32,7 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
     index = snapshot.indexes[answer.key]
     snapshot.unready[index.key] = 0
     for call in calls:
-        call.losses = 0  # A commit that needed the index has lost to no rival, and no warning should say so.
+        call.losses = call.conflicts = 0  # A commit that needed the index has lost to no rival.
     if answer.state == "building":
         if all(call.is_alone for call in calls):
             await _wait_for_build(link, calls, index, answer.done)
@@ -129,6 +129,7 @@ async def _wait_for_build(link: Link, calls: list[Call], index: StoredIndex, don
             answer = unready.answer
         if answer is None or answer.done != done:
             for call in calls:
+                call.building_s += monotonic() - moved_at
                 call.extend(monotonic() - moved_at)
             moved_at = monotonic()
         if answer is None or answer.state != "building":

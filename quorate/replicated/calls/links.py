@@ -167,6 +167,10 @@ class IndexUnready(Exception):  # noqa: N818 - no error: the batch makes the ind
         self.answer = answer
 
 
+class CountsRefused(Exception):  # noqa: N818 - no error: the batch counts pages instead
+    """A fetch has asked a cluster below level 5 to count in an index."""
+
+
 def decoded(result: bytes, kind: Any) -> Any:
     """The answer to a fetch or a commit, which must be of this kind."""
     try:

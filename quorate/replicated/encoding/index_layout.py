@@ -13,7 +13,7 @@ from datetime import date, datetime
 from difflib import get_close_matches
 from enum import Enum
 from inspect import getattr_static, isfunction
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from typing import Any, Final, NamedTuple, get_origin
 from uuid import UUID
 
@@ -114,7 +114,10 @@ class IndexLayout:
         """The class of the values that need no conversion."""
         self.values_of: Callable[[Any], Any] = attrgetter(*names)
         """A record's value in this index: that of its attribute, or a tuple for several."""
+        self.getters: list[Callable[[Any], Any]] = [*map(attrgetter, names)]
+        """Each gives one attribute of a record."""
         if isinstance(records[0], described.TypedDictType):
+            self.getters = [methodcaller("get", name) for name in names]
             self.values_of = lambda row: row.get(names[0]) if len(names) == 1 else tuple(map(row.get, names))
 
     def counts_as_unique(self, value: Any) -> bool:
@@ -129,7 +132,9 @@ class IndexLayout:
         if size == 1:
             return (value,)
         if not isinstance(value, tuple) or len(value) > size or (len(value) < size and not may_be_short):
-            shorter = " or fewer" if may_be_short else "; for the first parts use range(prefix=...)"
+            shorter = (
+                " or fewer" if may_be_short else "; for the first parts use range(prefix=...) or count(prefix=...)"
+            )
             raise TypeError(f"{self.label}: {value!r:.80} is not a tuple of {size}{shorter}")
         return value
 

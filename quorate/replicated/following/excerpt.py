@@ -15,7 +15,7 @@ from typing import Final
 
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import PageRequest, Rows
+from storage.kv.messages.commit_protocol import PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange
 from storage.kv.state.records import deadline_of, value_of
@@ -89,16 +89,24 @@ class Excerpt:
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
         """A page of an index's places, if it knows the whole table."""
+        places, (start, end, reverse, limit) = self._places_of(index), page
+        low, high = bisect_left(places, (start,)), bisect_left(places, (end,))
+        found = places[max(low, high - limit) : high][::-1] if reverse else places[low : min(high, low + limit)]
+        return found, high - low > limit
+
+    def count_places(self, index: StoredIndex, span: Range, /) -> int:
+        """How many places a range of an index has, if it knows the whole table."""
+        places = self._places_of(index)
+        return bisect_left(places, span[1:]) - bisect_left(places, span[:1])
+
+    def _places_of(self, index: StoredIndex) -> list[tuple[str, bytes]]:
         if (places := self._places.get(index.key)) is None:
             span = key_bytes(index.table), key_bytes(prefix_end(index.table))
             if self._known_part(span) != span:
                 raise Miss
             rows = ((index.place(key_text(key), index.entry(value)), value) for key, value in self._rows.pairs(*span))
             places = self._places[index.key] = sorted((place, value) for place, value in rows if place)
-        start, end, reverse, limit = page
-        low, high = bisect_left(places, (start,)), bisect_left(places, (end,))
-        found = places[max(low, high - limit) : high][::-1] if reverse else places[low : min(high, low + limit)]
-        return found, high - low > limit
+        return places
 
     def _is_in_span(self, key: bytes) -> bool:
         return bisect_right(self._edges, key) % 2 == 1

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from quorate.client import Client
 from quorate.errors import Compacted
@@ -21,13 +21,15 @@ from quorate.replicated.calls.client_loop import submit, wait_for
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.replicated.following.local_copy import View, load, open_view
+from quorate.replicated.transactions.guesses import Guesses
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
-from quorate.replicated.transactions.snapshot import fetch_of
+from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
-from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows
+from storage.kv.messages.commit_protocol import CountFetch, Fetch, Fetched, PageRequest, Range, Rows
+from storage.kv.messages.index_entries import index_of
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode
-from transport.client.errors import BadRequest, ClientError, Refused
+from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
 from transport.protocol import ForStore, Stale
 from transport.system.clock import boot_time
 
@@ -66,7 +68,7 @@ def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R
     restarts = 0
     while True:
         try:
-            return _with_age(query(Transaction(_FetchingSource(client, prefix, view.excerpt))), view.fresh_at)
+            return _with_age(query(_FetchingSource(client, prefix, view.excerpt).begin()), view.fresh_at)
         except _FetchFailed as failure:
             if restarts == _RESTARTS or not isinstance(failure.error, Compacted | BadRequest):
                 raise failure.error from None
@@ -96,6 +98,14 @@ class _FetchingSource:
         self._last = excerpt
         """What was fetched last: a query often tests for a row and then reads it."""
         self._required: dict[str, bytes | None] = {}
+        self._ahead = Snapshot()
+        """The pages and counts that the query's loops expect, and their answers."""
+
+    def begin(self) -> Transaction:
+        """A transaction on this source."""
+        run = Transaction(self)
+        run.foresight = Guesses(self._ahead, None, is_allowed=False)
+        return run
 
     def require(self, keys: list[str]) -> None:
         """Fetch together those of these keys that the excerpt lacks."""
@@ -116,21 +126,56 @@ class _FetchingSource:
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
         with suppress(Miss):
             return self._excerpt.page(start, end, reverse, limit)
-        return self._fetch(Fetch([], [(start, end, reverse, limit)], [], self._excerpt.revision)).pages[0]
+        rows: Rows = self._answer((start, end, reverse, limit), self._fetch)
+        return rows
 
     def count(self, start: str, end: str) -> int:
         with suppress(Miss):
             return self._excerpt.count(start, end)
-        return self._fetch(Fetch([], [], [(start, end)], self._excerpt.revision)).counts[0]
+        count: int = self._answer((start, end), self._fetch)
+        return count
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
         """A page of an index, or None if it cannot answer. The copy does not keep it, since it cannot update it."""
         with suppress(Miss):
             return self._excerpt.lookup(index, page)
-        query = ForStore(encode(IndexFetch([], [page], [], self._excerpt.revision)))
+        rows: Rows | None = self._answer(page, partial(self._ask, index))
+        return rows
+
+    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
+        """The same for a count."""
+        with suppress(Miss):
+            return self._excerpt.count_places(index, span)
+        if not self._ahead.may_count_places:
+            return None
+        count: int | None = self._answer(span, partial(self._ask, index))
+        if count is None:
+            self._ahead.uncounted_until = inf
+        return count
+
+    def _answer(self, question: Question, fetch: Callable[[Fetch], Fetched | None]) -> Any:
+        """A page or a count. Its fetch brings the expected ones of the same kind."""
+        ahead, kind = self._ahead, (len(question), index_of(question[0]))
+        if ahead.knows(question):
+            return ahead.peek(question)
+        ahead.expect_second_pages(question)
+        others = [one for one in ahead.expected if (len(one), index_of(one[0])) == kind]
+        request = fetch_of([question, *others], self._excerpt.revision)
+        try:
+            fetched = fetch(request)
+        except _FetchFailed as failure:
+            if not (isinstance(failure.error, Refused | TooLarge) and ahead.give_up_prefetching()):
+                raise
+            return self._answer(question, fetch)
+        if fetched and others:
+            ahead.learn(request, fetched)
+        return fetched and (fetched.pages or fetched.counts)[0]
+
+    def _ask(self, index: StoredIndex, request: Fetch) -> Fetched | None:
+        query = ForStore(encode(request))
         try:
             stale = wait_for(submit(self._client, partial(self._client.read_stale, query)))
-            rows: Rows = decoded(stale.answer, Fetched).pages[0]
+            answer: Fetched = decoded(stale.answer, Fetched)
         except IndexUnready as unready:
             # A query must leave no key in an instance that is misspelt, or has been deleted.
             if unready.answer.state == "missing" and self.count(index.table, prefix_end(index.table)):
@@ -140,8 +185,10 @@ class _FetchingSource:
         except Refused:  # Servers before 0.4.0 know no indexes. The scan meets any other refusal too.
             return None
         except ClientError as error:
+            if isinstance(error, BadRequest) and isinstance(request, CountFetch):
+                return None  # The cluster is below level 5.
             raise _FetchFailed(error) from None
-        return rows
+        return answer
 
     def _fetch(self, request: Fetch) -> Fetched:
         try:
@@ -164,7 +211,7 @@ def excerpt_of(request: Fetch, fetched: Fetched) -> Excerpt:
     excerpt = Excerpt(fetched.revision)
     for key, (value, _) in zip(request.keys, fetched.rows, strict=False):  # a large answer ends early
         excerpt.set_row(key_bytes(key), value)
-    for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=True):
+    for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=False):
         span = key_bytes(start), key_bytes(end)
         if has_more:
             last = key_bytes(rows[-1][0])
@@ -172,6 +219,6 @@ def excerpt_of(request: Fetch, fetched: Fetched) -> Excerpt:
         excerpt.set_span(span)
         for key, value in rows:
             excerpt.set_row(key_bytes(key), value)
-    for (start, end), count in zip(request.counts, fetched.counts, strict=True):
+    for (start, end), count in zip(request.counts, fetched.counts, strict=False):
         excerpt.set_count((key_bytes(start), key_bytes(end)), count)
     return excerpt

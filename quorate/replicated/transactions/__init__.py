@@ -3,7 +3,8 @@
 - transaction.py: the reads and writes of one run
 - index_reads.py: its lookups in an index
 - snapshot.py: cached rows of one revision
-- prefetch.py: foresees the keys that a run reads next
+- prefetch.py: foresees the keys and ranges that a run reads next
+- loops.py: foresees the arguments of a lookup, a range or a count in a loop
 - guesses.py: takes made-up keys to be absent, and confirms that
 - store_source.py: transactions on a store in this process
 """

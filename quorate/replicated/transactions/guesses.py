@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec import Struct
 
@@ -21,6 +21,9 @@ from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
+
+if TYPE_CHECKING:
+    from quorate.replicated.transactions.prefetch import Ahead
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 _PROOFS_AFTER_ERROR: Final = 32
@@ -63,6 +66,8 @@ class Guesses:
         self.revision, self.attempt = snapshot.revision, snapshot.attempt
         self.shown: dict[str | PageRequest, Trust | None] = {}
         """The keys that the method was told are absent, and the lookups that it was told are empty."""
+        self.ahead: tuple[Ahead, ...] = earlier.ahead if earlier else ()
+        """What the runs of this call have lately had fetched ahead."""
         self._earlier_past = earlier.past if earlier else None
         self._earlier_declined = earlier._declined if earlier else None
 
@@ -75,7 +80,7 @@ class Guesses:
         """What a run has read, to compare with the next run; None if it depends on other calls of the batch."""
         ranges = [*run.read_spans, *run.counted]
         if run.indexes:
-            ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans]
+            ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans + reads.counts]
         return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
 
     def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:

@@ -89,6 +89,10 @@ class Overlay:
             if key.startswith(self._index.table):
                 self.set(key, self._index.entry(write))
 
+    def count(self, start: str, end: str) -> int:
+        """How many places a range has."""
+        return bisect_left(self._sorted, (end,)) - bisect_left(self._sorted, (start,))
+
     def between(self, start: str, end: str, *, reverse: bool = False) -> list[tuple[str, str]]:
         """The places in a range, each with its row's key."""
         first = bisect_left(self._sorted, (start,))
@@ -104,14 +108,18 @@ class IndexReads:
     Its methods are given the run: a reference to that would leave each call to the garbage collector.
     """
 
-    __slots__ = ("_guessed", "_scans", "_whole", "index", "spans")
+    __slots__ = ("_guessed", "_replaced", "_scans", "_whole", "counts", "index", "spans")
 
     def __init__(self, index: StoredIndex) -> None:
         self.index = index
         self.spans: list[tuple[str, str, int]] = []
         """The ranges of places that it has read, each with the number of stored rows."""
+        self.counts: list[tuple[str, str, int]] = []
+        """The same for those that it has only counted."""
+        self._replaced: Overlay | None = None
+        """The stored places of the rows that earlier calls have written."""
         self._guessed: set[Range] = set()
-        """Those that it has taken to be empty."""
+        """The ranges that it has taken to be empty."""
         self._whole: list[tuple[str, str, bytes]] | None = None
         """The whole index, if the run has had to make it from the table."""
         self._scans = type(index.definition) is Scanned
@@ -122,6 +130,20 @@ class IndexReads:
     ) -> Iterator[tuple[str, str, bytes]]:
         """The place, key and value of each row in a range. Only the part that is consumed counts as read."""
         return self._with_pending(run, self._stored(run, span, wanted, reverse=reverse), span, reverse=reverse)
+
+    def count(self, run: Transaction, span: Range) -> int | None:
+        """How many rows a range has; None if they must be read for that."""
+        if self._scans or (count := run.count_places(self.index, span)) is None:
+            return None
+        # To count no row is to have read all, and a watch then knows which changes it can pass over.
+        (self.counts if count else self.spans).append((*span, count))
+        if not run.pending.writes:
+            return count
+        if self._replaced is None:
+            replaced = Overlay(self.index)
+            replaced.add_writes(run.under_pending(self.index.table))
+            self._replaced = replaced
+        return count - self._replaced.count(*span) + self._pending_places(run).count(*span)
 
     def few(self, run: Transaction, span: Range, page: Rows) -> list[tuple[str, bytes]]:
         """Count a whole range as read, of which this page has all; returns the keys and values of its rows."""
@@ -148,11 +170,21 @@ class IndexReads:
         self._guessed.clear()
 
     def would_show(self, key: str, value: bytes | None) -> bool:
-        """Whether a row with this value is in a range that it has read."""
+        """Whether a row with this value is in a range that it has read, or may have left one that it has counted."""
         if not key.startswith(self.index.table):
             return False
+        if self.counts:
+            return True
         place = self.index.place(key, self.index.entry(value))
         return place is not None and any(start <= place < end for start, end, _ in self.spans)
+
+    def _pending_places(self, run: Transaction) -> Overlay:
+        pending = run.pending
+        if (overlay := pending.overlays.get(self.index.key)) is None:
+            overlay = Overlay(self.index)
+            pending.overlays = {**pending.overlays, self.index.key: overlay}
+            overlay.add_writes(pending.writes)
+        return overlay
 
     def _with_pending(
         self, run: Transaction, stored: Iterable[tuple[str, str, bytes]], span: Range, *, reverse: bool
@@ -160,11 +192,7 @@ class IndexReads:
         pending = run.pending
         if not pending.writes:
             return iter(stored)
-        if (overlay := pending.overlays.get(self.index.key)) is None:
-            overlay = Overlay(self.index)
-            pending.overlays = {**pending.overlays, self.index.key: overlay}
-            overlay.add_writes(pending.writes)
-        moved = overlay.between(*span, reverse=reverse)
+        moved = self._pending_places(run).between(*span, reverse=reverse)
         if not moved:
             return self._not_written(run, stored) if stored else iter(())
         run.saw_pending = True

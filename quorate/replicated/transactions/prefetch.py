@@ -1,20 +1,21 @@
-"""Foresees the keys that a run reads next, so that one fetch brings them all.
+"""Foresees the keys and ranges that a run reads next, so that one fetch brings them all.
 
 A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over an index.
 So the values at hand are sorted into *columns*, one for each list and for each field of the records in a list. A key
-that is missed brings the others of its column.
+that is missed brings the others of its column. So does a range, from the second pass of its loop on (loops.py).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import date
 from enum import Enum
 from itertools import chain, islice, repeat
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from quorate.replicated.encoding.index_layout import IndexLayout
@@ -22,9 +23,12 @@ from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec, field_names
 from quorate.replicated.transactions.guesses import Trust
 from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, StoredIndex, stored_index
-from quorate.replicated.transactions.transaction import Transaction
-from storage.kv.messages.commit_protocol import PageRequest
+from quorate.replicated.transactions.loops import Bounds, Loop, Places
+from quorate.replicated.transactions.snapshot import Question
+from quorate.replicated.transactions.transaction import Transaction, first_page, next_page
+from storage.kv.messages.commit_protocol import PageRequest, Range
 from storage.kv.messages.keys import KEY_BYTES_MAX
+from transport.util.text import is_utf8
 
 _KEYS_MIN: Final = 256
 _KEYS_MAX: Final = 4_096
@@ -32,8 +36,37 @@ _GROWTH: Final = 3
 """A miss brings so many keys for each that the run has read. So all restarts together cost about one more run."""
 _COLUMN_MAX: Final = 20_000
 _DEPTH_MAX: Final = 6
+_AHEAD_KEPT: Final = 16
 _KEY_PARTS: Final = (str, int, UUID, date, Enum)
+_COLLECTIONS: Final = (list, tuple, set, frozenset, dict, deque)
 _PLAIN_PARTS: Final = frozenset({str, int, UUID})
+
+
+class Origin(NamedTuple):
+    """A table, and the index through which it is read, if any."""
+
+    prefix: str
+    keys: KeyCodec
+    codec: ValueCodec
+    by: StoredIndex | None = None
+
+
+class Reading(NamedTuple):
+    """How one place in a method reads ranges. span_of: makes a range of that place's `Bounds`."""
+
+    origin: Origin
+    span_of: Callable[..., Range]
+    reverse: bool = False
+    limit: int | None = None
+    is_count: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Ahead:
+    """Keys or pages that were fetched ahead. Their rows may hold what the later passes of an inner loop ask for."""
+
+    origin: Origin
+    questions: list[Question]
 
 
 class Opening:
@@ -86,7 +119,7 @@ class Habits:
 
 
 class Prefetch:
-    """The part of a run that acts just before it misses a row. `prefix` and `keys` always describe that row's table."""
+    """The part of a run that acts just before it misses a row."""
 
     def __init__(
         self,
@@ -97,8 +130,8 @@ class Prefetch:
         rows: dict[str, Any],
         scanned: Mapping[str, tuple[KeyCodec | None, ValueCodec]],
     ) -> None:
-        assert run.guesses, "only a run on a client's snapshot lacks rows"
-        self._run, self._guesses, self._habits = run, run.guesses, habits
+        assert run.foresight, "only a run that fetches lacks rows"
+        self._run, self._guesses, self._habits = run, run.foresight, habits
         self._scope = scope
         self._arguments, self._rows, self._scanned = arguments, rows, scanned
         self._columns: dict[Hashable, list[Any]] = {}
@@ -106,27 +139,29 @@ class Prefetch:
         self._paged: dict[str, bytes] = {}
         self._wrapped: set[tuple[KeyCodec, Hashable]] = set()
         """The columns whose start has been offered for a table."""
+        self._sorted: set[Hashable] = set()
+        """Each `Ahead` and each variable that is in the columns."""
 
-    def before_check(self, key: Any, stored: str, prefix: str, keys: KeyCodec, caller: FrameType) -> None:
+    def before_check(self, key: Any, stored: str, table: Origin, caller: FrameType) -> None:
         """Guess that a key is absent if the method has made it up, or else expect the keys beside it."""
-        trust = self._habits.trusts[keys, caller.f_code, caller.f_lineno]
+        trust = self._habits.trusts[table.keys, caller.f_code, caller.f_lineno]
         if self._guesses.is_trusted(self._run, trust, [stored]) and not self._places(key):
             self._guesses.make(self._run, trust, [stored])
         else:
-            self.expect_beside(key, prefix, keys)
+            self.expect_beside(key, table)
 
-    def before_count(self, written: list[str], prefix: str, keys: KeyCodec, caller: FrameType) -> None:
+    def before_count(self, written: list[str], table: Origin, caller: FrameType) -> None:
         """Guess that written keys are new, or else expect the keys beside them: `len` depends on which existed."""
-        trust = self._habits.trusts[keys, caller.f_code, caller.f_lineno]
+        trust = self._habits.trusts[table.keys, caller.f_code, caller.f_lineno]
         if self._guesses.is_trusted(self._run, trust, written):
             self._guesses.make(self._run, trust, written)
-        elif self._run.counted:  # It may take `len` after each insert.
+        elif self._run.counted or table.by:  # It may count after each insert.
             with suppress(TypeError):
-                self.expect_beside(keys.decode(max(written), len(prefix)), prefix, keys)
+                self.expect_beside(table.keys.decode(max(written), len(table.prefix)), table)
 
-    def expect_beside(self, key: Any, prefix: str, keys: KeyCodec) -> None:
+    def expect_beside(self, key: Any, table: Origin) -> None:
         """Have the fetch of a key bring those that the method is likely to read after it."""
-        run = self._run
+        run, prefix, keys = self._run, table.prefix, table.keys
         if self._habits.opening is None and not (run.read or run.read_spans or run.counted or run.indexes):
             self._note_opening(key, prefix, keys)
         if keys not in self._habits.scattered:
@@ -135,7 +170,39 @@ class Prefetch:
             self._habits.scattered.add(keys)
         limit = min(_KEYS_MIN + _GROWTH * len(run.read), _KEYS_MAX)
         lacking = filter(run.lacks, _stored(self._beside(key, prefix, keys), prefix, keys))
-        self._guesses.snapshot.expect(islice(lacking, limit))
+        if expected := [*islice(lacking, limit)]:
+            self._guesses.snapshot.expect(expected)
+            self._note_ahead(table, [*_stored([key], prefix, keys), *expected])
+
+    def before_range(self, loop: Loop, span: Range, reading: Reading, caller: FrameType) -> None:
+        """Have the fetch of a range's first page, or of its count, bring those of the loop's next passes."""
+        snapshot, index = self._guesses.snapshot, reading.origin.by
+        is_count = reading.is_count and (index is None or snapshot.may_count_places)
+
+        def lacking(spans: Iterable[Range]) -> Iterator[Question]:
+            for one in spans:
+                question = one if is_count else first_page(one, reading.limit or 0, reverse=reading.reverse)
+                if not (snapshot.knows(question) or question in snapshot.expected) and _may_be_asked(one):
+                    yield question
+
+        questions = dict.fromkeys(lacking([span]))
+        if not questions or (index and not snapshot.may_ask(index)):
+            return
+        if index:
+            self._run.reads_of(index)  # Its batch must know which calls need a build.
+        if reach := loop.reach:
+            following = islice(loop.following(lambda part: self._all_places(part, caller)), _COLUMN_MAX)
+            for question in lacking(_spans(following, reading.span_of)):
+                questions[question] = None
+                if len(questions) >= reach:
+                    break
+        loop.failures = 0 if len(questions) > 1 else loop.failures + 1
+        snapshot.expect_ranges(questions)
+        if not (reading.is_count or loop.failures):
+            self._note_ahead(reading.origin, [*questions])
+
+    def _note_ahead(self, origin: Origin, questions: list[Question]) -> None:
+        self._guesses.ahead = *self._guesses.ahead[-_AHEAD_KEPT:], Ahead(origin, questions)
 
     def note_lookup(self, value: Any, table: str, layout: IndexLayout) -> None:
         """Remember a `find` that is the run's first read, if its value is an argument."""
@@ -185,6 +252,38 @@ class Prefetch:
             return self._search(key)
         return places
 
+    def _all_places(self, part: Any, caller: FrameType) -> Places:
+        """The columns that have a value. If no list of the arguments or rows has it, a variable may."""
+        self._sort_rows()
+        if all(len(self._columns[name]) == 1 for name, _ in self._places(part)):
+            self._sort_variables(caller)
+        return [(self._columns[name], at) for name, at in self._search(part)]
+
+    def _sort_variables(self, frame: FrameType | None) -> None:
+        """Add the collections that the method has made, such as `emails = [one.lower() for one in given]`."""
+        while frame and frame.f_globals.get("__name__") != "quorate.replicated.calls.call":
+            if not frame.f_globals.get("__name__", "").startswith("quorate."):
+                for variable, value in [*frame.f_locals.items()]:
+                    if isinstance(value, _COLLECTIONS) and (state := (id(value), len(value))) not in self._sorted:
+                        self._sorted.add(state)
+                        with suppress(RuntimeError):  # Another thread may change it.
+                            self._sort([value], (frame.f_code, variable), 0)
+            frame = frame.f_back
+
+    def _rows_ahead(self, ahead: Ahead) -> Iterator[tuple[str, bytes]]:
+        peek, index = self._guesses.snapshot.peek, ahead.origin.by
+        for question in ahead.questions:
+            if isinstance(question, str):
+                if (row := peek(question)) and row[0] is not None:
+                    yield question, row[0]
+                continue
+            page: Any = question
+            while answer := peek(page):
+                yield from ((index.row_key(key) if index else key, value) for key, value in answer[0])
+                if not answer[1]:
+                    break
+                page = next_page(page, answer[0][-1][0])
+
     def _search(self, key: Any) -> list[tuple[Hashable, int]]:
         return [(name, column.index(key)) for name, column in self._columns.items() if key in column]
 
@@ -203,6 +302,13 @@ class Prefetch:
         for key in _added(self._rows, self._rows_sorted):
             if key not in self._paged:
                 found[self._rows[key].codec].append(self._rows[key].value)
+        for ahead in self._guesses.ahead:
+            if ahead not in self._sorted and self._guesses.snapshot.knows(ahead.questions[0]):
+                self._sorted.add(ahead)
+                prefix, keys, codec, _ = ahead.origin
+                for key, raw in self._rows_ahead(ahead):
+                    with suppress(Exception):
+                        found[prefix, "ahead"].append((keys.decode(key, len(prefix)), codec.decode(raw, key)))
         self._paged_sorted, self._rows_sorted = len(self._paged), len(self._rows)
         for name, values in found.items():
             self._sort(values, name, 1)
@@ -250,6 +356,18 @@ def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | No
 def _added(rows: dict[str, Any], earlier: int) -> list[str]:
     """The keys that a dict has gained since it had `earlier` items, at most the last _COLUMN_MAX."""
     return [*islice(reversed(rows), min(len(rows) - earlier, _COLUMN_MAX))][::-1]
+
+
+def _spans(candidates: Iterable[Bounds], span_of: Callable[..., Range]) -> Iterator[Range]:
+    """The ranges of those arguments that are valid."""
+    for bounds in candidates:
+        with suppress(Exception):  # The program's own serializer may refuse a value in any way.
+            yield span_of(*bounds)
+
+
+def _may_be_asked(span: Range) -> bool:
+    """Whether a range may have rows, and cannot make a fetch fail."""
+    return span[0] < span[1] and all(is_utf8(bound) and len(bound.encode()) <= KEY_BYTES_MAX for bound in span)
 
 
 def _stored(candidates: Iterable[Any], prefix: str, keys: KeyCodec) -> Iterator[str]:

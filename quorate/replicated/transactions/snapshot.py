@@ -12,10 +12,11 @@ from typing import Any, Final, TypeAlias
 
 from quorate.key_value import check_key
 from quorate.replicated.transactions.index_reads import StoredIndex
-from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, Pending, Restart
+from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, Pending, Restart, next_page
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     ROWS_READ_MAX,
+    CountFetch,
     Fetch,
     Fetched,
     IndexFetch,
@@ -47,9 +48,14 @@ class Snapshot:
         self.guessed: set[str | PageRequest] = set()
         self.changed: list[Question] = []
         """What was used or guessed, and did not hold in the latest answer."""
+        self.has_only_misguessed = False
+        """Whether that answer has refuted a guess, and has shown no change by another writer."""
         self.may_guess = True
-        self.expected: list[str] = []
-        """Keys that a method may read next. A fetch asks for them last, and no call depends on them."""
+        self.expected: dict[Question, None] = {}
+        """What a method may read next. A fetch asks for it last, and no call depends on it."""
+        self._second_pages: dict[PageRequest, None] = {}
+        """What follows the pages that were expected."""
+        self._unasked: list[Question] = []
         self._may_prefetch = True
         self.attempt = 0
         """How often it has begun anew to note what is used."""
@@ -62,6 +68,8 @@ class Snapshot:
         """The indexes that the store has lately lacked, each with the time until which runs scan its table."""
         self.too_new: set[str] = set()
         """Those of them that this batch has found to wait for a later level of the cluster."""
+        self.uncounted_until = 0.0
+        """Until then, runs count the pages of an index: the cluster was below level 5."""
 
     def knows(self, key: Question) -> bool:
         """Whether a key can be read without a fetch."""
@@ -70,6 +78,22 @@ class Snapshot:
     def exists(self, key: str | PageRequest) -> bool:
         """Whether a key is known to have a value, or a page to have rows. This does not count as a use."""
         return key in self._known and _is_found(self._known[key])
+
+    def peek(self, question: Question) -> Any:
+        """An answer if it is known, or else None. This does not count as a use."""
+        return self._known.get(question)
+
+    def may_ask(self, index: StoredIndex) -> bool:
+        """Whether runs ask the servers' index, and do not scan its table."""
+        if self.unready and monotonic() < self.unready.get(index.key, 0):
+            return False
+        self.indexes[index.key] = index
+        return True
+
+    @property
+    def may_count_places(self) -> bool:
+        """Whether runs ask the servers to count in an index."""
+        return monotonic() >= self.uncounted_until
 
     def row(self, key: str) -> Row:
         """A key's value and revision."""
@@ -85,6 +109,8 @@ class Snapshot:
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
         """The first rows of a range, and whether more follow."""
         question = start, end, reverse, limit
+        if self._second_pages:
+            self.expect_second_pages(question)
         rows: Rows = self._answer(question)
         if is_long_scan(question) and len(self._known) > ROWS_READ_MAX // FULL_PAGE_ROWS:
             # A query may scan more than fits into memory.
@@ -94,9 +120,8 @@ class Snapshot:
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
         """A page of an index's places; None if the store has no such index."""
-        if self.unready and monotonic() < self.unready.get(index.key, 0):
+        if not self.may_ask(index):
             return None
-        self.indexes[index.key] = index
         rows = self.page(*page)
         self.unready.pop(index.key, None)
         return rows
@@ -104,6 +129,14 @@ class Snapshot:
     def count(self, start: str, end: str) -> int:
         """How many rows a range has."""
         count: int = self._answer((start, end))
+        return count
+
+    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
+        """How many places a range of an index has; None if the store cannot count them."""
+        if not (self.may_count_places and self.may_ask(index)):
+            return None
+        count = self.count(*span)
+        self.unready.pop(index.key, None)
         return count
 
     def guess_absent(self, keys: Sequence[str]) -> list[str]:
@@ -120,13 +153,31 @@ class Snapshot:
         """Have the next fetch bring these keys too, if it has room."""
         # An answer has its keys before its pages. After large values, a page that is needed would never come.
         if self._may_prefetch and not self._was_cut:
-            self.expected += keys
+            self.expected.update(dict.fromkeys(keys))
+
+    def expect_ranges(self, questions: Iterable[Question]) -> None:
+        """The same for pages and counts."""
+        if self._may_prefetch:
+            self.expected.update(dict.fromkeys(questions))
+
+    def expect_second_pages(self, question: Question) -> None:
+        """If a loop needs more of a range that was fetched ahead, expect the same of the others."""
+        if question in self._second_pages and question not in self._known:
+            self.expect_ranges(page for page in self._second_pages if page not in self._known)
+
+    def expect_rest(self) -> bool:
+        """Expect the ranges that the latest fetch had no room to ask for; returns whether there are any."""
+        if not self._unasked:
+            return False
+        self.expect_ranges(self._unasked)
+        self._unasked = []
+        return bool(self.expected)
 
     def give_up_prefetching(self) -> bool:
         """After a refused fetch: returns whether it had expected keys, to which the client may have no right."""
         if not self.expected:
             return False
-        self.expected, self._may_prefetch = [], False
+        self.expected, self._may_prefetch = {}, False
         return True
 
     def require(self, questions: Sequence[Question]) -> None:
@@ -154,16 +205,30 @@ class Snapshot:
         new: dict[Question, Any] = dict(zip(query.keys, answer.rows, strict=False))
         new.update(zip(query.pages, answer.pages, strict=False))
         new.update(zip(query.counts, answer.counts, strict=False))
+        self._unasked = []
+        if self.expected:
+            self._note_second_pages(query, answer)
+            if len(new) == len(query.keys) + len(query.pages) + len(query.counts):
+                self._unasked = [one for one in self.expected if not (isinstance(one, str) or one in new)]
         self.missed.clear()
         self.expected.clear()
         self._was_cut = len(answer.pages) < len(query.pages)
         self.changed = [key for key in self.guessed if key in new and _is_found(new[key])]
+        self.has_only_misguessed = bool(self.changed) and all(
+            self._known.get(question) == new[question] for question in self.used if question in new
+        )
         if answer.revision == self.revision:
             self._known.update(new)
             return not self.changed
         old, self._known, self.revision = self._known, new, answer.revision
         self.changed += [question for question in self.used if old.get(question) != new.get(question)]
         return not self.changed
+
+    def _note_second_pages(self, query: Fetch, answer: Fetched) -> None:
+        for page, (rows, has_more) in zip(query.pages, answer.pages, strict=False):
+            self._second_pages.pop(page, None)
+            if has_more and page in self.expected and not is_long_scan(second := next_page(page, rows[-1][0])):
+                self._second_pages[second] = None
 
     def committed(self, validated: Iterable[str], pending: Pending, revision: int) -> None:
         """Move to the revision of a commit. The keys that it has validated or set are known there."""
@@ -188,6 +253,8 @@ class Snapshot:
                     break
                 kept[key] = row
         self._known = kept
+        if self.uncounted_until:
+            self.uncounted_until = min(self.uncounted_until, monotonic() + _SCAN_S)
         if self.unready:
             self.unready = {key: min(until, monotonic() + _SCAN_S) for key, until in self.unready.items()}
             # Their unique values may go unchecked, so the first batch after the level's rise must notice it.
@@ -198,7 +265,7 @@ class Snapshot:
     def forget_runs(self) -> None:
         """Begin anew to note what is used, guessed and missed."""
         self.used, self.guessed, self.missed = set(), set(), []
-        self.expected = []
+        self.expected, self._second_pages, self._unasked = {}, {}, []
         self.attempt += 1
 
 
@@ -207,7 +274,7 @@ def _is_found(answer: Row | Rows) -> bool:
 
 
 def asks_index(question: Question) -> bool:
-    """Whether it is a page of an index."""
+    """Whether it is a page or a count of an index."""
     return not isinstance(question, str) and is_lookup(question[0])
 
 
@@ -231,6 +298,8 @@ def fetch_of(questions: Iterable[Question], revision: int | None) -> Fetch:
             room -= len(question[0]) + len(question[1])
         if room < 0:
             break
+    if query.counts and any(map(asks_index, query.counts)):
+        return CountFetch(query.keys, query.pages, query.counts, revision)
     if query.pages and any(map(asks_index, query.pages)):
         return IndexFetch(query.keys, query.pages, query.counts, revision)
     return query

@@ -8,7 +8,7 @@ from quorate.key_value import result_of
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.transaction import Transaction, encode_commit
 from storage.kv.messages.claim_protocol import Claimed
-from storage.kv.messages.commit_protocol import Fetched, IndexFetch, PageRequest, Rows, Unindexed
+from storage.kv.messages.commit_protocol import CountFetch, Fetched, IndexFetch, PageRequest, Range, Rows, Unindexed
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Changed, decode_result, encode
 from storage.kv.state.records import value_of
@@ -47,14 +47,22 @@ class StoreSource:
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
         """A page of an index's places; None if the store cannot have this index."""
-        query = encode(IndexFetch([], [page], []))
+        answer = self._ask(index, encode(IndexFetch([], [page], [])))
+        return answer.pages[0] if answer else None
+
+    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
+        """How many places a range of an index has; None if the store cannot have this index."""
+        answer = self._ask(index, encode(CountFetch([], [], [span])))
+        return answer.counts[0] if answer else None
+
+    def _ask(self, index: StoredIndex, query: bytes) -> Fetched | None:
         answer = decode_result(self.store.read(query))
         if isinstance(answer, Unindexed) and answer.state != "unavailable":
             if answer.state == "missing":
                 self.store.apply(definition_put(index))
             finish_builds(self.store)
             answer = decode_result(self.store.read(query))
-        return answer.pages[0] if isinstance(answer, Fetched) else None
+        return answer if isinstance(answer, Fetched) else None
 
     def commit(self, transaction: Transaction) -> int:
         """Make the writes of a transaction; returns the store's revision."""

@@ -6,7 +6,7 @@ It reads from one consistent state, notes what it has read, and keeps its writes
 from __future__ import annotations
 
 import secrets
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, tee
@@ -20,8 +20,10 @@ from quorate.key_value import check_key, checked_put, exception_of, refuse
 from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex
 from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.commit_protocol import (
+    RANGES_MAX,
     ROWS_READ_MAX,
     Commit,
+    CountedCommit,
     PageRequest,
     Range,
     Rows,
@@ -42,12 +44,14 @@ if TYPE_CHECKING:
 
 FULL_PAGE_ROWS: Final = 1_024
 """The pages of a scan grow to this size. A first page is always smaller."""
-_FIRST_PAGE_ROWS: Final = 32
 _PAGE_GROWTH: Final = 8
 _PAGED_BYTES_MAX: Final = 32 << 20
 _PAGED_ROW_BYTES: Final = 256
 """About what a row takes in memory beside its value."""
 _PAGED_SPANS_MAX: Final = 4
+_CURSORS_KEPT: Final = 64
+_FEW_SCANS: Final = 8
+"""A run with more scans sorts its written keys, so that each scan need not look at all of them."""
 _UNKNOWN: Final[Any] = object()
 _NO_KEYS: Final[Any] = frozenset()
 _NO_RANGES: Final[Any] = ()
@@ -81,6 +85,21 @@ class Source(Protocol):
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
         """A page of an index's places; None if the store has no such index."""
+
+    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
+        """How many places a range of an index has; None if the store cannot count them."""
+
+
+def first_page(span: Range, wanted: int, *, reverse: bool) -> PageRequest:
+    """The page with which a scan or a lookup begins. wanted: how many rows it will take, or 0."""
+    return *span, reverse, min(max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+
+
+def next_page(page: PageRequest, last: str) -> PageRequest:
+    """The page that follows one whose rows end with this key."""
+    start, end, reverse, limit = page
+    rest = (start, last) if reverse else (last + "\0", end)
+    return *rest, reverse, min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
 
 
 def prefix_end(prefix: str) -> str:
@@ -138,6 +157,32 @@ class Pages:
         return value
 
 
+class _WrittenKeys:
+    """The keys that a run and those before it have written, in sorted lists. Counts in a loop look at each once."""
+
+    def __init__(self, keys: Iterable[str]) -> None:
+        self.all = sorted(keys)
+        self.uncounted = self.all.copy()
+        """Those that no count has compared with the source since their last write."""
+        self.added: list[str] = []
+        self.removed: list[str] = []
+
+    def note(self, key: str) -> None:
+        for keys in (self.added, self.removed):
+            del keys[_part(keys, key, key + "\0")]
+        for keys in (self.all, self.uncounted):
+            keys[_part(keys, key, key + "\0")] = [key]
+
+    def growth(self, start: str, end: str) -> int:
+        added, removed = (bisect_left(keys, end) - bisect_left(keys, start) for keys in (self.added, self.removed))
+        return added - removed
+
+
+def _part(keys: list[str], start: str, end: str) -> slice:
+    """Where a range is among sorted keys."""
+    return slice(bisect_left(keys, start), bisect_left(keys, end))
+
+
 class Transaction:
     """Reads see its own writes, then the pending writes of earlier transactions, then the source.
 
@@ -171,11 +216,14 @@ class Transaction:
     """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
     _flips: dict[str, list[int]] = _NO_ITEMS
     """When each key was deleted, or set after that. Time is the number of scans that have begun."""
+    _sorted: _WrittenKeys | None = None
 
     def __init__(self, source: Source, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
         self._source = source
         self.pending = pending or Pending()
         self.guesses = guesses
+        self.foresight = guesses
+        """Where its loops note the ranges that they expect. A stale query has this too, but guesses nothing."""
         self.writes: dict[str, Write] = {}
         self.read: dict[str, bytes | None] = {}
         """The single keys that it has read or guessed, with their values."""
@@ -218,16 +266,31 @@ class Transaction:
 
     def lookup_pages(self, index: StoredIndex, span: Range, wanted: int, *, reverse: bool) -> Iterator[_Found | None]:
         """The pages of a range of stored places, with each row's key. They end with None if there is no such index."""
-        (start, end), limit = span, min(max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
-        while page := self._source.lookup(index, (start, end, reverse, limit)):
+        request = first_page(span, wanted, reverse=reverse)
+        while page := self._source.lookup(index, request):
             rows = [(place, index.row_key(place), value) for place, value in page[0]]
             self.note_found([row[1:] for row in rows])
             yield rows
             if not page[1]:
                 return
-            start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + "\0", end)
-            limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
+            request = next_page(request, rows[-1][0])
         yield None
+
+    def count_places(self, index: StoredIndex, span: Range) -> int | None:
+        """How many stored places a range has, if the source can count them. The caller notes the read."""
+        return self._source.count_places(index, span)
+
+    def under_pending(self, prefix: str) -> dict[str, Write]:
+        """The source's values of the keys with a prefix that earlier transactions have written."""
+        keys = {key for key in self.pending.writes if key.startswith(prefix)}
+        self.saw_pending |= bool(keys)
+        self._require_written(keys)
+        return {key: self._read(key) for key in keys}
+
+    def all_before(self, keys: list[str]) -> dict[str, Write]:
+        """`before` of several keys, with one fetch."""
+        self._require([key for key in keys if key not in self.pending.writes])
+        return {key: self.before(key) for key in keys}
 
     def lookup_few(self, index: StoredIndex, span: Range) -> list[tuple[str, bytes]] | None:
         """The short way to the keys and values of a range that fits into one page. None if it does not apply."""
@@ -304,9 +367,7 @@ class Transaction:
         """
         if start >= end:
             return
-        for bound in (start, end):
-            if len(bound) > _SHORT_KEY:
-                check_key(bound.removesuffix("\0"))
+        _check_bounds(start, end)
         self._begin_ranges()
         rows = self._candidates(start, end, wanted, reverse=reverse)
         spans, scanned, writes = self.read_spans, self.scanned, self.writes
@@ -334,27 +395,35 @@ class Transaction:
         """How many rows a range has."""
         if start >= end:
             return 0
+        _check_bounds(start, end)
         self._begin_ranges()
-        written = self._written_in(start, end)
-        stored = written.difference(self.pending.appended, self.scanned)
-        if self.guesses:
-            self.read.update(dict.fromkeys(self.guesses.share(stored & self.pending.absent)))
-        if stored:
-            self._require([*stored], (start, end))
+        growth = self._growth(start, end) if self.writes or self.pending.writes else 0
         count = self._source.count(start, end)
         self.counted.append((start, end))
-        for key in written:
-            existed = self._read(key) is not None if key in stored else key in self.scanned
-            count += (self._written(key) is not None) - existed
-        return count
+        return count + growth
 
-    def lacking_for_count(self, prefix: str) -> list[str]:
-        """The keys that it has written under a prefix, and that a client's snapshot would have to fetch for `count`."""
-        if self.guesses is None:
+    def _growth(self, start: str, end: str) -> int:
+        """How many more rows a range has than in the source."""
+        written = self._written_keys()
+        part = _part(written.uncounted, start, end)
+        keys = written.uncounted[part]
+        self.saw_pending |= not self.pending.writes.keys().isdisjoint(keys)
+        stored = {key for key in keys if key not in self.pending.appended and key not in self.scanned}
+        self._require_written(stored, (start, end))
+        for key in keys:
+            existed = self._read(key) is not None if key in stored else key in self.scanned
+            if existed != (self._written(key) is not None):
+                insort(written.removed if existed else written.added, key)
+        del written.uncounted[part]
+        return written.growth(start, end)
+
+    def lacking_for_count(self, start: str, end: str) -> list[str]:
+        """The keys that it has written in a range, and that a client's snapshot would have to fetch for `count`."""
+        if self.guesses is None or not self.writes:
             return []
-        unread = self.writes.keys() - self.read.keys() - self.scanned
-        knows = self.guesses.snapshot.knows
-        return [key for key in unread if key.startswith(prefix) and not knows(key) and not self._has_stored(key)]
+        keys, knows = self._written_keys().uncounted, self.guesses.snapshot.knows
+        unread = (key for key in keys[_part(keys, start, end)] if key in self.writes and key not in self.scanned)
+        return [key for key in unread if not knows(key) and not self._has_stored(key)]
 
     def put(self, key: str, value: bytes) -> None:
         """Set a key."""
@@ -366,6 +435,8 @@ class Transaction:
         if self._written(key) is not None:
             self._flip(key)
         self.writes[key] = None
+        if self._sorted:
+            self._sorted.note(key)
         # If the key is set again before the commit, the store sees no delete.
         self.expire(key, 0)
 
@@ -392,13 +463,14 @@ class Transaction:
     def end_claim(self, key: str, take_next: Claim | None) -> None:
         """Remove a claimed item, and have the commit claim others."""
         self.writes[key] = None
-        self.claim = take_next
+        self.claim, self._sorted = take_next, None
 
     def discard_writes(self) -> None:
         """Let a method begin again. What it has read still counts."""
         for state in (self.writes, self.expiries, self.heads, self._cursors, self._flips, self.guessed):
             if state:
                 state.clear()
+        self._sorted = None
         for reads in self.indexes.values():
             reads.forget_guesses()
         if self.indexes and self.guesses:
@@ -429,6 +501,13 @@ class Transaction:
         if require := getattr(self._source, "require", None):
             require([*counts, *(key for key in keys if not self._has_stored(key))])
 
+    def _require_written(self, keys: set[str], *counts: Range) -> None:
+        """Fetch what the source has at written keys, except where an earlier call has guessed that."""
+        if self.guesses:
+            self.read.update(dict.fromkeys(self.guesses.share(keys & self.pending.absent)))
+        if keys:
+            self._require([*keys], *counts)
+
     def _read(self, key: str) -> bytes | None:
         if key in self.read:
             return self.read[key]
@@ -447,14 +526,23 @@ class Transaction:
         """The latest write of a key. No write is the same as adding 0."""
         return self.writes[key] if key in self.writes else self.pending.writes.get(key, 0)
 
+    def _written_keys(self) -> _WrittenKeys:
+        self._sorted = self._sorted or _WrittenKeys(self.pending.writes | self.writes)
+        return self._sorted
+
     def _written_in(self, start: str, end: str) -> set[str]:
+        if len(self.read_spans) > _FEW_SCANS:
+            keys = self._written_keys().all
+            found = {*keys[_part(keys, start, end)]}
+            self.saw_pending |= not self.pending.writes.keys().isdisjoint(found)
+            return found
         earlier = {key for key in self.pending.writes if start <= key < end}
         self.saw_pending |= bool(earlier)
         return earlier | {key for key in self.writes if start <= key < end}
 
     def _candidates(self, start: str, end: str, wanted: int, *, reverse: bool) -> _Candidates:
         """The stored rows and the written keys of a range in order. A key that is both comes twice."""
-        rows = self._cursors.get((start, end, reverse))
+        rows = self._cursors.pop((start, end, reverse), None)
         if rows is None:
             rows = chain.from_iterable(self._stored_pages(start, end, wanted, reverse=reverse))
             if not (written := [(key, None) for key in self._written_in(start, end)]):
@@ -469,6 +557,8 @@ class Transaction:
                 self.scanned.add(key)
             next(kept)
         self._cursors[start, end, reverse], rows = tee(kept)
+        if len(self._cursors) > _CURSORS_KEPT:  # Each write looks at all of them.
+            del self._cursors[next(iter(self._cursors))]
         return rows
 
     def _flip(self, key: str) -> None:
@@ -484,23 +574,30 @@ class Transaction:
         if self.read_spans and self._written(key) is None:
             self._flip(key)
         self.writes[key] = write
+        if self._sorted:
+            self._sorted.note(key)
         if self._cursors:
             self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}
 
     def _stored_pages(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[list[tuple[str, bytes]]]:
-        limit = min(max(wanted, _FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+        request = first_page((start, end), wanted, reverse=reverse)
         while True:
-            rows, has_more = self._source.page(start, end, reverse, limit)
-            span = start, end
+            rows, has_more = self._source.page(*request)
+            span = request[:2]
             if has_more:
-                edge = rows[-1][0] if reverse else rows[-1][0] + "\0"
-                span, (start, end) = ((edge, end), (start, edge)) if reverse else ((start, edge), (edge, end))
+                request = next_page(request, rows[-1][0])
+                span = (request[1], span[1]) if reverse else (span[0], request[0])
             self.pages = self.pages or Pages()
             self.pages.add(rows, span)
             yield rows
             if not has_more:
                 return
-            limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
+
+
+def _check_bounds(*bounds: str) -> None:
+    for bound in bounds:
+        if len(bound) > _SHORT_KEY:
+            check_key(bound.removesuffix("\0"))
 
 
 def encode_commit(
@@ -513,6 +610,7 @@ def encode_commit(
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
     spans, counted, lookups = list[Range](), set[Range](), set[tuple[str, str, int]]()
+    index_counts: list[tuple[str, str, int]] = []
     for run in runs:
         # After a wrong guess a key is both present and absent, and the commit loses.
         for key, stored in run.read.items():
@@ -522,7 +620,9 @@ def encode_commit(
             scanned |= run.scanned
             spans += run.read_spans
             counted.update(run.counted)
-            lookups.update(chain.from_iterable(reads.validated() for reads in run.indexes.values()))
+            for reads in run.indexes.values():
+                lookups.update(reads.validated())
+                index_counts += reads.counts
     commit.present.extend(present - scanned)
     commit.absent.extend(absent)
     if spans:
@@ -546,6 +646,7 @@ def encode_commit(
         if expiries or lookups:
             commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
+    commit = _with_index_counts(commit, index_counts) if index_counts else commit
     return _within_limits(commit)
 
 
@@ -566,6 +667,15 @@ def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
     timed = TimedCommit(**asdict(commit))
     timed.claims.extend(claims)
     return timed
+
+
+def _with_index_counts(commit: Commit, counts: list[tuple[str, str, int]]) -> CountedCommit:
+    """If the counts are too many, the smallest go as lookups. That check is stricter, and has a higher limit."""
+    counted, ordered = CountedCommit(**asdict(commit)), sorted({*counts}, key=itemgetter(2), reverse=True)
+    room = max(0, RANGES_MAX - len(commit.scans) - len(commit.counts))
+    counted.counts.extend(ordered[:room])
+    counted.lookups.extend(ordered[room:])
+    return counted
 
 
 def _sum(key: str, value: bytes | None, amount: int) -> bytes:

@@ -74,6 +74,15 @@ class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forb
         return [guarded(start, end) for start, end, _, _ in self.pages] + self.counts
 
 
+class CountFetch(IndexFetch, tag="count_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A fetch whose counts may be of virtual keys too. It is refused below level 5, where no commit validates those."""
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [guarded(*span) for span in super().named_spans]
+
+
 class Unindexed(Struct, tag="unindexed", array_like=True, frozen=True):
     """The index with this definition's key cannot answer.
 
@@ -173,6 +182,15 @@ class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forb
     def named_spans(self) -> list[Range]:
         """The ranges that it needs a right to."""
         return [*super().named_spans, *{guarded(start, end) for start, end, _ in self.lookups}]
+
+
+class CountedCommit(TimedCommit, tag="commit_counted", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A commit whose `counts` may be of virtual keys too, from level 5 on."""
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [guarded(*span) for span in super().named_spans]
 
 
 class Retry(Struct, tag="retry", array_like=True, frozen=True):

@@ -20,6 +20,8 @@ from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.commit_protocol import (
     CloseView,
     Commit,
+    CountedCommit,
+    CountFetch,
     Fetch,
     Fetched,
     IndexFetch,
@@ -342,17 +344,42 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
 
 
 Command: TypeAlias = (
-    Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit | TimedCommit | Claim
+    Put
+    | PutMany
+    | Delete
+    | Cas
+    | PutIf
+    | DeleteIf
+    | Txn
+    | Grant
+    | Renew
+    | Revoke
+    | Commit
+    | TimedCommit
+    | Claim
+    | CountedCommit
 )
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
     3: (Limited, Commit),
     4: (TimedCommit, Claim),
+    5: (CountedCommit,),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = (
-    Get | List | ListDown | Browse | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | CloseView
+    Get
+    | List
+    | ListDown
+    | Browse
+    | Watch
+    | ChangesIn
+    | LeaseOf
+    | Fetch
+    | ViewFetch
+    | IndexFetch
+    | CountFetch
+    | CloseView
 )
 KvResult: TypeAlias = (
     Changed | Found | Leased | Answered | Page | Catalog | Changes | Fetched | Unindexed | Claimed | Retry | Failed

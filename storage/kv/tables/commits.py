@@ -19,6 +19,8 @@ from storage.kv.messages.commit_protocol import (
     ROWS_READ_MAX,
     ROWS_WRITTEN_MAX,
     Commit,
+    CountedCommit,
+    CountFetch,
     Fetch,
     Fetched,
     IndexFetch,
@@ -32,7 +34,7 @@ from storage.kv.messages.commit_protocol import (
     stem_after,
 )
 from storage.kv.messages.index_entries import is_lookup
-from storage.kv.messages.keys import Span, all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.state.claims import apply_claims, claims_error, let_in
 from storage.kv.state.keyspace import Keyspace
@@ -48,6 +50,8 @@ _ROW_BYTES: Final = 128
 """What a row counts beyond its size, so that the limit on an answer's bytes also bounds the work."""
 _PAST_COUNTS: Final = 16
 """Counts at an earlier revision in one answer. Each one searches the changes since."""
+_FEW_CHANGES: Final = 256
+"""After no more changes than these, an answer has all its counts."""
 _SWEEP_WAIT_MS: Final = 50
 
 
@@ -58,15 +62,15 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
     revision = keys.revision if query.revision is None else query.revision
     if (keys.sweeps or (keys.swept and revision < keys.swept[-1][1])) and _meets(query, keys.doomed(revision)):
         return Failed("compacted", "these keys are being deleted; ask again soon", BEING_DELETED)
-    lookups = Lookups(keys, revision, view) if type(query) is IndexFetch else None
+    lookups = Lookups(keys, revision, view) if isinstance(query, IndexFetch) else None
     if view is None and revision in (keys.revision, 0):
         view = keys.visible if revision else SortedMap()  # to the keyspace, 0 means the present
     elif view is None and revision in keys.history.views:
         view = keys.history.views.read(revision)  # the history may have dropped this revision
-    answer = Fetched([], [], [], revision)
-    for start, end in query.counts if view is not None else query.counts[:_PAST_COUNTS]:
-        span = key_bytes(start), key_bytes(end)
-        answer.counts.append(keys.count(span, revision) if view is None else view.count(*span))
+    counts = _counts(keys, query, revision, view, lookups) if query.counts else []
+    if not isinstance(counts, list):
+        return counts
+    answer = Fetched([], [], counts, revision)
     room = LIST_BYTES_MAX
     if query.keys:
         raw = all_key_bytes(query.keys)
@@ -88,6 +92,26 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
         answer.pages.append(page)
         room -= size
     return answer
+
+
+def _counts(
+    keys: Keyspace, query: Fetch, revision: int, view: View | None, lookups: Lookups | None
+) -> list[int] | Unindexed | Failed:
+    """The first counts of a fetch."""
+    counts, searches = [], 0
+    for start, end in query.counts:
+        span = key_bytes(start), key_bytes(end)
+        if lookups and type(query) is CountFetch and is_lookup(start):
+            if not isinstance(count := lookups.count(start, end), int):
+                return count
+        elif view is not None:
+            count = view.count(*span)
+        elif searches == _PAST_COUNTS and any(islice(keys.history.within(ALL_KEYS, revision), _FEW_CHANGES, None)):
+            break
+        else:
+            count, searches = keys.count(span, revision), searches + 1
+        counts.append(count)
+    return counts
 
 
 def _stored_pairs(
@@ -281,6 +305,9 @@ def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
             lost.append((start, end))
     lost += [one[:2] for one in _lookups(commit) if not holds(keys, *one, revision)]
     for start, end, count in commit.counts:
-        if records.count(key_bytes(start), key_bytes(end)) != count:
+        if type(commit) is CountedCommit and is_lookup(start):
+            if Lookups(keys, keys.revision, None).count(start, end) != count:
+                lost.append((start, end))
+        elif records.count(key_bytes(start), key_bytes(end)) != count:
             lost.append((start, end))
     return lost

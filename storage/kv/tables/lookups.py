@@ -36,6 +36,15 @@ class _AtRevision(NamedTuple):
     """Among them, the places of the rows that have changed between the two."""
     before: list[tuple[bytes, bytes]]
     """The places and records that those rows had, in order."""
+    after: list[bytes]
+    """Those of `changed` that `entries` shows, in order."""
+
+    def size(self, start: bytes, end: bytes) -> int:
+        if start >= end:
+            return 0
+        left = bisect_left(self.before, (end,)) - bisect_left(self.before, (start,))
+        came = bisect_left(self.after, end) - bisect_left(self.after, start)
+        return self.entries.count(start, end) + left - came
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         pairs = self.entries.pairs(start, end, reverse=reverse)
@@ -61,6 +70,18 @@ class Lookups:
     def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
         """The virtual keys of a range in order, with the records of their rows."""
         name = index_of(start)
+        key, index = key_bytes(name), self._index(name)
+        if not isinstance(index, _AtRevision):
+            return index
+        pairs = index.pairs(*_span(key, start, end), reverse=reverse)
+        return ((key + b"/" + place, record) for place, record in pairs)
+
+    def count(self, start: str, end: str) -> int | Unindexed | Failed:
+        """How many virtual keys a range has."""
+        index = self._index(name := index_of(start))
+        return index.size(*_span(key_bytes(name), start, end)) if isinstance(index, _AtRevision) else index
+
+    def _index(self, name: str) -> _AtRevision | Unindexed | Failed:
         key = key_bytes(name)
         if key not in self._read:
             index = _ready(self._keys, name)
@@ -70,14 +91,13 @@ class Lookups:
                 now = self._keys.revision
                 return Failed("compacted", f"the index is not known as of revision {self._revision} any more", now)
             self._read[key] = then
-        pairs = self._read[key].pairs(*_span(key, start, end), reverse=reverse)
-        return ((key + b"/" + place, record) for place, record in pairs)
+        return self._read[key]
 
     def _then(self, index: Index) -> _AtRevision | None:
         keys, revision = self._keys, self._revision
         entries = index.entries.copy() if self._is_frozen else index.entries
         if revision == keys.revision:
-            return _AtRevision(view_of(entries, keys.overdue_ms), set(), [])
+            return _AtRevision(view_of(entries, keys.overdue_ms), set(), [], [])
         if revision < keys.history.floor:
             return None
         changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
@@ -89,7 +109,9 @@ class Lookups:
         cut_ms = keys.cuts.at(revision)
         shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cut_ms))
         changed = {*map(index.place_of_record, olds, news)}
-        return _AtRevision(view_of(entries, cut_ms), changed, sorted(index.places(shown)))
+        view = view_of(entries, cut_ms)
+        after = sorted(place for place in changed if place and view.get(place))
+        return _AtRevision(view, changed, sorted(index.places(shown)), after)
 
 
 def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:

@@ -133,6 +133,7 @@ async def compare_with_a_dict(row, values, rng, client):
         holders = sorted(other for other, held in expected.items() if held == value)
         assert await site.change.aio(put_and_find, key, row(value=value), value) == holders
         assert await site.ask.aio(found, "value", value) == holders
+        assert await site.ask.aio(lambda state, one: state.users.by("value").count(one), value) == len(holders)
     assert await site.ask.aio(missing, "value") == []
 
 

@@ -519,7 +519,7 @@ async def test_a_client_that_only_reads_scans_until_another_defines_the_index() 
 def random_steps(users: Any, seed: int, look: Callable[..., Any], assign: Callable[[int, User], None]) -> list[Any]:
     """What some changes and lookups come to."""
     rng, seen = Random(seed), list[Any]()
-    for _ in range(rng.randrange(1, 7)):
+    for _ in range(rng.choice([*range(1, 7), 70])):
         key, age, plan = rng.randrange(45), rng.choice([None, *range(4)]), rng.choice([*Plan])
         match rng.randrange(6):
             case 0 | 1 | 2:
@@ -541,8 +541,10 @@ def steps_on_table(state: Site, seed: int) -> list[Any]:
     """With the indexes."""
 
     def look(plan: Plan, age: int, reverse: bool, limit: int | None) -> Any:
-        rows = state.users.by("plan", "age").range((plan, age), prefix=(plan,), reverse=reverse, limit=limit)
-        return [(key, row.age) for key, row in rows]
+        index = state.users.by("plan", "age")
+        counts = index.count(start=(plan, age), prefix=(plan,), limit=limit), state.users.count(start=10 * age)
+        rows = index.range((plan, age), prefix=(plan,), reverse=reverse, limit=limit)
+        return [(key, row.age) for key, row in rows], counts, [key for key, _ in state.users.range(9 * age, limit=2)]
 
     return random_steps(state.users, seed, look, state.users.__setitem__)
 
@@ -556,7 +558,9 @@ class Plain:
     def look(self, plan: Plan, age: int, reverse: bool, limit: int | None) -> Any:
         """By a sort."""
         rows = [(row.age, key) for key, row in self.users.items() if row.plan is plan and row.age is not None]
-        return [(key, own) for own, key in sorted(rows, reverse=reverse) if own >= age][:limit]
+        shown = [(key, own) for own, key in sorted(rows, reverse=reverse) if own >= age][:limit]
+        counts = len(shown), sum(key >= 10 * age for key in self.users)
+        return shown, counts, sorted(key for key in self.users if key >= 9 * age)[:2]
 
     def assign(self, key: int, user: User) -> None:
         """By a loop."""
@@ -565,7 +569,7 @@ class Plain:
         self.users[key] = user
 
 
-@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("level", [3, 4, 5])
 async def test_calls_of_one_batch_agree_with_a_dict(level: int, seed: int) -> None:
     """Each sees its own writes, its changes in place, and the calls before it."""
 

@@ -21,13 +21,14 @@ from tests.serializability.checker import AnomalyError
 from tests.serializability.simulated import IN_BURSTS, play
 from tests.serializability.venue import CONSUMERS, EVERYTHING, EXPIRY, INDEXES, INSTANCES, MADE_UP_KEYS, Operation
 
-MONEY = [venue.transfer, venue.audit_money]
-KINDS = {
+MONEY: list[Operation] = [venue.transfer, venue.audit_money]
+KINDS: dict[str, list[Operation]] = {
     "made-up keys": MADE_UP_KEYS + MONEY,
     "long calls": [venue.transfer_slowly, venue.transfer],
     "held runs": [venue.try_code, venue.transfer],
     "expiry": EXPIRY,
     "indexes": INDEXES,
+    "counts": [venue.join_plan, venue.audit_counts],
     "consumers": CONSUMERS + MONEY,
     "instances": INSTANCES,
 }
@@ -65,6 +66,7 @@ MUTANTS = {
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
     "lookups are not validated": Mutant("indexes", commits._changed, "in _lookups(commit)", "in ()"),
     "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if one[2] and not holds("),
+    "counts are not validated": Mutant("counts", commits._changed, "if Lookups(", "if False and Lookups("),
     "a lost claim commits": Mutant("consumers", Call._check_guard, "held = guard.key", "held = ''", "twice|two claims"),
     "a lapsed claim is dropped": Mutant(
         "consumers", claims.make_ready, "if any(", "if found[3] == b'claimed' or any(", "never handled"

@@ -135,12 +135,9 @@ class FounderCalls:
             one.called_at = now
             self.call(now, address, one.nonce)
 
-    def _may_call(self) -> bool:
-        return self._roster.own.intent is not Intent.LEFT and not self._shared.is_replaced()
-
     def call(self, now: float, address: str, nonce: int = 0) -> None:
         """Tell the server at this address that a cluster exists."""
-        if self._may_call():
+        if self._roster.own.intent is not Intent.LEFT:
             self._shared.counts["calls to founders"] += 1
             self._shared.send(address, self.join(now, nonce))
 

@@ -12,7 +12,6 @@ from actors.backups.lookout import Lookout
 from actors.backups.mark_actor import MarkActor
 from actors.backups.tenure import Tenure
 from actors.gossip.bootstrap import Bootstrap
-from actors.gossip.second_cluster import FounderCalls
 from actors.raft.actor import RaftActor
 from actors.raft.recovery import Standing
 from actors.server.stopping import Stopping
@@ -138,7 +137,7 @@ def a_running_cluster_yields_to_staging() -> Patch:
 @_fails("replicas_return_from_zero_although_a_replaced_cluster_is_in_their_name", "test_replaced.py")
 def a_replaced_cluster_calls_founders() -> Patch:
     """founders wait to join a cluster that was replaced"""
-    return patch.object(FounderCalls, "_may_call", return_value=True)
+    return patch("actors.gossip.messages.Join.is_replaced", property(lambda self: False, lambda self, _: None))
 
 
 @_fails("an_empty_server_lets_no_other_into_a_cluster_that_may_have_ended")
@@ -152,12 +151,6 @@ def replaced_founders_answer_for_ever() -> Patch:
     """a server that has founded a cluster says so to all later founders"""
     never = property(lambda self: bool, lambda self, _: None)
     return patch("actors.gossip.context.Shared.is_replaced", never, create=True)
-
-
-@_fails("a_life_with_two_faults_holds[founders beside a replaced cluster]")
-def replaced_servers_keep_founders_in_doubt() -> Patch:
-    """a request to meet does not say that its cluster was replaced"""
-    return patch("actors.gossip.messages.Join.is_replaced", property(lambda self: False, lambda self, _: None))
 
 
 @_fails("a_life_with_two_faults_holds[a survivor beside a replaced cluster]")

@@ -20,8 +20,9 @@ from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from transport.client import own_server, quorum_reads
+from transport.client.connection import ClientLink
 from transport.client.requests import SESSION_COMMANDS, Call
-from transport.protocol import LINEARIZABLE, LOCAL, decode_payload
+from transport.protocol import LINEARIZABLE, LOCAL, STALE, decode_payload
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -163,6 +164,37 @@ def test_one_request_of_a_call_leaves_the_host(cluster: Cluster, client: SyncCli
     with SyncClient(cluster.leader().address, key=cluster.key, timeout_s=80) as other:
         Shop.on(other).transfer("ann", "bob")
     assert leaving(shop.transfer, "ann", "bob") == [SESSION_COMMANDS]
+
+
+def test_stale_reads_stay_on_the_host_unless_its_server_is_cut_off(
+    cluster: Cluster, client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Queries, gets and lists do, and they come back to it."""
+    shop, key, address = Shop.on(client), "replicated/shop/note", async_client(client)._own_reads.address
+    asked, send = set[str](), ClientLink.send
+
+    def note(link: ClientLink, frame: bytes) -> bool:
+        if STALE.encode() in frame:
+            asked.add(link.address)
+        return send(link, frame)
+
+    def stay_here() -> bool:
+        asked.clear()
+        shop.owner.stale(uuid4().hex)
+        client.kv.get_stale(key)
+        client.kv.list_stale(key)
+        return asked == {address}
+
+    monkeypatch.setattr(ClientLink, "send", note)
+    wait_until("they stay on the host", stay_here)
+
+    cluster.isolate(next(server for server in cluster.servers if server.address == address))
+    client.kv.put(key, "new")
+    shop.book("A1")
+    wait_until("they see new writes", lambda: client.kv.get_stale(key).answer and shop.owner.stale("A1").answer)
+
+    cluster.heal()
+    wait_until("they are back", stay_here)
 
 
 def wait_used(client: SyncClient, address: str) -> None:

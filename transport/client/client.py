@@ -52,6 +52,7 @@ from transport.client.requests import (
     Promise,
     checked_body,
 )
+from transport.client.stale_reads import StaleReads
 from transport.errors import AddressError
 from transport.keys import ClusterKey
 from transport.protocol import (
@@ -129,6 +130,7 @@ class Client:
         self._use_key(self._held_key.key)
         self._quorum_reads = QuorumReads(self._calls)
         self._own_reads = OwnReads(self._calls)
+        self._stale_reads = StaleReads(self._calls)
         self._links: dict[str, ClientLink] = {}
         self._leader = ""
         self._followers: list[str] = []
@@ -208,6 +210,7 @@ class Client:
         tasks = [task for task in (getattr(self, "_discovery", None), self._key_check) if task is not None]
         for task in tasks:
             task.cancel()
+        self._stale_reads.hand_over()
         self._calls.end(Unreachable("the client was closed"))
         self._own_reads.end()
         for link in self._links.values():
@@ -232,6 +235,7 @@ class Client:
             part(self._loop)
             if hasattr(self, "_discovery"):
                 self._discovery.cancel()
+            self._stale_reads.hand_over()
             self._calls.end(Unreachable("this process was forked from the one whose client it was: connect anew"))
             self._own_reads.end()
         self._reset()
@@ -303,6 +307,8 @@ class Client:
         """Send a call, or queue it.  The client has to be open."""
         if call.op == OWN:
             self._own_reads.begin(self._loop.time(), call)
+        elif call.op == STALE and self._asks_own_server(call):
+            pass
         elif call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
             # If others are about to leave, this one joins them.
             has_company = self._pump_due or not self._calls.is_lone
@@ -325,6 +331,11 @@ class Client:
             if self._next_tick is not None:
                 self._next_tick.cancel()
             self._tick()
+
+    def _asks_own_server(self, call: Call) -> bool:
+        """Send a stale read to a follower on this host; False when it takes the way of all other calls."""
+        own = self._own_reads.address
+        return own not in ("", self._leader) and self._stale_reads.begin(self._loop.time(), call, own)
 
     def _asks_quorum(self, call: Call) -> bool:
         """Ask the leader and enough other voters for a majority at the same time; False when that is not possible."""
@@ -369,6 +380,11 @@ class Client:
     def _on_answer(self, response: Response) -> None:
         if response.id in self._own_reads.asked:
             self._own_reads.answered(self._loop.time(), response)
+            return
+        if response.id in self._stale_reads.asked:
+            self._stale_reads.answered(self._loop.time(), response)
+            if self._calls.has_queued:
+                self._pump_soon()
             return
         refused_by = self._calls.answered(self._loop.time(), response)
         if refused_by and self._meant is not None and self._question and self._question[0] == refused_by:
@@ -434,10 +450,11 @@ class Client:
         if any(map(self._is_stalled, self._links)):
             self._look_around.set()
         self._own_reads.expire(now)
+        self._stale_reads.expire(now)
         self._check_key_soon()
         self._check_cluster(now)
         self._pump_soon()
-        if not self._calls.is_idle or self._own_reads.asked:
+        if not self._calls.is_idle or self._own_reads.asked or self._stale_reads.asked:
             self._tick_soon()
 
     def _check_cluster(self, now: float) -> None:
@@ -473,6 +490,7 @@ class Client:
 
     def _move_to(self, successor: str) -> None:
         """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
+        self._stale_reads.hand_over()
         self._calls.end(ClusterReplaced("the cluster was recovered, and may lack its latest writes: read again"))
         self._calls.origin, self._calls.session, self._calls.session_trouble = of_cluster(successor), None, None
         self._leader, self._followers, self._preferred = "", [], ""

@@ -104,10 +104,13 @@ class LocalCopy:
                     return  # the next query begins anew, and gets the error itself
                 await asyncio.sleep(HEARTBEAT_S)
                 continue
-            if has_changed:
+            # The leader tells of a change before this host's server has it, and would tell a new watch at once.
+            if was_woken := self._watch is not None and self._watch.done():
+                self._watch = None
+            if has_changed or was_woken:
                 await asyncio.sleep(GATHER_S)
                 continue
-            if self._watch is None or self._watch.done():
+            if self._watch is None:
                 self._watch = spawn(self._client, self._until_changed())
             await asyncio.wait([self._watch], timeout=HEARTBEAT_S)
 

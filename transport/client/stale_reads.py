@@ -1,0 +1,118 @@
+"""Sends stale reads to the server on the client's own host, while its copy is young.
+
+A read that it refuses, answers late or answers from an old copy takes the usual way (requests.py), and so do the reads
+after it. Now and then one of those is also sent to the own server, until that gives a young answer again.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from transport.client.frames import encode_request
+from transport.client.own_server import PATIENCE_S, PROBE_S
+from transport.client.requests import Call, Calls, decode_values
+from transport.protocol import STALE, Code, Request, Response, Stale, encode_payload
+from transport.telemetry import tracing
+from transport.wire import WireError
+
+OLD_S: Final = 1.5
+"""A copy of this age has missed three heartbeats of the slowest profile: its server is cut off, or behind."""
+
+
+class _Asked(NamedTuple):
+    calls: list[Call]
+    is_probe: bool
+    """Whether the calls have taken the usual way too."""
+    due: float
+
+
+class StaleReads:
+    """The stale reads of one client. One request is under way at a time, and the reads that wait share the next."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+        self._address = ""
+        self._waiting: list[Call] = []
+        self.asked: dict[int, _Asked] = {}
+        self._probe_at: float | None = None
+        """When to try the server again; None unless it is left out."""
+
+    def begin(self, now: float, call: Call, address: str) -> bool:
+        """Take a read for the own server at this address; False if it has to take the usual way."""
+        self._address = address
+        if self._probe_at is not None:
+            if self._probe_at <= now:
+                self._probe_at = now + PROBE_S
+                self._send(_Asked([call], is_probe=True, due=self._probe_at))
+            return False
+        if self.asked:
+            self._waiting.append(call)
+            return True
+        return self._ask(now, [call])
+
+    def answered(self, now: float, response: Response) -> None:
+        """Take the answer to a request in `asked`."""
+        calls, is_probe, _ = self.asked.pop(response.id)
+        values: Any = [None] * len(calls)
+        if response.code == Code.OK:
+            with suppress(WireError, ValueError):
+                values = decode_values(calls, response.payload)
+        # A missing right or a failed query is not the server's fault.
+        is_fit = response.code in (Code.OK, Code.REFUSED) and not any(map(_is_old, values))
+        self._probe_at = None if is_fit else now + PROBE_S
+        for call, value in () if is_probe else zip(calls, values, strict=True):
+            if not is_fit or type(value) is not Stale:
+                self._calls.add(call)
+            elif not call.promise.done():
+                call.promise.set_result(value)
+        self._go_on(now)
+
+    def expire(self, now: float) -> None:
+        """Leave out a server that is overdue."""
+        if any(asked.due <= now for asked in self.asked.values()):
+            self._probe_at = now
+            self.hand_over()
+        self._go_on(now)
+
+    def hand_over(self) -> None:
+        """Have all reads take the usual way."""
+        calls = [call for asked in self.asked.values() if not asked.is_probe for call in asked.calls] + self._waiting
+        self.asked, self._waiting = {}, []
+        for call in calls:
+            self._calls.add(call)
+
+    def _go_on(self, now: float) -> None:
+        if self.asked or not self._waiting:
+            return
+        limits, calls, size = self._calls.limits, list[Call](), 0
+        for call in next(groupby(self._waiting[: limits.batch_commands_max], attrgetter("for_store")))[1]:
+            size += len(call.body)
+            if calls and size > limits.batch_bytes_max:
+                break
+            calls.append(call)
+        if self._probe_at is None and self._ask(now, calls):
+            del self._waiting[: len(calls)]
+        else:
+            self.hand_over()
+
+    def _ask(self, now: float, calls: list[Call]) -> bool:
+        # Most of a short timeout is left for another server.
+        patience_s = min(PATIENCE_S, (min(call.deadline for call in calls) - now) / 4)
+        return self._send(_Asked(calls, is_probe=False, due=now + patience_s))
+
+    def _send(self, asked: _Asked) -> bool:
+        calls, first = self._calls, asked.calls[0]
+        payload = encode_payload([[call.body for call in asked.calls], STALE])
+        traces = tracing.chosen(tuple(one for call in asked.calls for one in call.traces)) if first.traces else ()
+        request = Request(calls.next_id(), "read", payload, round(PROBE_S * 1000), traces, "", first.for_store)
+        if not calls.send(self._address, encode_request(request, calls.origin, calls.grant)):
+            return False
+        self.asked[request.id] = asked
+        return True
+
+
+def _is_old(value: object) -> bool:
+    return type(value) is Stale and (value.age_s is None or value.age_s > OLD_S)

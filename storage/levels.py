@@ -58,6 +58,7 @@ NEW_AT: Final = {
         "reservations that follow indexes and hold back consumers",
         "changes shipped to the backup target",
         "indexes of fields that are stored as floats, lists or formatted times",
+        "commands in one round trip beside a follower",
         "counts in an index that fetch no rows",
     ),
 }

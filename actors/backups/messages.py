@@ -73,7 +73,12 @@ class KeyNews(Struct, frozen=True):
 
 @message("shipper.ship_tail", retry=False)
 class ShipTail(Struct, frozen=True):
-    """Ship all that this server has applied, whether it leads or not. A Tail answers, also at the first failure."""
+    """Ship all that this server has applied, whether it leads or not. A Tail answers, also at the first failure.
+
+    catches_up: a leader first waits for what its followers have committed. That takes a quorum.
+    """
+
+    catches_up: bool = False
 
 
 @message("shipper.tail", retry=False)

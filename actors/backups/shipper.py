@@ -101,7 +101,10 @@ class ShipperActor(Actor):
             return Tail(self._core.server.ships, "only this server's own actors can ask for that")
         try:
             await self._cut()
-        except AskError as error:
+            if msg.catches_up and self._core.server.is_behind:
+                await self._copy.catch_up(final=False)
+                await self._cut()
+        except (BackupError, QuorateError, AskError) as error:
             return Tail(self._core.server.ships, str(error))
         if not self._core.server.ships:
             return Tail()
@@ -238,8 +241,8 @@ class ShipperActor(Actor):
         if permit.why_not:
             raise BackupError(permit.why_not)
         await self._cut()
-        self._core.confirmed()
-        _log.info("the log at %s goes on from a new backup: %s", self._target, why)
+        if self._core.confirmed():
+            _log.info("the log at %s goes on from a new backup: %s", self._target, why)
 
     async def _put(self, segment: Segment) -> None:
         data = segment.encode()

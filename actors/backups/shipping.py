@@ -11,6 +11,7 @@ This is a pure core. `step` says what to do next, and the other methods take wha
    has read the log's end. Segments flow meanwhile, and tell the next leader which base is awaited.
 5. A copy in doubt ships nothing. A break follows once copies have differed, since the damage may have been shipped.
 6. Merging frees numbers. So a put after a long silence counts only when a listing has shown where the log ends.
+7. A follower may commit and ship before its leader. So a leader that has caught up with the log's end reads it again.
 """
 
 from __future__ import annotations
@@ -185,6 +186,8 @@ class Shipping:
         if (cut.cluster_id, cut.term, cut.leads) != (before.cluster_id, before.term, before.leads):
             self._end = self._sending = None
             self._led_from, self._due_at, self.retry_at = cut.revision, -inf, inf
+        if self._has_caught_up(before):
+            self._end = None
         if cut.differences > before.differences:
             self.mistrust("copies of the store have differed")
         for frame in cut.frames:
@@ -197,6 +200,13 @@ class Shipping:
         if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
             # Cuts do not come exactly on time, and one that is a little early must not wait for the next.
             self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
+
+    def _has_caught_up(self, before: Cut) -> bool:
+        """Whether the last cut has reached what another server has shipped in this term (rule 7)."""
+        end, server = self._end, self.server
+        if end is None or self._sending is not None or (end.cluster_id, end.term) != (server.cluster_id, server.term):
+            return False
+        return before.revision < end.revision <= server.revision
 
     def hurry(self) -> None:
         """Ship all that is cut, without a pause and even as a follower, until that is done or fails."""
@@ -276,8 +286,8 @@ class Shipping:
             self._replace_backlog(now, cut.frames[0])
             self.revision, self.server = cut.revision, replace(self.server, revision=cut.revision)
 
-    def confirmed(self) -> None:
-        """Prepare the break."""
+    def confirmed(self) -> bool:
+        """Prepare the break; returns False if none is due any more."""
         end, server = self._end, self.server
         if end is not None and not server.doubt:
             at, after = server.at, 0
@@ -288,6 +298,7 @@ class Shipping:
             frame = Frame(at, after, server.revision, kind="break")
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
             self._break = End.of(self._sending)
+        return self._sending is not None
 
     def stored(self, now: float, segment: Segment) -> None:
         """Note that a segment was created."""

@@ -58,6 +58,7 @@ from actors.raft.core.messages import (
     SnapshotChunk,
     SnapshotReply,
     StoreRequest,
+    Synced,
     TakeSnapshot,
     Tick,
     TimeoutNow,
@@ -295,7 +296,7 @@ class RaftActor(Actor):
 
     @handles(
         VoteRequest, VoteReply, TimeoutNow, Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply,
-        SnapshotChunk, SnapshotReply, LevelAppend, LevelChunk,
+        SnapshotChunk, SnapshotReply, LevelAppend, LevelChunk, Synced,
     )  # fmt: skip
     def _on_peer(self, msg: Any, sender: Sender) -> None:
         server = sender.server
@@ -515,6 +516,7 @@ class RaftActor(Actor):
             frames=self._tap.cut(keys, msg.after),
             at=self._identity.time_of_day(),
             applied_index=self._applier.applied,
+            is_behind=state.engine.is_leader and self._core.leader.announcements.floor() > self._applier.applied,
         )
         return Json(cut)
 

@@ -42,6 +42,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
         "configuration_committed": state.configurations.latest_index <= state.engine.commit,
         "is_newcomer": state.configurations.is_newcomer(state.self_id, state.engine.commit),
         "elections": core.election.campaigns,
+        "follower_commits": core.follower_commit.count,
         "established": core.leader.is_established,
         "voters": [s.name for s in configuration.servers if s.voter],
         "standbys": [s.name for s in configuration.servers if not s.voter],

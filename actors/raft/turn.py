@@ -4,6 +4,7 @@ The simulator's servers take the same turns.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -54,11 +55,18 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
 
 
 def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
-    """Answer with this server's term. A leader adds its voters and what its state is at the present commit index."""
+    """Answer with this server's term. A leader adds its voters, and its state with every acknowledged write."""
+    if core.leader.is_established and not core.state.is_closed:
+        core.reads.without_round(core.leader.announcements.floor(), partial(_attest_at, query, core, applier))
+    else:
+        _attest_at(query, core, applier, -1)
+
+
+def _attest_at(query: Query, core: RaftCore, applier: Applier, index: int) -> None:
     state = core.state
-    if core.leader.is_established and not state.is_closed and core.reads.present_index() is not None:
+    if index >= 0:
         attestation = Attestation(state.self_id, state.engine.term, sorted(state.configuration.voters))
-        applier.read_at(state.engine.commit, query, encode_attestation(attestation))
+        applier.read_at(index, query, encode_attestation(attestation))
     else:
         applier.say(query[0], encode_attestation(Attestation(state.self_id, state.engine.term, [])))
 

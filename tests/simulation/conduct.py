@@ -23,6 +23,7 @@ from actors.raft.core.messages import (
     HeartbeatReply,
     SnapshotChunk,
     SnapshotReply,
+    Synced,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -167,6 +168,8 @@ class Conduct:
         is_wish = isinstance(message, TimeoutNow) and engine.is_leader and message.term == engine.term
         if is_wish and engine.match_index[peer] < journal.last_index:
             self._breach(Invariant.TRANSFER, f"asks {peer} to stand, which lacks entries")
+        if isinstance(message, Synced) and self._core.state.configurations.latest_index > engine.commit:
+            self._breach(Invariant.ONE_CHANGE, f"lets {peer} commit while the configuration changes")
 
     # --- the rules ------------------------------------------------------------------------------------------------
 

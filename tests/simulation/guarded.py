@@ -18,7 +18,7 @@ from actors.raft.apply.replays import StateLostError
 from actors.raft.core.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.disk import RETRY_S, Disk
 from actors.raft.status import raft_status
-from actors.raft.turn import answer_local
+from actors.raft.turn import NEWS_S, answer_local
 from actors.runtime.actor import Sender
 from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead, SnapshotSave
 from storage.kv.messages.protocol import get, put
@@ -40,6 +40,10 @@ NOBODY: Final = Sender("", "", "", 0)
 """Who waits for no answer."""
 _GLANCE: Final = encode_payload([[get("k0")], LINEARIZABLE])
 _TICK_SLACK_S: Final = 1e-6
+_WITH_CALLERS: Final = 0.75
+"""The share of the processes that have a program beside them, and so commit by themselves where they may."""
+_CHASED: Final = 0.3
+"""The share of those commits that reads follow at once."""
 
 
 class GuardedProcess(Process):
@@ -52,6 +56,8 @@ class GuardedProcess(Process):
         self._server = server
         self._rng: random.Random = simulation.rng
         self._raft_incarnation = 0
+        self._callers = random.Random(f"{simulation.seed}/callers/{server.id}")
+        self.has_callers = self._callers.random() < _WITH_CALLERS
         self._turn_due = False
         self._tick_at = inf
         self._is_freezing = False
@@ -182,6 +188,9 @@ class GuardedProcess(Process):
         server, simulation = self.server, self.simulation
         now = simulation.clock.now
         self._mind_disk()
+        if self.has_callers and simulation.is_stormy:
+            server.core.follower.want_commits(self.local_now() + NEWS_S)
+        follower_commit = server.judge.follower_commit
         try:
             sent = server.turn(now, simulation.weather.entries_max)
         except StateLostError as error:
@@ -202,6 +211,16 @@ class GuardedProcess(Process):
             self.take_snapshot(simulation.weather.tail)
         if server.has_more:
             self.wake()
+        if server.judge.follower_commit > follower_commit:
+            self._chase_commit()
+
+    def _chase_commit(self) -> None:
+        """Read everywhere at the worst moment: this follower has committed what its leader has not."""
+        self.simulation.count("follower committed first")
+        if self.simulation.is_stormy and self._callers.random() < _CHASED:
+            for process in self.simulation.processes.values():
+                if process.is_up:
+                    process.do(partial(process.glance, NOBODY))
 
     def _mind_disk(self) -> None:
         core = self.server.core

@@ -17,7 +17,7 @@ from attrs import define, field
 
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import configuration_of, is_configuration
-from actors.raft.core.messages import AppendReply, SnapshotReply, VoteReply, VoteRequest
+from actors.raft.core.messages import AppendReply, SnapshotReply, Synced, VoteReply, VoteRequest
 from storage.disk.log_table import Entry
 from tests.simulation.disk import SimDisk
 from tests.simulation.invariants import Invariant, violated
@@ -32,6 +32,7 @@ class Seen:
     term: int = 0
     commit: int = 0
     led: int = 0
+    follower_commits: int = 0
     configuration_index: int = 0
 
 
@@ -80,6 +81,8 @@ class Judge:
     leaders: dict[int, str] = field(factory=dict)
     entries: dict[tuple[int, int], tuple[bytes, int]] = field(factory=dict)
     """By index and term: the content, and the term of the entry before."""
+    follower_commit: int = 0
+    """The highest index that a follower has committed before its leader."""
 
     # --- what is said ---------------------------------------------------------------------------------------------
 
@@ -103,7 +106,7 @@ class Judge:
                 _unsaved(f"{server.id} stands, but its disk has another vote")
         elif isinstance(message, AppendReply) and message.success:
             self._check_acknowledgement(server, peer, message.match)
-        elif isinstance(message, SnapshotReply) and message.installed:
+        elif isinstance(message, Synced) or (isinstance(message, SnapshotReply) and message.installed):
             self._check_acknowledgement(server, peer, message.index)
 
     def _check_acknowledgement(self, server: Witnessed, peer: str, match: int) -> None:
@@ -143,6 +146,15 @@ class Judge:
         seen.term, seen.commit = term, commit
         seen.configuration_index = configuration_index
         seen.led = term if leads else 0
+
+    def committed_alone(self, server: Witnessed, term: int | None, configuration: Configuration) -> None:
+        """A follower has committed by itself, up to an entry of this term and configuration."""
+        if server.commit in self.ledger.committed:
+            return
+        holders = [id_ for id_, disk in self.disks.items() if disk.holds(server.commit, term)]
+        if not configuration.is_quorum(holders):
+            _unsaved(f"{server.id} commits {server.commit} by itself, on disk at {holders} only")
+        self.follower_commit = server.commit
 
     def _check_progress(self, server: Witnessed, term: int, commit: int, last: int) -> None:
         seen = server.seen

@@ -119,6 +119,8 @@ class SimServer:
     """By token: what waits for its index."""
     floors: dict[int, int] = field(factory=dict)
     """By key of a linearizable query: what was known when it arrived."""
+    follower_commits: dict[int, int] = field(factory=dict)
+    """By token: what followers had committed by themselves when it arrived."""
     comparison: Comparison | None = None
     """Set by a driver that compares replicas (comparing.py)."""
     is_restoring: bool = False
@@ -247,6 +249,7 @@ class SimServer:
         """Clients' linearizable queries, which share a token."""
         self.last_token += 1
         self.queries[self.last_token] = queries
+        self.follower_commits[self.last_token] = self.judge.follower_commit
         for key, _ in queries:
             self.floors[key] = self.judge.ledger.floor
         self.core.read(self.clock(now), self.last_token)
@@ -316,6 +319,9 @@ class SimServer:
         """Draw the consequences of the events so far; returns the messages that leave."""
         core = self.core
         sent: list[tuple[str, object]] = []
+        if core.follower_commit.count > self.seen.follower_commits:
+            self.seen.follower_commits, state = core.follower_commit.count, core.state
+            self.judge.committed_alone(self, state.journal.term_at(self.commit), state.configurations.at(self.commit))
         turn = Turn(
             core=core,
             propose=partial(self._propose, self.clock(now)),
@@ -389,6 +395,9 @@ class SimServer:
         heard = len(self.applier.answers)
         for index, tokens in self.core.take_reads():
             for token in tokens:
+                # The index is judged, since the state has mostly caught up by luck when the read is answered.
+                if index < (known := self.follower_commits.pop(token)):
+                    violated(Invariant.LINEARIZABLE, f"{self.id} may read at {index}; a follower had committed {known}")
                 for query in self.queries.pop(token):
                     self.applier.read_at(index, query)
         self.applier.read_on()

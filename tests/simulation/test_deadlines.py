@@ -11,7 +11,11 @@ import pytest
 
 from actors.raft.core.configuration import Seal
 from actors.raft.core.entries import wall_of
+from actors.raft.core.messages import Propose
 from actors.raft.wall_clock import WallClock
+from storage.envelope import RAW
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.protocol import encode
 from storage.kv.state import keyspace
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.timed_cluster import HOUR_MS, Cluster, running
@@ -60,7 +64,20 @@ def in_a_mass_expiry(cluster: Cluster, how: str) -> bool:
     return shown
 
 
-STORIES = after_an_outage, after_a_pause, at_a_follower, in_a_mass_expiry
+def after_a_followers_commit(cluster: Cluster, how: str) -> bool:
+    """The key is written and due before the leader has committed it."""
+    leader, follower = cluster.leader, cluster.follower
+    follower.has_callers = True
+    cluster.run(0.2)
+    commit = TimedCommit(writes={"login": b"1"}, expiries={"login": 1})
+    with mock.patch.object(leader.server.core.leader, "on_reply"):
+        leader.from_gateway(Propose([(1 << 50, RAW + encode(commit))]))
+        cluster.until(lambda: cluster.holds(follower, "login"))
+        cluster.run(0.002)
+    return cluster.shows(leader if how == ATTESTED else follower, "login", how)
+
+
+STORIES = after_an_outage, after_a_pause, at_a_follower, in_a_mass_expiry, after_a_followers_commit
 
 
 @pytest.mark.parametrize("how", [LINEARIZABLE, ATTESTED])

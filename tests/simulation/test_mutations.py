@@ -22,6 +22,8 @@ QUICK = (
     "a_read_is_not_confirmed",
     "a_leaders_attestation_confirms_a_read",
     "attestations_of_any_term_confirm_a_read",
+    "reads_ignore_announcements",
+    "a_leader_announces_before_its_sync",
     "a_retry_is_applied_again",
     "promises_leave_before_the_write",
     "founders_ignore_calls",

@@ -35,6 +35,7 @@ KINDS = (
     "persistence ended in a commit",
     "stuck leader handed over",
     "state dropped",
+    "follower committed first",
     "refused connection heard of",
     "message: lost",
     "message: late",

@@ -71,6 +71,7 @@ DEFINITIONS: Final = (
     Metric("raft_failure_tolerance", "gauge", "How many more voters may fail before the quorum is lost."),
     Metric("raft_standbys", "gauge", "Servers of the configuration without a vote."),
     Metric("raft_elections", "counter", "How often this server stood for election."),
+    Metric("raft_follower_commits", "counter", "Entries that this server committed before its leader said so."),
     Metric("raft_diverged", "gauge", "1 while the leader's log contradicts committed entries here. Reads are refused."),
     Metric("replicas_compared_index", "gauge", "The last entry at which the replicas' states were found equal."),
     Metric("replicas_differ", "gauge", "1 while replicas differ in a way that needs an operator."),
@@ -155,7 +156,7 @@ def raft_samples(raft: Json) -> Samples:
     names = ("term", "commit_index", "applied_index", "last_index", "durable_index", "snapshot_index", "elections")
     peers = raft["peers"]
     return {
-        **{f"raft_{name}": _one(raft[name]) for name in names if name in raft},
+        **{f"raft_{name}": _one(raft[name]) for name in (*names, "follower_commits") if name in raft},
         "raft_role": [([role], int(raft["role"] == role)) for role in ROLES],
         "raft_leader_known": _one(int(bool(raft["leader_id"]))),
         "raft_quorum": _one(int(raft["quorum"])),

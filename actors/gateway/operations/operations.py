@@ -452,7 +452,7 @@ class Operations:
         place, backups = self._server.config.backup_to, await self._backups()
         if not place or backups is None:
             return None
-        tail = await _or_none(self._context.ref("shipper").ask(ShipTail(), timeout_s=timeout_s / 2))
+        tail = await _or_none(self._context.ref("shipper").ask(ShipTail(catches_up=True), timeout_s=timeout_s / 2))
         tail = tail or Tail(backups.ships, f"{backups.target} has not answered yet")
         if not tail.ships:
             return None

@@ -31,7 +31,7 @@ class Cut(Struct, frozen=True):
     """The latest changes of a server's store, and how that server stood at the same moment.
 
     ships: it runs the plain store at level 5 or above. serves: it ships, and founders have restored.
-    leads: it has applied an entry of its own term.
+    leads: it has applied an entry of its own term. is_behind: it leads, and a follower may have applied more.
     doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
     """
 
@@ -47,6 +47,7 @@ class Cut(Struct, frozen=True):
     revision: int = 0
     frames: list[Frame] = []
     applied_index: int = 0
+    is_behind: bool = False
 
 
 class Tap:

@@ -16,6 +16,7 @@ from actors.raft.core.election import Election
 from actors.raft.core.engine import Engine
 from actors.raft.core.entries import check_size
 from actors.raft.core.follower import Follower
+from actors.raft.core.follower_commit import FollowerCommit
 from actors.raft.core.journal import Journal
 from actors.raft.core.leader import Leader
 from actors.raft.core.membership_changes import MembershipChanges
@@ -31,6 +32,7 @@ from actors.raft.core.messages import (
     ReadIndexReply,
     SnapshotChunk,
     SnapshotReply,
+    Synced,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -151,6 +153,7 @@ class RaftCore:
         self.clocks = Clocks(self.state)
         self.leader = Leader(self.state, self.clocks)
         self.follower = Follower(self.state, self.clocks)
+        self.follower_commit = FollowerCommit(self.state)
         self.election = Election(self.state)
         self.sender = SnapshotSender(self.state, self.leader)
         self.receiver = SnapshotReceiver(self.state, loaded.arriving)
@@ -174,6 +177,7 @@ class RaftCore:
             Append: self._on_append,
             LevelAppend: partial(self._on_levelled, self._on_append),
             AppendReply: self._on_append_reply,
+            Synced: self.follower_commit.on_synced,
             Heartbeat: self._on_heartbeat,
             HeartbeatReply: self._on_heartbeat_reply,
             ReadIndex: self.reads.on_request,
@@ -255,6 +259,8 @@ class RaftCore:
         """Write ``sequence`` is on disk."""
         self.state.now = self.stuck_disk.moved_at = now
         self.state.journal.written(sequence)
+        if self.follower_commit.announced > self.state.engine.commit:
+            self.follower_commit.advance()
 
     def adopt_cluster(self, cluster_id: str) -> None:
         """This server belongs to a cluster. Its next write says so, unless an earlier one has."""
@@ -325,6 +331,8 @@ class RaftCore:
                 self.sender.flush()
             if leader.is_replication_due:
                 leader.flush()
+            if leader.told_commits and self.state.journal.durable_index > engine.commit:
+                leader.announcements.send(leader.told_commits)
         if self.reads.are_waiting:
             self.reads.flush()
 

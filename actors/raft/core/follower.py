@@ -43,7 +43,7 @@ class Follower:
         state.engine.learn_commit(min(self._heard_commit[1], state.verified_index))
 
     def want_commits(self, until: float) -> None:
-        """Have the leader send entries and commits at once (leader.py, rule 10). Answers to heartbeats renew this."""
+        """Have the leader send entries, syncs and commits at once (leader.py, rule 10). Heartbeats renew this."""
         state = self._state
         is_new = state.commits_wanted_until <= state.now
         state.commits_wanted_until = until
@@ -89,7 +89,7 @@ class Follower:
         if leader in state.divergence.leaders:
             return
         self.hear_commit(heartbeat.commit)
-        state.freshness.heard(state.now, heartbeat.commit)
+        state.freshness.heard(state.now, heartbeat.commit + heartbeat.ahead)
         if heartbeat.wants_reply:
             self._answer_round(
                 leader, heartbeat.round, self._clocks.answer(heartbeat.clock) if heartbeat.clock else None

@@ -8,6 +8,7 @@ from operator import attrgetter
 from attrs import define, field
 
 from actors.raft.core.clocks import Clocks
+from actors.raft.core.follower_commit import Announcements
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.messages import Append, AppendReply, ClockQuestion, Heartbeat, HeartbeatReply, LevelAppend
 from actors.raft.core.state import RaftState
@@ -178,7 +179,8 @@ class Leader:
     9. Above level 1, entries and snapshots travel in messages that only servers take that know the cluster's level:
        others would make something else of them (storage/levels.py).
     10. A peer that serves local reads is told of a commit before the client is, by an append or else a heartbeat. The
-        client's next command would otherwise read there what its last one has replaced, and lose.
+        client's next command would otherwise read there what its last one has replaced, and lose. It is also told of
+        the leader's syncs, so that it can commit by itself (follower_commit.py).
     """
 
     is_established = False
@@ -191,8 +193,9 @@ class Leader:
         """Whether some peer may have to be sent something."""
         self.spread = Spread(state)
         self.progress: dict[str, Progress] = {}
-        self._told_commits: dict[str, int] = {}
+        self.told_commits: dict[str, int] = {}
         """The peers that serve local reads, each with the commit index that it was sent last."""
+        self.announcements = Announcements(state)
         self.round = 0
         self.heartbeat_at = 0.0
         self._beat_wants_reply = True
@@ -201,7 +204,8 @@ class Leader:
     def begin(self) -> None:
         """A candidacy begins: forget what an earlier term knew of the peers."""
         self.progress = {peer: Progress(self._state.now) for peer in self._state.peers}
-        self._told_commits = {}
+        self.told_commits = {}
+        self.announcements = Announcements(self._state)
         self.round = 0
         self.heartbeat_at = self._state.now
 
@@ -219,14 +223,14 @@ class Leader:
         self.is_established = True
         state.freshness.committed(state.now, before, state.engine.commit)
         self.spread.observe()
-        if self._told_commits:
+        if self.told_commits:
             self.is_replication_due = True
 
     def reconfigured(self) -> None:
         """Peers came or went."""
         peers = self._state.peers
         self.progress = {peer: self.progress.get(peer) or Progress(self._state.now) for peer in peers}
-        self._told_commits = {peer: told for peer, told in self._told_commits.items() if peer in peers}
+        self.told_commits = {peer: told for peer, told in self.told_commits.items() if peer in peers}
         self.is_replication_due = True
 
     def tick(self) -> None:
@@ -238,6 +242,10 @@ class Leader:
         self.heartbeat(wants_reply=self._beat_wants_reply or not self._clocks.is_sure)
         self._beat_wants_reply = not self._beat_wants_reply
         self._probe()
+        if self.told_commits:
+            # Reads would go on waiting for what is announced to a dead peer.
+            working = self.working_peers()
+            self.told_commits = {peer: told for peer, told in self.told_commits.items() if peer in working}
         self.is_replication_due = True
 
     # --- entries --------------------------------------------------------------------------------------------------
@@ -258,16 +266,18 @@ class Leader:
             lacks_entries = next_index[peer] <= last and not progress.has_snapshot_pending
             if lacks_entries and peer not in waiting and peer not in held_back:
                 self._replicate(peer, progress)
-        if self._told_commits:
+        if self.told_commits:
             self._tell_commit()
 
     def _tell_commit(self) -> None:
         """Tell the peers that serve local reads of a commit that no append has told them of (rule 10)."""
         state, commit = self._state, self._state.engine.commit
-        for peer, told in self._told_commits.items():
+        for peer, told in self.told_commits.items():
             if told < commit:
-                self._told_commits[peer] = commit
-                state.outbox.send(peer, Heartbeat(state.engine.term, self.round, commit, wants_reply=False))
+                self.told_commits[peer] = commit
+                knows_it = min(self.announcements.by_peer.get(peer, 0), state.engine.match_index[peer]) >= commit
+                if not knows_it:
+                    state.outbox.send(peer, self._beat(wants_reply=False))
 
     def hurry(self, peer: str) -> None:
         """Stop delaying entries, because a peer needs them all soon."""
@@ -298,7 +308,7 @@ class Leader:
             return
         spread_s = state.timing.spread_s
         if not spread.waiting:
-            first, last = [*self._bare_majority(_helped_at), *self._told_commits], state.journal.last_index
+            first, last = [*self._bare_majority(_helped_at), *self.told_commits], state.journal.last_index
             waiting = [peer for peer in progress if peer not in first and state.engine.next_index[peer] <= last]
             is_watched = any(progress[peer].wants_news for peer in waiting)
             spread.wait(waiting, state.now + (spread_s if is_watched else UNWATCHED * spread_s) if waiting else inf)
@@ -334,8 +344,8 @@ class Leader:
     def _send(self, peer: str, prev: int, prev_term: int, entries: list[Entry]) -> None:
         state = self._state
         commit = min(state.engine.commit, state.journal.durable_index)
-        if peer in self._told_commits:
-            self._told_commits[peer] = commit
+        if peer in self.told_commits:
+            self.told_commits[peer] = commit
         sequence = self.progress[peer].sent(entries)
         crc = 0 if state.engine.match_index[peer] else state.journal.checksum_at(prev)
         fields = state.engine.term, sequence, prev, prev_term, commit, entries, crc
@@ -392,10 +402,15 @@ class Leader:
     def _begin_round(self, peers: Iterable[str], *, wants_reply: bool, clock: ClockQuestion | None = None) -> int:
         state = self._state
         self.round += 1
-        beat = Heartbeat(state.engine.term, self.round, state.engine.commit, wants_reply, clock)
+        beat = self._beat(wants_reply=wants_reply, clock=clock)
         for peer in peers:
             state.outbox.send(peer, beat)
         return self.round
+
+    def _beat(self, *, wants_reply: bool, clock: ClockQuestion | None = None) -> Heartbeat:
+        engine = self._state.engine
+        ahead = self.announcements.floor() - engine.commit
+        return Heartbeat(engine.term, self.round, engine.commit, wants_reply, clock, ahead)
 
     def _bare_majority(self, rank: Callable[[Progress], float]) -> list[str]:
         """As many other voters as make a majority with this server: those that rank highest."""
@@ -416,9 +431,9 @@ class Leader:
             progress.acked_round = max(progress.acked_round, reply.round)
             progress.wants_news = reply.wants_news
             if not reply.wants_commits:
-                self._told_commits.pop(peer, None)
-            elif peer not in self._told_commits:
-                self._told_commits[peer] = 0
+                self.told_commits.pop(peer, None)
+            elif peer not in self.told_commits:
+                self.told_commits[peer] = 0
                 self.is_replication_due = True
                 self.hurry(peer)
             progress.must_compare = reply.verified < self._state.engine.match_index[peer]
@@ -473,4 +488,4 @@ class Leader:
         voters = state.configurations.latest.voters
         answers = [progress.last_ack for peer, progress in self.progress.items() if peer in voters]
         answers += [state.now] * (state.self_id in voters)
-        return sorted(answers, reverse=True)[len(voters) // 2]
+        return min(sorted(answers, reverse=True)[len(voters) // 2], self.announcements.behind_since())

@@ -93,6 +93,14 @@ class AppendReply(Struct, frozen=True, array_like=True):
     end: int = 0
 
 
+@message("raft.synced")
+class Synced(Struct, frozen=True, array_like=True):
+    """The leader of ``term`` has its log on disk up to ``index``, and is a majority together with the receiver."""
+
+    term: int
+    index: int
+
+
 class ClockQuestion(Struct, frozen=True, array_like=True):
     """A leader asks for a clock (clocks.py). Releases before 0.5.0 pass over it.
 
@@ -116,6 +124,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     """The leader of ``term`` lives. round: numbers the heartbeats of a term; a read waits for a round.
 
     wants_reply: whether the leader has a use for an answer.
+    ahead: how many entries after ``commit`` a follower may have committed. Only the age of stale reads uses it.
     """
 
     term: int
@@ -123,6 +132,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     commit: int
     wants_reply: bool = True
     clock: ClockQuestion | None = None
+    ahead: int = 0
 
 
 @message("raft.heartbeat_reply", urgent=True)
@@ -150,10 +160,14 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
 
 @message("raft.read_index", urgent=True)
 class ReadIndex(Struct, frozen=True, array_like=True):
-    """A follower asks the leader for an index that is safe to read at (thesis §6.4)."""
+    """A follower asks the leader for an index that is safe to read at (thesis §6.4).
+
+    synced: how far its log is on disk. Releases before 0.5.0 do not say, and commit nothing by themselves.
+    """
 
     term: int
     request: int
+    synced: int = 0
 
 
 @message("raft.read_index_reply", urgent=True)

@@ -4,7 +4,7 @@ A read gets an index here: from a round of heartbeats on the leader, from the le
 actor answers it from the state machine once that index is applied. Rules:
 
 1. A leader reads nothing before an entry of its term is committed: until then it does not know what is.
-2. A read gets the commit index of a moment after it arrived, and waits for a round of heartbeats that begins after it
+2. A read gets the read floor of a moment after it arrived, and waits for a round of heartbeats that begins after it
    arrived to be answered by a majority of the current voters. One round serves every read that waits. It goes to a
    bare majority first, since every further answer costs a turn and tells nothing; to everybody if that takes too long.
 3. A leader that steps down fails its reads; they have changed nothing, so they may be tried again.
@@ -15,10 +15,13 @@ actor answers it from the state machine once that index is applied. Rules:
    that follower and the leader are a majority of the voters, the request needs no round.
 7. A local read gets no index: a commit validates it, by revisions. That cannot tell a wrong value from the right one,
    so only a copy that nothing speaks against serves such reads. A copy that is far behind would only lose commits.
-8. A read whose round is answered is held while the state may show a key that was due when it came
-   (actors/raft/wall_clock.py).
+8. A confirmed read is held while the state may show a key that was due when it came (actors/raft/wall_clock.py).
+9. The read floor is the highest index that any server may have committed (follower_commit.py). A confirmed read is held
+   until the leader has committed that too. So a read's index is always a committed one, whose deadlines are known.
 """
 
+from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Protocol
 
@@ -64,6 +67,15 @@ class _Round:
 
 
 @define
+class _Held:
+    """A read that needs no round, but has to wait (rules 8 and 9). answer: takes its index, or -1."""
+
+    floor: int
+    came_at: float
+    answer: Callable[[int], None]
+
+
+@define
 class _Remote:
     """A request to the leader."""
 
@@ -80,6 +92,7 @@ class Reads:
         self._follower = follower
         self._new = _Waiting()
         self._round: _Round | None = None
+        self._held: list[_Held] = []
         self._remote: dict[int, _Remote] = {}
         # A late answer to a request of this server's last run must not count for one of this run (row 19).
         self._last_request = int(state.rng.uniform(0, 2**52))
@@ -87,7 +100,7 @@ class Reads:
         """Whether ``flush`` may have something to do."""
         self.clock: Clock | None = None
         self.is_held = False
-        """Whether a round is answered, and waits for what is applied (rule 8)."""
+        """Whether a confirmed read waits for what is applied (rules 8 and 9)."""
         self.deadline = inf
         """When ``tick`` has something to do, at the earliest."""
         self.ready: list[tuple[int, list[int]]] = []
@@ -124,16 +137,28 @@ class Reads:
             self._refuse([(peer, request.request)])
             return
         self._leader.hurry(peer)
-        if self._needs_no_round(peer) and (index := self.present_index()) is not None:
-            state.outbox.send(peer, ReadIndexReply(state.engine.term, request.request, index))
+        if self._needs_no_round(peer):
+            floor = self._leader.announcements.floor(peer, request.synced)
+            self.without_round(floor, partial(self._reply, peer, request.request))
         elif len(self._new.asked) < WAITING_MAX:
             self._new.asked.append((peer, request.request))
             self.are_waiting = True
 
-    def present_index(self) -> int | None:
-        """A leader's index for a read that comes now and is confirmed otherwise; None if it would have to wait."""
-        commit = self._state.engine.commit
-        return commit if self.clock is None else self.clock.read_index(commit, self._state.now)
+    def without_round(self, floor: int, answer: Callable[[int], None]) -> None:
+        """As leader, give an index to a read that comes now and is confirmed otherwise; -1 if it gets none."""
+        if (index := self._index_for(floor, self._state.now)) is not None:
+            answer(index)
+        elif len(self._held) >= WAITING_MAX:
+            answer(-1)
+        else:
+            self._held.append(_Held(floor, self._state.now, answer))
+            self.are_waiting = self.is_held = True
+
+    def _index_for(self, floor: int, came_at: float) -> int | None:
+        """The index for a confirmed read; None while it has to wait."""
+        if self._state.engine.commit < floor:
+            return None
+        return floor if self.clock is None else self.clock.read_index(floor, came_at)
 
     def _needs_no_round(self, peer: str) -> bool:
         """Whether a peer's request in this leader's term confirms its reads (rule 6)."""
@@ -158,17 +183,19 @@ class Reads:
     def flush(self) -> None:
         """Finish a round that a majority has answered, and begin the next for the reads that wait."""
         if self._state.engine.is_leader:
+            if self.is_held:
+                self._release()
             self._finish_round()
             if self._new and self._round is None and self._leader.is_established:
                 reads, self._new = self._new, _Waiting()
                 ask_all_at = self._state.now + ASK_ALL_AFTER_HEARTBEATS * self._state.timing.heartbeat_s
-                began_at = self._state.now
-                self._round = _Round(self._leader.confirm(), self._state.engine.commit, reads, ask_all_at, began_at)
+                floor, began_at = self._leader.announcements.floor(), self._state.now
+                self._round = _Round(self._leader.confirm(), floor, reads, ask_all_at, began_at)
                 self.deadline = ask_all_at
                 self._finish_round()
         elif self._new.tokens:
             self._ask_leader()
-        self.are_waiting = self._round is not None or bool(self._new)
+        self.are_waiting = self._round is not None or self.is_held or bool(self._new)
 
     def tick(self) -> None:
         """Ask everybody when a bare majority is slow; give up on what the leader left unanswered for too long."""
@@ -191,16 +218,29 @@ class Reads:
             self._refuse(reads.asked)
         for remote in self._remote.values():
             self.failed.extend(remote.tokens)
-        self._new, self._round, self.is_held = _Waiting(), None, False
+        for read in self._held:
+            read.answer(-1)
+        self._new, self._round, self._held, self.is_held = _Waiting(), None, [], False
         self._remote.clear()
+
+    def _release(self) -> None:
+        held, self._held = self._held, []
+        is_closed = self._state.is_closed
+        for read in held:
+            index = -1 if is_closed else self._index_for(read.floor, read.came_at)
+            if index is None:
+                self._held.append(read)
+            else:
+                read.answer(index)
+        self.is_held = bool(self._held)
 
     def _finish_round(self) -> None:
         done = self._round
         if done is None or not self._state.is_quorum(self._leader.acked(done.number)):
             return
-        index = done.index if self.clock is None else self.clock.read_index(done.index, done.began_at)
-        self.is_held = index is None and not self._state.is_closed
-        if self.is_held:
+        index = self._index_for(done.index, done.began_at)
+        if index is None and not self._state.is_closed:
+            self.is_held = True
             return
         self._round = None
         if index is None or self._state.is_closed:
@@ -210,7 +250,7 @@ class Reads:
         if done.reads.tokens:
             self.ready.append((index, done.reads.tokens))
         for peer, request in done.reads.asked:
-            self._state.outbox.send(peer, ReadIndexReply(self._state.engine.term, request, index))
+            self._reply(peer, request, index)
 
     def _ask_leader(self) -> None:
         tokens, self._new.tokens = self._new.tokens, []
@@ -222,8 +262,12 @@ class Reads:
         deadline = self._state.now + self._state.timing.election_min_s
         self._remote[self._last_request] = _Remote(tokens, deadline)
         self.deadline = min(self.deadline, deadline)
-        self._state.outbox.send(leader, ReadIndex(self._state.engine.term, self._last_request))
+        request = ReadIndex(self._state.engine.term, self._last_request, self._state.journal.durable_index)
+        self._state.outbox.send(leader, request)
 
     def _refuse(self, asked: list[tuple[str, int]]) -> None:
         for peer, request in asked:
-            self._state.outbox.send(peer, ReadIndexReply(self._state.engine.term, request, -1))
+            self._reply(peer, request, -1)
+
+    def _reply(self, peer: str, request: int, index: int) -> None:
+        self._state.outbox.send(peer, ReadIndexReply(self._state.engine.term, request, index))

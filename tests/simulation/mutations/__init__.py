@@ -3,14 +3,36 @@
 What lives here: the table of mutations.  What does not: running them (tests/simulation/mutate.py).
 """
 
-from tests.simulation.mutations import clients, disks, elections, founding, life, log, membership, snapshots, votes
+from tests.simulation.mutations import (
+    clients,
+    disks,
+    elections,
+    follower_commit,
+    founding,
+    life,
+    log,
+    membership,
+    snapshots,
+    votes,
+)
 from tests.simulation.mutations.table import Mutation
 
 ALL: tuple[Mutation, ...] = tuple(
     sorted(
         (
             one
-            for module in (log, elections, membership, snapshots, clients, disks, votes, founding, life)
+            for module in (
+                log,
+                elections,
+                membership,
+                snapshots,
+                clients,
+                disks,
+                votes,
+                founding,
+                life,
+                follower_commit,
+            )
             for one in module.MUTATIONS
         ),
         key=lambda one: (one.row, one.name),

@@ -80,3 +80,15 @@ def test_a_log_that_was_ahead_is_not_continued_once_the_store_has_caught_up_by_o
         write(core, now)
     core.found(2, End(7, "ours", 1, 2))
     assert isinstance(core.step(2), Confirm)
+
+
+def test_a_follower_that_has_shipped_ahead_of_its_leader_causes_no_break():
+    core, ahead = leader(), End(8, "ours", 1, 2)
+    core.found(1, ahead)
+    assert isinstance(core.step(1), Confirm)
+    write(core, 1)  # confirming makes the leader catch up
+    assert not core.confirmed()
+    assert core.step(1) == Find(8)
+    core.found(1, ahead)
+    write(core, 2)
+    assert [(frame.kind, frame.after) for frame in core.step(2).frames] == [("changes", 2)]

@@ -132,7 +132,8 @@ def test_a_server_with_local_readers_has_a_write_as_soon_as_its_client_has_the_a
     stage.propose("s0")
     while stage["s0"].proposals:
         stage.deliver()
-    assert {letter.target for letter in stage.mail if isinstance(letter.message, Heartbeat)} == {reader}
+    told = set() if reader == "s1" else {reader}  # the first to acknowledge is known to have committed by itself
+    assert {letter.target for letter in stage.mail if isinstance(letter.message, Heartbeat)} == told
     stage.deliver()
 
     assert read_locally(stage, reader) == b"v2"

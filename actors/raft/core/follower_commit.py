@@ -1,0 +1,104 @@
+"""Follower commit: a follower that is a majority with its leader commits what both have synced (docs/raft.md).
+
+Its callers then wait for one round trip instead of two. It is the leader's own rule, evaluated by the follower:
+
+1. The leader announces an index after its own sync. An append proves nothing, since it leaves before that.
+2. It announces only to a voter that is a majority together with it.
+3. It announces only from level 5 on, after a commit in its term, and while its configuration is committed.
+4. The follower commits up to that index what it has compared with this leader's log, and has synced.
+5. The announcement and the entry are both of the follower's current term (Raft §5.4.2).
+
+So the leader's commit index lags acknowledged writes, and reads have to wait for ``Announcements.floor``.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from actors.raft.core.messages import Synced
+from actors.raft.core.state import RaftState
+
+FROM_LEVEL: Final = 5
+
+
+class Announcements:
+    """The leader's side, for one term."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
+        self.by_peer: dict[str, int] = {}
+        """The highest index announced to each peer. It outlasts the peer's vote and its place."""
+        self.highest = 0
+        self._open: deque[tuple[int, float]] = deque()
+        """The announced indexes that may not be applied here, each with its time."""
+
+    def send(self, peers: Iterable[str]) -> None:
+        """Announce what is newly synced, to those of these peers that may commit it."""
+        state = self._state
+        engine, configurations = state.engine, state.configurations
+        for peer in peers:
+            # Only entries that were sent are announced, so the window of appends limits these messages too.
+            index = min(state.journal.durable_index, engine.next_index[peer] - 1)
+            if (
+                index > max(engine.commit, self.by_peer.get(peer, 0))
+                and state.is_quorum([peer])
+                and configurations.latest.level >= FROM_LEVEL
+                and configurations.latest_index <= engine.commit
+                and state.journal.term_at(engine.commit) == engine.term
+            ):
+                self.by_peer[peer] = index
+                state.outbox.send(peer, Synced(engine.term, index))
+                if index > self.highest:
+                    self.highest = index
+                    self._forget_applied()
+                    self._open.append((index, state.now))
+
+    def floor(self, asker: str = "", synced: int = 0) -> int:
+        """The highest index that any server may have committed in this term.
+
+        asker: a peer that had ``synced`` no further when its reads had begun, and so had committed no further.
+        """
+        commit = self._state.engine.commit
+        if self.highest <= commit:
+            return commit
+        return max(commit, *(min(index, synced) if peer == asker else index for peer, index in self.by_peer.items()))
+
+    def behind_since(self) -> float:
+        """Since when a follower may have applied more than this server; infinity if none has."""
+        self._forget_applied()
+        return self._open[0][1] if self._open else inf
+
+    def _forget_applied(self) -> None:
+        while self._open and self._open[0][0] <= self._state.freshness.applied_index:
+            self._open.popleft()
+
+
+class FollowerCommit:
+    """The follower's side."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
+        self._term = 0
+        self.announced = 0
+        """The highest index that the leader of that term has announced."""
+        self.count = 0
+        """How many entries this server has committed before its leader said so."""
+
+    def on_synced(self, leader: str, synced: Synced) -> None:
+        """Take an announcement. One that overtakes its entries is kept for them."""
+        self._term, self.announced = max((self._term, self.announced), (synced.term, synced.index))
+        self.advance()
+
+    def advance(self) -> None:
+        """Commit what both disks have."""
+        state, engine = self._state, self._state.engine
+        index = min(self.announced, state.verified_index, state.journal.durable_index)
+        if (
+            index > engine.commit
+            and self._term == engine.term
+            and state.journal.term_at(index) == engine.term
+            and not state.divergence.why
+        ):
+            self.count += index - engine.commit
+            engine.learn_commit(index)

@@ -204,8 +204,8 @@ bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15
 	@$(RUN) -m bench.needs
 	@$(RUN) -m bench.compare --idle-seconds 30 --out docs/results
 
-bench-before: $(READY) ## Compare with the release before and etcd, side by side (3 minutes)
-	@$(RUN) -m bench.side_by_side --loads put-1,get-1,put-64,put-512,put-512x16 Quorate=. 0.3.0=d84fc73e 0.2.0=a90897a etcd
+bench-before: $(READY) ## Compare puts, gets, .aio calls and gRPC with 0.4.0 (3 minutes; Debian: nghttp2-client); ROWS="aio gRPC" measures only some
+	@$(RUN) -m bench.before $(ROWS)
 
 bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/performance.md
 	@$(RUN) -m bench.etcd_api --out docs/results

@@ -51,18 +51,20 @@ class CheckoutSide:
     """Three servers and a client of one checkout."""
 
     program = "side_client.py"
+    options: tuple[str, ...] = ()
+    """For `cluster up`."""
 
     def __init__(self, name: str, checkout: Path, folder: Path, ports: Ports) -> None:
         self.name = name
         self._checkout = checkout.resolve()
         self._folder = folder
-        self._base = ports.base([PORT_STEP * index + extra for index in range(SERVERS) for extra in (0, 1)])
+        self._base = ports.base(range(PORT_STEP * SERVERS))
         self._pids: list[int] = []
         self._client: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
         """Start the servers and the client."""
-        self._cluster("up", str(SERVERS), "--base-port", str(self._base))
+        self._cluster("up", str(SERVERS), "--base-port", str(self._base), *self.options)
         servers = json.loads((self._folder / "cluster.json").read_text())["servers"]
         self._pids = [server["process"]["pid"] for server in servers]
         # The first server has founded the cluster, and leads it.

@@ -12,14 +12,35 @@ import asyncio
 import json
 import sys
 import time
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path.cwd()))
 
+import quorate
 from quorate import Client
 
 KEY = "bench"
 VALUE = b"x" * 256
+
+
+@cache
+def _tallies(client: Client) -> Any:
+    """A replicated class. It is made on demand, since early releases have none."""
+
+    class Tallies(quorate.Replicated, name="tallies"):
+        counts: quorate.Table[int, int]
+
+        @quorate.command
+        def add(self, key: int) -> None:
+            self.counts[key] = self.counts.get(key, 0) + 1
+
+        @quorate.query
+        def count(self, key: int) -> int:
+            return self.counts.get(key, 0)
+
+    return Tallies.on(client)
 
 
 async def carry_out(client: Client, kind: str, callers: int, batch: int, seconds: float) -> dict[str, float]:
@@ -29,18 +50,22 @@ async def carry_out(client: Client, kind: str, callers: int, batch: int, seconds
     began = time.perf_counter()
     end = began + seconds
 
-    async def caller() -> None:
+    async def caller(number: int) -> None:
         nonlocal done
         while time.perf_counter() < end:
             if kind == "get":
                 await client.kv.get(KEY)
+            elif kind == "query":
+                await _tallies(client).count.aio(number)
+            elif kind == "command":
+                await _tallies(client).add.aio(number)
             elif batch == 1:
                 await client.kv.put(KEY, VALUE)
             else:
                 await client.kv.put_many(pairs)
             done += batch
 
-    await asyncio.gather(*(caller() for _ in range(callers)))
+    await asyncio.gather(*map(caller, range(callers)))
     return {"done": done, "seconds": time.perf_counter() - began}
 
 

@@ -6,6 +6,10 @@ Each system has three servers that sync before they acknowledge. PostgreSQL is S
 standbys, and gets one prepared statement for each call. Callers are on another host than the leader or the primary;
 Quorate's use `hosted()`. A proxy delays all that passes between hosts. Without a delay there is no proxy.
 
+The web application is Flask under gunicorn, with 2 workers of 4 threads on a host. Of ten requests, seven read one of
+100,000 rows, two read a page of 20, and one changes a row and inserts another. Where it runs on all hosts, a third of
+the requests reach the leader or the primary without a delay. Among five servers, PostgreSQL waits for two standbys.
+
 A row's load and its baseline alternate in short runs. Every answer is checked, and after each row the shop's books
 must show every call once. Round trips are how much longer a call takes at 20 ms between hosts, divided by the delay
 that was added; replication is included.
@@ -35,15 +39,16 @@ from typing import Final, NamedTuple, TypeVar
 
 from bench import pages
 from bench.adapters.quorate_shop import QuorateShop
+from bench.adapters.web_shop import Visitors, serve
 from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.sample import SampleError
-from bench.harness.slow_link import Network
+from bench.harness.slow_link import HOSTS, Network
 from bench.needs import postgres_version, require
 from bench.reports.calls import CallsResult, Comparison, Run, table
 from bench.side_by_side import ROOT, CheckoutSide, checkout_of
 from bench.workloads.loads import parse_load
-from bench.workloads.shop import Calls, carry_out
+from bench.workloads.shop import ARTICLES, Calls, Door, carry_out
 
 T = TypeVar("T")
 
@@ -74,6 +79,7 @@ class Row(NamedTuple):
     delay_ms: float = 0
     longer: int = 1
     more_rounds: int = 1
+    hosts: int = HOSTS
 
     @property
     def has_round_trips(self) -> bool:
@@ -85,6 +91,11 @@ def _beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int 
     ours, theirs = (Calls(system, kind, processes, tasks) for system in (QUORATE, POSTGRES))
     # Several processes run long enough to show a call that starves.
     return Row(title, ours, POSTGRES, theirs, delay_ms, longer=4 if processes > 1 else 1)
+
+
+def _web(where: str, web_hosts: int) -> Row:
+    ours, theirs = (Calls(system, "visit", tasks=8, web_hosts=web_hosts) for system in (QUORATE, POSTGRES))
+    return Row(f"a Flask application {where}, 8 visitors, 90 % reads", ours, POSTGRES, theirs, 2, longer=2)
 
 
 def _beside_0_2_0(title: str, in_flight: int) -> Row:
@@ -99,9 +110,14 @@ ROWS: Final = {
     "page-2ms": _beside_postgres("a page of 100 rows", "page", 2),
     "query-2ms": _beside_postgres("a query of one row", "query", 2),
     "hot-2ms": _beside_postgres("8 processes change one row", "hot row", 2, processes=8),
+    "web-2ms": _web("on a follower's host", 1),
+    "web-all-2ms": _web("on all three hosts", HOSTS),
+    "five-2ms": _beside_postgres("a booking with five voters", "booking", 2)._replace(hosts=5),
     "booking": _beside_postgres("a booking", "booking"),
     "transfer": _beside_postgres("a transfer", "transfer"),
     "order10": _beside_postgres("an order of 10 rows", "order of 10"),
+    "page": _beside_postgres("a page of 100 rows", "page"),
+    "query": _beside_postgres("a query of one row", "query"),
     "booking-64": _beside_postgres("64 bookings in flight", "booking", tasks=64),
     "watches": Row(
         "a command beside 1,000 watches of two other rows each",
@@ -115,11 +131,11 @@ ROWS: Final = {
 
 
 class Site:
-    """One system's shop on three hosts, and what its books must say."""
+    """One system's shop on its hosts, and what its books must say."""
 
-    def __init__(self, stack: ExitStack, system: str, ports: Ports, *, has_delay: bool) -> None:
+    def __init__(self, stack: ExitStack, system: str, ports: Ports, *, has_delay: bool, hosts: int) -> None:
         folder = _folder(stack)
-        self.network = Network(stack, folder, ports, has_delay=has_delay)
+        self.network = Network(stack, folder, ports, has_delay=has_delay, hosts=hosts)
         if system == POSTGRES:
             from bench.adapters.postgres_shop import PostgresShop  # Other rows do without psycopg.
 
@@ -127,7 +143,19 @@ class Site:
         else:
             self.shop = QuorateShop(stack, folder, self.network)
         self.books = Counter[str]()
-        self._system = system
+        self._system, self._stack, self._ports = system, stack, ports
+        self._web_ports: list[int] = []
+
+    def door_of(self, load: Calls) -> Door:
+        """Where a load's calls go. The web application starts when it is first needed, from the last host on."""
+        if not load.web_hosts:
+            return self.shop.door
+        if not self._web_ports:
+            self.shop.fill("articles", ARTICLES)
+        for door in self.shop.doors[::-1][len(self._web_ports) : load.web_hosts]:
+            self._web_ports.append(self._ports.base([0]))
+            serve(self._stack, _folder(self._stack), door, self._web_ports[-1])
+        return Visitors(self._web_ports[: load.web_hosts])
 
     def check(self) -> None:
         """Raises SampleError if a call was lost or took effect twice."""
@@ -148,7 +176,7 @@ class Testbed:
         self._checkouts: dict[str, CheckoutSide] = {}
         for load in loads:
             if isinstance(load, Calls) and load.system not in self._sites:
-                self._sites[load.system] = Site(stack, load.system, ports, has_delay=has_delay)
+                self._sites[load.system] = Site(stack, load.system, ports, has_delay=has_delay, hosts=rows[0].hosts)
             elif isinstance(load, Puts) and load.source not in self._checkouts:
                 side = CheckoutSide(load.source, checkout_of(load.source, _folder(stack)), _folder(stack), ports)
                 self._checkouts[load.source] = side
@@ -165,6 +193,9 @@ class Testbed:
         loads = {
             load: partial(self._run, load, row.delay_ms, seconds * row.longer) for load in (row.load, row.baseline)
         }
+        for load in loads:
+            if isinstance(load, Calls) and load.web_hosts:
+                self._run(load._replace(tasks=16 * load.web_hosts), row.delay_ms, 1)  # Every thread connects.
         runs = dict(zip(loads, alternate(loads, rounds * row.more_rounds), strict=True))
         round_trips = []
         for load in runs if row.has_round_trips else ():
@@ -178,9 +209,10 @@ class Testbed:
         if isinstance(load, Puts):
             return Run(self._checkouts[load.source].run_round(parse_load(f"put-{load.in_flight}"), seconds).rate)
         site, start = self._sites[load.system], self._manager.Barrier(load.processes)
+        door = site.door_of(load)
         site.network.delay(delay_ms)
         site.shop.settle()
-        futures = [self._pool.submit(carry_out, site.shop.door, load, seconds, start) for _ in range(load.processes)]
+        futures = [self._pool.submit(carry_out, door, load, seconds, start) for _ in range(load.processes)]
         # A process that fails breaks the barrier of the others. Its own error comes first.
         futures.sort(key=lambda future: isinstance(future.exception(), BrokenBarrierError))
         tallies = [future.result() for future in futures]
@@ -216,7 +248,7 @@ def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     """Measure these rows. Only the clusters that neighbouring rows share run at a time."""
     require(["cc"] if any(row.delay_ms for row in rows) else [])
     result = new_result(rounds, has_postgres=any(row.baseline_title == POSTGRES for row in rows))
-    for _, group in groupby(rows, lambda row: (type(row.load), bool(row.delay_ms))):
+    for _, group in groupby(rows, lambda row: (type(row.load), bool(row.delay_ms), row.hosts)):
         with ExitStack() as stack:
             testbed = Testbed(stack, neighbours := list(group))
             result.comparisons.extend(testbed.compare(row, rounds, seconds) for row in neighbours)

@@ -52,14 +52,14 @@ BUCKET = "bucket.json"
 HEADLINE_CALLS: Sequence[tuple[str, float]] = (
     ("a query of one row", 2),
     ("a booking", 2),
-    ("an order of 10 rows", 2),
-    ("8 processes change one row", 2),
+    ("a Flask application on all three hosts, 8 visitors, 90 % reads", 2),
+    ("a booking with five voters", 2),
     ("a booking", 0),
     ("64 bookings in flight", 0),
     ("jobs of 6 consumers, whose handler does nothing", 0),
     ("jobs of 6 consumers, whose handler writes a row, exactly once", 0),
 )
-"""The loads that the README shows beside PostgreSQL, won or lost: each one's title, and the ms between hosts."""
+"""The loads that the README shows beside PostgreSQL, as title and ms between hosts. The worst of all is added."""
 
 
 class Timings(msgspec.Struct, frozen=True):
@@ -131,19 +131,20 @@ def headlines(folder: Path) -> str:
 
 
 def _beside_postgres(results: list[CallsResult]) -> str:
-    measured = {(row.load, row.delay_ms): row for result in results for row in result.comparisons}
+    measured = [row for result in results for row in result.comparisons if row.baseline == "PostgreSQL"]
+    worst = min(measured, key=lambda row: statistics.median(row.ratios), default=None)
     rows = []
-    for row in (measured[call] for call in HEADLINE_CALLS if call in measured):
+    for row in (row for row in measured if row is worst or (row.load, row.delay_ms) in HEADLINE_CALLS):
         ours, theirs = ([run.rate for run in runs] for runs in (row.runs, row.baseline_runs))
-        ratio = statistics.median(one / other for one, other in zip(ours, theirs, strict=True))
+        ratio = statistics.median(row.ratios)
         rates = (f"{statistics.median(side):,.0f}/s" for side in (ours, theirs))
         rows.append((row.load, f"{row.delay_ms:g} ms", *rates, f"{ratio:.2f}"))
     heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "ratio"
     builds = " and ".join(dict.fromkeys(_build(result.machine) for result in results))
     notes = [
-        "A ratio is the median of those of each round, and one below 1 is a loss for Quorate. PostgreSQL waits for",
-        "one of two standbys, and gets one prepared statement for each call. Its calls are serializable, and it",
-        "takes jobs by `SKIP LOCKED`.",
+        "A ratio is the median of those of each round, and one below 1 is a loss for Quorate. The worst is shown.",
+        "PostgreSQL waits for half of its standbys, and gets one prepared statement for each call. Its calls are",
+        "serializable, and it takes jobs by `SKIP LOCKED`.",
         f"Measured with {builds}.",
     ]
     return "\n".join([_table(heads, rows), "", *notes])

@@ -1,4 +1,4 @@
-"""The shop on PostgreSQL: a primary that waits for one of two standbys, and one prepared statement for each call."""
+"""The shop on PostgreSQL: a primary that waits for half of its standbys, and one prepared statement for each call."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import pwd
 import shutil
 import subprocess
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import astuple
@@ -19,7 +20,7 @@ from bench.harness.fleet import Fleet
 from bench.harness.ports import HOST
 from bench.harness.slow_link import Network
 from bench.needs import postgres_programs
-from bench.workloads.shop import ITEMS, PAGE, STOCK, AsyncCaller, Caller, Calls, Item, new_item
+from bench.workloads.shop import ITEMS, PAGE, SHELF, STOCK, AsyncCaller, Caller, Calls, Item, new_item
 
 _USER: Final = "nobody"
 """Runs the servers in place of root, whom PostgreSQL refuses."""
@@ -27,6 +28,7 @@ _OPTIONS: Final[Mapping[str, Any]] = {"autocommit": True, "prepare_threshold": 0
 _CONFLICTS: Final = psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected
 _TABLES: Final = """
     CREATE TABLE items (id int PRIMARY KEY, name text, price int, stock int);
+    CREATE TABLE articles (LIKE items INCLUDING ALL);
     CREATE TABLE seats (id text PRIMARY KEY, who text);
     CREATE TABLE orders (id text PRIMARY KEY, total bigint)
 """
@@ -56,6 +58,17 @@ STATEMENTS: Final = {
         f"SELECT name, price, stock FROM items WHERE id >= %s ORDER BY id LIMIT {PAGE}",
         lambda rows: [Item(*row) for row in rows],
     ),
+    "buy": Statement(
+        "WITH asked AS (SELECT %s::text AS id), "
+        "sold AS (UPDATE articles SET stock = stock - 1 WHERE id = %s::int RETURNING name, price, stock), "
+        "noted AS (INSERT INTO orders SELECT id, price FROM asked, sold) SELECT * FROM sold",
+        lambda rows: Item(*rows[0]),
+    ),
+    "article": Statement("SELECT name, price, stock FROM articles WHERE id = %s::int", lambda rows: Item(*rows[0])),
+    "shelf": Statement(
+        f"SELECT name, price, stock FROM articles WHERE id >= %s::int ORDER BY id LIMIT {SHELF}",
+        lambda rows: [Item(*row) for row in rows],
+    ),
     "books": Statement(
         "SELECT (SELECT count(*) FROM seats), (SELECT coalesce(sum(total), 0) FROM orders), "
         f"(SELECT sum(price * (stock - {STOCK})) FROM items)",
@@ -65,7 +78,7 @@ STATEMENTS: Final = {
 
 
 class PostgresDoor(NamedTuple):
-    """The way to the primary from another host. A call that loses a conflict is made again."""
+    """The way to the primary from one host. A call that loses a conflict is made again."""
 
     dsn: str
 
@@ -78,6 +91,17 @@ class PostgresDoor(NamedTuple):
             while True:
                 with suppress(*_CONFLICTS):
                     return answer(cursor.execute(sql, arguments).fetchall())
+
+        return call
+
+    def connect_threads(self, stack: ExitStack) -> Caller:
+        """A connection for each thread that calls, which costs less than a pool."""
+        own = threading.local()
+
+        def call(method: str, *arguments: object) -> object:
+            if not hasattr(own, "call"):
+                own.call = self.connect(stack)
+            return own.call(method, *arguments)
 
         return call
 
@@ -100,10 +124,15 @@ class PostgresDoor(NamedTuple):
 
 
 class PostgresShop:
-    """Three servers with the shop's items. They end with the stack."""
+    """A server on each host, with the shop's items. They end with the stack. The first is the primary."""
 
     def __init__(self, stack: ExitStack, folder: Path, network: Network) -> None:
-        self.door = PostgresDoor(f"host={HOST} port={network.far_ports[0]} user=shop dbname=postgres sslmode=disable")
+        self._standbys = len(network.ports) - 1
+        self.doors = [
+            PostgresDoor(f"host={HOST} port={port} user=shop dbname=postgres sslmode=disable")
+            for port in [network.ports[0], *[network.far_ports[0]] * self._standbys]
+        ]
+        self.door = self.doors[-1]
         self._programs, self._prefix = postgres_programs(), _without_root(folder)
         homes = [folder / str(port) for port in network.ports]
         self._run(folder, self._programs / "initdb", "-D", homes[0], "-U", "shop", "-A", "trust", "--no-sync")
@@ -116,18 +145,24 @@ class PostgresShop:
         self.settle()
         with psycopg.connect(self.door.dsn, autocommit=True) as database:
             database.execute(_TABLES)
-            with database.cursor().copy("COPY items FROM STDIN") as rows:
-                for key in range(ITEMS):
+        self.fill("items", ITEMS)
+
+    def fill(self, table: str, count: int) -> None:
+        """Add so many items or articles."""
+        with psycopg.connect(self.doors[0].dsn, autocommit=True) as database:
+            with database.cursor().copy(f"COPY {table} FROM STDIN") as rows:
+                for key in range(count):
                     rows.write_row((key, *astuple(new_item(key))))
-            database.execute("ANALYZE items")
+            database.execute(f"VACUUM ANALYZE {table}")
 
     def settle(self) -> None:
-        """Return when both standbys count for a commit."""
-        self._fleet.wait_until(self._has_standbys, "two synchronous standbys")
+        """Return when all standbys count for a commit."""
+        self._fleet.wait_until(self._has_standbys, "the synchronous standbys")
 
     def _has_standbys(self) -> bool:
         with suppress(psycopg.OperationalError), psycopg.connect(self.door.dsn) as database:
-            return bool(database.execute("SELECT FROM pg_stat_replication WHERE sync_state = 'quorum'").rowcount == 2)
+            standbys = database.execute("SELECT FROM pg_stat_replication WHERE sync_state = 'quorum'")
+            return bool(standbys.rowcount == self._standbys)
         return False
 
     def _command(self, home: Path, port: int) -> list[str]:
@@ -137,7 +172,7 @@ class PostgresShop:
             "unix_socket_directories": "",
             "max_connections": 300,
             "default_transaction_isolation": "serializable",
-            "synchronous_standby_names": "ANY 1 (*)",
+            "synchronous_standby_names": f"ANY {self._standbys // 2} (*)",
             "primary_conninfo": self.door.dsn,
             "wal_retrieve_retry_interval": 200,
             "log_min_messages": "fatal",  # Each lost conflict would be logged.

@@ -1,4 +1,4 @@
-"""The shop on Quorate: three hosts. The first leads, and callers use `hosted()` on the last."""
+"""The shop on Quorate. The first host leads. Callers use `hosted()`, on the last host unless a load names more."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FILL_STEP: Final = 1_000
 
 
 class QuorateDoor(NamedTuple):
-    """The way to the shop from a follower's host. settings: those of its `NodeConfig`."""
+    """The way to the shop from one host. settings: those of its `NodeConfig`."""
 
     settings: dict[str, Any]
 
@@ -33,6 +33,10 @@ class QuorateDoor(NamedTuple):
         """A caller that blocks."""
         shop = Shop.on(self.client(stack))
         return lambda method, *arguments: getattr(shop, method)(*arguments)
+
+    def connect_threads(self, stack: ExitStack) -> Caller:
+        """One client for all threads that call."""
+        return self.connect(stack)
 
     async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
         """One client for all tasks and watches of a load."""
@@ -65,7 +69,7 @@ async def _watching(shop: Shop, count: int) -> AsyncIterator[None]:
 
 
 class QuorateShop:
-    """Three servers with the shop's items. They end with the stack."""
+    """A server on each host, with the shop's items. They end with the stack."""
 
     def __init__(self, stack: ExitStack, folder: Path, network: Network) -> None:
         seeds = [f"{HOST}:{network.far_ports[0]}"]
@@ -82,7 +86,8 @@ class QuorateShop:
             }
             for index, (port, far_port) in enumerate(zip(network.ports, network.far_ports, strict=True))
         ]
-        self.door = QuorateDoor(hosts[-1])
+        self.doors = [*map(QuorateDoor, hosts)]
+        self.door = self.doors[-1]
         self._names = [host["name"] for host in hosts]
         self._fleet = Fleet(folder, [_start_command(host) for host in hosts[:-1]])
         stack.callback(self._fleet.stop)
@@ -90,19 +95,23 @@ class QuorateShop:
         self._client = self.door.client(stack)
         stack.callback(_expect_no_workers, hosts[-1]["data_dir"])
         self.settle()
-        for start in range(0, ITEMS, _FILL_STEP):
-            Shop.on(self._client).fill(start, start + _FILL_STEP)
+        self.fill("items", ITEMS)
+
+    def fill(self, table: str, count: int) -> None:
+        """Add so many items or articles."""
+        for start in range(0, count, _FILL_STEP):
+            Shop.on(self._client).fill(table, start, start + _FILL_STEP)
 
     def settle(self) -> None:
-        """Return when all three vote and the first leads. Callers beside the leader would save a round trip."""
-        self._fleet.wait_until(self._first_leads, "three voters")
+        """Return when all vote and the first leads, so that every run has the same places."""
+        self._fleet.wait_until(self._first_leads, "all voters")
 
     def _first_leads(self) -> bool:
         roles = {member["name"]: member["role"] for member in self._client.call("members")}
         found = [roles.get(name) for name in self._names]
         if found[0] == "follower" and "leader" in found:
             self._client.call("raft.transfer", {"name": self._names[0]})
-        return found == ["leader", "follower", "follower"]
+        return found == ["leader", *["follower"] * (len(found) - 1)]
 
 
 def _expect_no_workers(data_dir: Path) -> None:
@@ -115,5 +124,7 @@ def _expect_no_workers(data_dir: Path) -> None:
 
 
 def _start_command(host: dict[str, Any]) -> list[str]:
+    """A server that `hosted()` finds, in any process of its host."""
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in host.items() if name != "peers"]
-    return [sys.executable, str(_CLI), "start", *flags, *(f"--peer={peer}" for peer in host["peers"])]
+    flags += [f"--peer={peer}" for peer in host["peers"]]
+    return [sys.executable, str(_CLI), "run", *flags, "--", "sleep", "infinity"]

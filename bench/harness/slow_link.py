@@ -1,4 +1,4 @@
-"""Three hosts on loopback, with or without a delay between them (slow_link.c). It needs no root."""
+"""Hosts on loopback, with or without a delay between them (slow_link.c). It needs no root."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ _SOURCE: Final = Path(__file__).with_suffix(".c")
 
 
 class Network:
-    """The ports of three servers. A proxy between the hosts, if there is one, ends with the stack.
+    """The ports of some servers. A proxy between the hosts, if there is one, ends with the stack.
 
     ports: where the servers listen, and where programs of the same host reach them.
     far_ports: where other hosts reach them.
     """
 
-    def __init__(self, stack: ExitStack, folder: Path, ports: Ports, *, has_delay: bool) -> None:
-        base = ports.base(range(2 * HOSTS * _PORT_STEP))
-        self.ports = self.far_ports = [base + _PORT_STEP * index for index in range(HOSTS)]
+    def __init__(self, stack: ExitStack, folder: Path, ports: Ports, *, has_delay: bool, hosts: int = HOSTS) -> None:
+        base = ports.base(range(2 * hosts * _PORT_STEP))
+        self.ports = self.far_ports = [base + _PORT_STEP * index for index in range(hosts)]
         self._proxy: subprocess.Popen[str] | None = None
         if has_delay:
-            self.far_ports = [port + HOSTS * _PORT_STEP for port in self.ports]
+            self.far_ports = [port + hosts * _PORT_STEP for port in self.ports]
             program = folder / "slow_link"
             subprocess.run(["cc", "-O2", "-o", program, _SOURCE], check=True)
             pairs = [f"{far}:{port}" for far, port in zip(self.far_ports, self.ports, strict=True)]

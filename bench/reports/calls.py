@@ -27,6 +27,11 @@ class Comparison(msgspec.Struct, frozen=True):
     baseline_runs: list[Run]
     round_trips: list[float]
 
+    @property
+    def ratios(self) -> list[float]:
+        """The load's rate over its baseline's, in each round."""
+        return [ours.rate / theirs.rate for ours, theirs in zip(self.runs, self.baseline_runs, strict=True)]
+
 
 class CallsResult(msgspec.Struct, frozen=True):
     """All comparisons of one run of the benchmark."""
@@ -49,7 +54,7 @@ def table(result: CallsResult) -> str:
     heads = "between hosts", "load", "calls", "compared with", "calls", "ratio", "round trips of each", "slowest calls"
     lines = [conditions, "", _line(*heads), "|---" * len(heads) + "|"]
     for row in result.comparisons:
-        ratios = [ours.rate / theirs.rate for ours, theirs in zip(row.runs, row.baseline_runs, strict=True)]
+        ratios = row.ratios
         slowest_s = [max(run.slowest_s for run in runs) for runs in (row.runs, row.baseline_runs)]
         lines.append(
             _line(

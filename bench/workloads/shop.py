@@ -23,6 +23,10 @@ ITEMS: Final = 10_000
 STOCK: Final = 1_000
 """Of each item, at first."""
 PAGE: Final = 100
+ARTICLES: Final = 100_000
+"""What the web application sells. There are so many that a worker has seldom seen the one that it is asked for."""
+SHELF: Final = 20
+"""The articles of one page."""
 WATCHED: Final = range(ITEMS // 2, ITEMS)
 """The items that watches may read. A restock changes none of them."""
 WARM_UP_S: Final = 0.1
@@ -52,14 +56,15 @@ class Shop(Replicated, name="shop"):
     """Plain code, which does nothing to be fast."""
 
     items: Table[int, Item]
+    articles: Table[int, Item]
     seats: Table[str, str]
     orders: Table[str, int]
 
     @command
-    def fill(self, start: int, stop: int) -> None:
-        """Add the items from start to stop."""
+    def fill(self, table: str, start: int, stop: int) -> None:
+        """Add the items or articles from start to stop."""
         for key in range(start, stop):
-            self.items[key] = new_item(key)
+            getattr(self, table)[key] = new_item(key)
 
     @command
     def book(self, seat: str, who: str) -> bool:
@@ -89,6 +94,24 @@ class Shop(Replicated, name="shop"):
         """Add one piece of stock."""
         self.items[key].stock += 1
         return True
+
+    @command
+    def buy(self, name: str, key: int) -> Item:
+        """Take one piece of an article, and note the order."""
+        article = self.articles[key]
+        article.stock -= 1
+        self.orders[name] = article.price
+        return article
+
+    @query
+    def article(self, key: int) -> Item:
+        """One row."""
+        return self.articles[key]
+
+    @query
+    def shelf(self, start: int) -> list[Item]:
+        """The articles from a key on."""
+        return [article for _, article in self.articles.range(start, limit=SHELF)]
 
     @query
     def item(self, key: int) -> Item:
@@ -144,6 +167,15 @@ def _page(start: int) -> Call:
     return Call("page", (start,), [*range(price_of(start), price_of(start + PAGE))])
 
 
+def _visit() -> Call:
+    key, tenth = randrange(ARTICLES - SHELF), randrange(10)
+    if tenth < 7:
+        return Call("article", (key,), price_of(key))
+    if tenth < 9:
+        return Call("shelf", (key,), [*range(price_of(key), price_of(key + SHELF))])
+    return Call("buy", (uuid4().hex, key), price_of(key), {"orders": price_of(key)})
+
+
 KINDS: Final[Mapping[str, Callable[[], Call]]] = {
     "booking": lambda: Call("book", (uuid4().hex, "ann"), True, {"seats": 1}),
     "transfer": _transfer,
@@ -153,18 +185,23 @@ KINDS: Final[Mapping[str, Callable[[], Call]]] = {
     "query": lambda: _item(randrange(ITEMS)),
     "hot row": lambda: _restock(0),
     "restock": lambda: _restock(randrange(WATCHED.start)),
+    "visit": _visit,
 }
 """What makes the next call of each kind."""
 
 
 class Calls(NamedTuple):
-    """A load on a shop. Each process calls from its thread, or from so many `tasks`, beside so many `watches`."""
+    """A load on a shop. Each process calls from its thread, or from so many `tasks`, beside so many `watches`.
+
+    web_hosts: if not 0, the tasks are visitors of a web application on so many hosts.
+    """
 
     system: str
     kind: str
     processes: int = 1
     tasks: int = 0
     watches: int = 0
+    web_hosts: int = 0
 
 
 Caller = Callable[..., Any]

@@ -87,6 +87,19 @@ def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) ->
     assert headlines(folder).endswith(store)
 
 
+@pytest.mark.parametrize("worst", ["order50-2ms", "query", "booking"])
+def test_the_headlines_have_the_worst_row_once(worst: str, tmp_path: Path) -> None:
+    """A choice of rows must not hide the greatest loss."""
+    folder = shutil.copytree(KEPT, tmp_path / "results")
+    rows = [
+        Comparison(row.title, row.delay_ms, row.baseline_title, [Run(1 if name == worst else 90)], [Run(100)], [])
+        for name, row in calls.ROWS.items()
+    ]
+    keep(replace(read(KEPT / CALLS, CallsResult), comparisons=rows), folder / CALLS)
+
+    assert headlines(folder).count("| 1/s | 100/s | 0.01 |") == 1
+
+
 def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
     """What `make failover` measures is in its table and in the headline, and nothing else changes."""
     shutil.copytree(DOCS, tmp_path / "docs")

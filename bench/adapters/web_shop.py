@@ -1,0 +1,103 @@
+"""Either shop behind one Flask application under gunicorn, and the connections of its visitors."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import pickle
+import re
+import sys
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from random import choice
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from bench.harness.fleet import Fleet
+from bench.harness.ports import HOST
+from bench.harness.sample import SampleError
+from bench.workloads.shop import AsyncCaller, Caller, Calls, Door, Item
+
+WORKERS: Final = 2
+THREADS: Final = 4
+_REQUESTS_PER_CONNECTION: Final = 50
+"""A connection stays with one worker. New ones even out the workers' shares."""
+_SHOP_FILE: Final = "shop.pickle"
+_LENGTH: Final = re.compile(rb"(?i)content-length: (\d+)")
+_ANSWER: Final = msgspec.json.Decoder(Item | list[Item])
+
+
+def application(folder: str) -> Any:
+    """What each worker of gunicorn runs. The folder says which shop it calls."""
+    from flask import Flask  # Other rows do without it.
+
+    stack = ExitStack()
+    atexit.register(stack.close)
+    call = pickle.loads(Path(folder, _SHOP_FILE).read_bytes()).connect_threads(stack)  # noqa: S301 - written by serve
+    app = Flask(__name__)
+    app.add_url_rule("/article/<int:key>", "article", lambda key: vars(call("article", key)))
+    app.add_url_rule("/shelf/<int:key>", "shelf", lambda key: [*map(vars, call("shelf", key))])
+    app.add_url_rule("/buy/<name>/<int:key>", "buy", lambda name, key: vars(call("buy", name, key)), methods=["POST"])
+    Path(folder, f"{os.getpid()}.ready").touch()
+    return app
+
+
+def serve(stack: ExitStack, folder: Path, door: Door, port: int) -> None:
+    """Run the application on one host until the stack ends. Returns when all workers are ready."""
+    (folder / _SHOP_FILE).write_bytes(pickle.dumps(door))
+    command = [
+        *(sys.executable, "-m", "gunicorn", f"--bind={HOST}:{port}", f"--workers={WORKERS}", f"--threads={THREADS}"),
+        *("--graceful-timeout=2", "--keep-alive=30", "--no-control-socket", f"{__name__}:application({str(folder)!r})"),
+    ]
+    fleet = Fleet(folder, [command])
+    stack.callback(fleet.stop)
+    fleet.start()
+    fleet.wait_until(lambda: len([*folder.glob("*.ready")]) >= WORKERS, "the workers of gunicorn")
+
+
+class Visitors(NamedTuple):
+    """The way to the application. Each request goes to any of the ports, as through a load balancer.
+
+    Visitors that stayed with one host would measure mostly the fastest host.
+    """
+
+    ports: list[int]
+
+    def connect(self, stack: ExitStack) -> Caller:
+        """Raises TypeError."""
+        raise TypeError("visitors are tasks: give the load some")
+
+    async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
+        """A connection to each host for each visitor."""
+        return [self._visitor(stack) for _ in range(load.tasks)]
+
+    def _visitor(self, stack: AsyncExitStack) -> AsyncCaller:
+        connections = [*map(_Connection, self.ports)]
+        for connection in connections:
+            stack.callback(connection.close)
+        return lambda *call: choice(connections).ask(*call)
+
+
+class _Connection:
+    """Just enough of HTTP. A full client would take the processors from what is measured."""
+
+    def __init__(self, port: int) -> None:
+        self._port, self._requests = port, 0
+
+    async def ask(self, method: str, *arguments: object) -> object:
+        if self._requests % _REQUESTS_PER_CONNECTION == 0:
+            self.close()
+            self._reader, self._writer = await asyncio.open_connection(HOST, self._port)
+        self._requests += 1
+        line = f"{'POST' if method == 'buy' else 'GET'} /{method}/{'/'.join(map(str, arguments))}"
+        self._writer.write(f"{line} HTTP/1.1\r\nhost: shop\r\ncontent-length: 0\r\n\r\n".encode())
+        head = await self._reader.readuntil(b"\r\n\r\n")
+        if not head.startswith(b"HTTP/1.1 200") or not (length := _LENGTH.search(head)):
+            raise SampleError(f"{line} was answered with {head!r}")
+        return _ANSWER.decode(await self._reader.readexactly(int(length[1])))
+
+    def close(self) -> None:
+        if self._requests:
+            self._writer.close()

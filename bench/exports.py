@@ -17,15 +17,18 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from msgspec import json
+
 from bench import pages
-from bench.backups import CLI, new_cluster
+from bench.backups import BATCH, CLI, new_cluster
 from bench.harness import machine
 from quorate import Replicated, SyncClient, Table, command, delete_instance, query
 
 PEAK = """
 import resource, subprocess, sys
 subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr)
-print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10)
+used = resource.getrusage(resource.RUSAGE_CHILDREN)
+print(f"{used.ru_maxrss >> 10} MiB, {used.ru_utime + used.ru_stime:.1f} s of CPU", end="")
 """
 """A child's peak begins at its parent's size, so a small process starts the command."""
 
@@ -39,15 +42,20 @@ class User:
     bio: str = "x" * 80
 
 
+def user(number: int) -> User:
+    """One of 1,000 teams has it."""
+    return User(f"{number}@example.com", number % 1_000)
+
+
 class Site(Replicated, name="site"):
     """One table."""
 
     users: Table[int, User] = Table(unique=["email"], index=["team"])
 
     @command
-    def add(self, numbers: range) -> None:
-        """Add a user for each number."""
-        self.users.update({number: User(f"{number}@example.com", number % 1_000) for number in numbers})
+    def add(self, number: int) -> None:
+        """The first call stores the shape and the unique index."""
+        self.users[number] = user(number)
 
     @query
     def has_team(self, team: int) -> bool:
@@ -56,19 +64,21 @@ class Site(Replicated, name="site"):
 
 
 def measure(address: str, folder: Path, rows: int) -> dict[str, float]:
-    """The seconds of each command, by a label with its peak memory."""
+    """The seconds of each command, by a label with its peak memory and CPU time."""
 
     def run(verb: str, name: str) -> tuple[str, float]:
         began = time.monotonic()
         line = [sys.executable, "-c", PEAK, sys.executable, str(CLI), verb, name, "--address", address]
-        mib = int(subprocess.check_output(line, cwd=folder))
-        return f"`{verb} {name}`, {rows:,} rows, in {mib} MiB", round(time.monotonic() - began, 1)
+        used = subprocess.check_output(line, cwd=folder, text=True)
+        return f"`{verb} {name}`, {rows:,} rows: {used}", round(time.monotonic() - began, 1)
 
     with SyncClient(address, timeout_s=60.0) as client:
         site = Site.on(client)
-        for first in range(0, rows, 1_000):
-            site.add(range(first, min(first + 1_000, rows)))
+        site.add(0)
         site.has_team(0)
+        for first in range(0, rows, BATCH):
+            numbers = range(first, min(first + BATCH, rows))
+            client.kv.put_many({f"replicated/site/default/users/{n:020}": json.encode(user(n)) for n in numbers})
         seconds = dict([run("export", "all.jsonl"), run("export", "all.sqlite")])
         delete_instance(site)
     seconds.update([run("import", "all.jsonl")])
@@ -84,7 +94,7 @@ async def compare(folder: Path, rows: int) -> pages.Timings:
     for size in (rows, 10 * rows):
         async with new_cluster() as address:
             seconds |= await asyncio.to_thread(measure, address, folder, size)
-    what = "Rows of 130 bytes with a unique index, three servers; each command's whole time and peak memory"
+    what = "Rows of 130 bytes with a unique index, three servers; each command's peak memory and times"
     ordered = dict(sorted(seconds.items(), key=lambda one: one[0].partition(",")[0]))
     return pages.Timings(f"{what}; one run of {host.commit}, Python {host.python}. {host}.", ordered)
 

@@ -224,7 +224,7 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
 
     Rows keep their deadlines.  A row whose unique value another row has is skipped and reported.
     """
-    destination = remote.peers or Destination(tuple(remote.address.split(",")), remote.key_file)
+    destination = remote.peers or Destination((remote.address,), remote.key_file)
     with closing(CheckedFile()) as checked, ExitStack() as opened:
         with _failing_with("nothing was imported"):
             shapes = _read(file, prefixes, checked)

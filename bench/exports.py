@@ -23,6 +23,7 @@ from bench import pages
 from bench.backups import BATCH, CLI, new_cluster
 from bench.harness import machine
 from quorate import Replicated, SyncClient, Table, command, delete_instance, query
+from storage.levels import LEVEL
 
 PEAK = """
 import resource, subprocess, sys
@@ -73,6 +74,8 @@ def measure(address: str, folder: Path, rows: int) -> dict[str, float]:
         return f"`{verb} {name}`, {rows:,} rows: {used}", round(time.monotonic() - began, 1)
 
     with SyncClient(address, timeout_s=60.0) as client:
+        while client.call("status")["level"] < LEVEL:  # Until then a call would define no index.
+            time.sleep(0.1)
         site = Site.on(client)
         site.add(0)
         site.has_team(0)

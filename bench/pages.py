@@ -253,6 +253,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make growth": (GROWTH, of_growth),
     "make scale": (SCALE, lambda path: largest_sizes(read(path, ScaleResult))),
     "python -m bench.backups": (BACKUPS, lambda path: read(path, Timings).table()),
+    "python -m bench.exports": (EXPORTS, lambda path: read(path, Timings).table()),
     "make bench-bucket": (BUCKET, lambda path: read(path, Figures).table()),
 }
 """By the command that measures: the file that keeps its result, and how that is shown."""

@@ -61,9 +61,27 @@ async def read_own(client: Client, query: bytes, consistency: str, timeout_s: fl
 def read_own_blocking(
     client: SyncClient, query: bytes, consistency: str, timeout_s: float | None = None
 ) -> bytes | None:
-    """`read_own` for threads."""
-    answer: bytes | None = client._thread().ask(OWN, (query, consistency), timeout_s)
+    """`read_own` for threads, by the local socket if there is one."""
+    answer: bytes | None = client._thread().read_own(query, consistency, timeout_s)
     return answer
+
+
+def has_local_socket(client: SyncClient) -> bool:
+    """Whether threads reach this host's server by themselves now.  If not, the client prepares that for later calls."""
+    return client._thread().has_local_socket()
+
+
+async def propose_own(client: Client, command: bytes, *, timeout_s: float | None = None) -> bytes:
+    """`client.propose`, through the server on this host where that is quicker."""
+    return await client._propose_own(command, timeout_s)
+
+
+def propose_own_blocking(client: SyncClient, command: bytes, *, timeout_s: float | None = None) -> bytes:
+    """`client.propose`, by the local socket if there is one."""
+    thread = client._thread()
+    if thread.has_local_socket():
+        return thread.propose_locally(command, timeout_s)
+    return client.propose(command, timeout_s=timeout_s)
 
 
 def second_client(client: Client) -> SyncClient:

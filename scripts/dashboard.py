@@ -62,7 +62,14 @@ ROWS: Final = {
         _stat("Failing TLS", 'sum(quorate_tls_failing{job="$job"}) or vector(0)', "green", 1, "red"),
     ],
     "Requests": [
-        _graph("Requests", "reqps", "gateway_requests", "gateway_forwards"),
+        _graph(
+            "Requests",
+            "reqps",
+            "gateway_requests",
+            "gateway_forwards",
+            "gateway_follower_answers",
+            "local_socket_requests",
+        ),
         _graph("Duration, 99th percentile", "s", "gateway_request_seconds"),
         _graph("Failures", "reqps", "gateway_refused", "rate_limited", "gateway_unknown_outcomes"),
         _graph("In progress", "short", "gateway_pending", "gateway_watches", "http_streams"),

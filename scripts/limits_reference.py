@@ -14,6 +14,7 @@ from actors.http.limits import CONNECTIONS_MAX, READ_BYTES
 from actors.http.sending import PART_BYTES
 from transport.limits import LinkLimits
 from transport.liveness import CROWDED_STALL_S, STALL_S
+from transport.local_socket import LOCAL_BYTES_MAX
 
 HEAD: Final = """\
 # Limits
@@ -480,6 +481,14 @@ SECTIONS: Final = {
             "as above; half of the room is kept for clients that are not slow",
         ),
         Limit(
+            "connections to the local socket",
+            _count,
+            "transport.limits LinkLimits.local_connections_max",
+            "further calls go to the port",
+        ),
+        Limit("those of one client", _count, "transport.client.local_route CONNECTIONS_MAX", "as above"),
+        Limit("a request by the local socket", _size, "transport.local_socket LOCAL_BYTES_MAX", "it goes to the port"),
+        Limit(
             "operators' requests in progress, such as `status`",
             _count,
             "actors.gateway.admission.request_limits GatewayLimits.operations_max",
@@ -669,6 +678,11 @@ def memory_rows() -> list[tuple[str, int, str]]:
             f"{_size(links.unread_request_bytes_max)} a connection",
         ),
         ("large requests at that port that wait to be decoded", with_spare(pending), _size(pending)),
+        (
+            "requests and answers at the local socket",
+            links.local_connections_max * LOCAL_BYTES_MAX + links.unread_bytes_max,
+            "",
+        ),
         ("commands and queries in progress", with_spare(pending), _size(pending)),
         (
             "buffers of all connections to HTTP and `--etcd` (estimate)",

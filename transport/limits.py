@@ -93,6 +93,8 @@ class LinkLimits:
     """Requests of one connection that wait in memory to be read.  The gateway would turn more away as well."""
     all_unread_request_bytes_max: int = 128 * 1024 * 1024
     """The same for all clients together."""
+    local_connections_max: int = 512
+    """Connections to the local socket.  Further clients use the port."""
     backlog: int = 1_024
     rotation_connections_max: int = 16_384
     """Connections at once while a rotation of the key is under way: each costs three file descriptors then."""

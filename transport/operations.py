@@ -25,7 +25,7 @@ class Operation(Struct, frozen=True):
     """
 
     role: Role
-    answered_by: Literal["server", "raft", "watches", "leader", "leader if any"] = "server"
+    answered_by: Literal["server", "raft", "watches", "links", "leader", "leader if any"] = "server"
     needs_all_keys: bool = False
     is_repeatable: bool = False
     is_audited: bool = False
@@ -38,6 +38,7 @@ OPERATIONS: Final = {
     "propose": Operation("write", "raft"),
     "session.open": Operation("write", "raft", is_repeatable=True),
     "session.propose": Operation("write", "raft"),
+    "local.ticket": Operation("read", "links", is_repeatable=True),
     "restore.step": Operation("write", "raft", needs_all_keys=True, is_audited=True),
     "backup": Operation("read", needs_all_keys=True, is_repeatable=True),
     "backup.done": Operation("read", needs_all_keys=True, is_repeatable=True),

@@ -47,11 +47,12 @@ from actors.gateway.operations.audit import details_of, log_answer, only_stages
 from actors.gateway.operations.metrics import gateway_samples
 from actors.gateway.operations.operations import Operations
 from actors.gossip.messages import MemberChanged
-from actors.raft.core.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
+from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport.frozen_texts import NOTHING_CHANGED
+from transport.local_socket import TICKET
 from transport.operations import OPERATIONS, operation
-from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
+from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response, encode_payload
 from transport.telemetry import tracing
 from transport.telemetry.audit import ANONYMOUS, DENIED, Change
 from transport.telemetry.logs import logger
@@ -189,6 +190,9 @@ class Gateway(Actor):
             self._core.request(self.context.boot_now(), sender, msg)
         elif operation(msg.op).answered_by == "watches":
             self._watches.request(self.context.boot_now(), sender, msg)
+        elif msg.op == TICKET and sender.routing_id:
+            ticket = self._server.local_ticket(sender.routing_id, is_limited=role != "all")
+            self.context.reply(sender, Response(msg.id, Code.OK, encode_payload(ticket)))
         else:
             request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
             self._operate(request, sender, msg.id, self._change_of(msg, sender, role))
@@ -302,7 +306,7 @@ class Gateway(Actor):
                 else:
                     self.context.reply(effect.sender, effect.response)
             elif isinstance(effect, ToRaft):
-                if not self._raft.tell(effect.message):
+                if not self._raft.tell(effect.message) and not isinstance(effect.message, Expect):
                     self._core.refused(now, [item[0] for item in effect.message.batch], Code.OVERLOADED)
                     is_refused = True
             elif not self.context.ref(self.context.name, effect.address).tell(effect.message) and isinstance(
@@ -348,7 +352,7 @@ class Gateway(Actor):
 
     def _samples(self) -> Samples:
         watches = self._watches.count - self._watches.raw_count + self._admission.etcd_watchers.used
-        return gateway_samples(self._core, watches)
+        return gateway_samples(self._core, watches, self._server.link_stats().get("local_requests", 0))
 
     def _operate(self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None) -> None:
         if self._operations_running >= self._limits.operations_max:

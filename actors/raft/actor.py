@@ -36,6 +36,7 @@ from actors.raft.core.messages import (
     Configure,
     Continue,
     EndRestore,
+    Expect,
     Follow,
     FoundingStep,
     Heartbeat,
@@ -73,7 +74,7 @@ from actors.raft.proposals import Proposals, Repeats
 from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
-from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
+from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from storage.backup.segments import SHIPS_FROM_LEVEL
@@ -327,6 +328,11 @@ class RaftActor(Actor):
         if self._quota.is_full:
             msg = Propose([(key, without_additions(envelope)) for key, envelope in msg.batch])
         self._proposals.waiting.extend(msg.batch)
+
+    @handles(Expect)
+    def _on_expect(self, msg: Expect, sender: Sender) -> None:
+        self._core.state.now = self.context.now()
+        expect_forwarded(msg, self._core, self._applier, differs=self._identity.id in self._comparison.differences)
 
     @handles(Read)
     def _on_read(self, msg: Read, sender: Sender) -> None:

@@ -10,12 +10,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from actors.raft.apply.applier import Applier
+from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
 from actors.raft.turn import LogClock
-from storage.envelope import SESSION
-from transport.protocol import Numbers, numbers_of
+from transport.protocol import Numbers
 
 Proposal = tuple[int, bytes]
 """(the gateway's key, command)."""
@@ -87,7 +86,7 @@ class Repeats:
         seen: dict[bytes, list[Numbers]] = {}
         for proposal in proposals:
             key, command = proposal
-            numbers = _numbers(command)
+            numbers = numbers_in(command)
             if numbers is None:
                 fresh.append(proposal)
             elif (index := self._index_of(numbers)) is not None:
@@ -150,18 +149,8 @@ class Repeats:
         first = max(state.engine.commit, self._applier.applied) + 1
         for data, index, _ in state.journal.entries(first, state.journal.last_index):
             with suppress(ForeignEntryError):
-                for numbers in filter(None, map(_numbers, decode_commands(data))):
+                for numbers in filter(None, map(numbers_in, decode_commands(data))):
                     self._add(index, numbers)
-
-
-def _numbers(command: bytes) -> Numbers | None:
-    """The numbers of a session's commands; None for other commands, and for malformed ones."""
-    if command[:1] != SESSION:
-        return None
-    try:
-        return numbers_of(memoryview(command)[1:])
-    except ValueError:
-        return None
 
 
 class Proposals:
@@ -257,7 +246,7 @@ def _passing(waiting: Sequence[Proposal]) -> set[int]:
     """The keys of the smallest proposals, within PASSING_BYTES.  None passes an earlier one of its own session."""
     firsts: dict[bytes | int, Proposal] = {}
     for key, command in waiting:
-        numbers = _numbers(command)
+        numbers = numbers_in(command)
         firsts.setdefault(numbers.session if numbers else key, (key, command))
     keys, room = set(), PASSING_BYTES
     for key, command in sorted(firsts.values(), key=lambda one: len(one[1])):

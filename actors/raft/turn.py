@@ -14,7 +14,7 @@ from actors.raft.apply.applier import Applier, Query
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import encode_commands, time_of
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
-from actors.raft.core.messages import Read, SnapshotChunk
+from actors.raft.core.messages import Expect, Read, SnapshotChunk
 from actors.raft.wall_clock import WallClock
 from storage.disk.raft_messages import RaftWrite
 from transport.protocol import ATTESTED, LINEARIZABLE, LOCAL, Attestation, encode_attestation
@@ -52,6 +52,13 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
         else:
             applier.read_now((key, query))
     return linearizable
+
+
+def expect_forwarded(expect: Expect, core: RaftCore, applier: Applier, *, differs: bool = False) -> None:
+    """Have forwarded commands answered as soon as this server applies them, unless its copy is behind or in doubt."""
+    if not differs and core.reads.may_be_local:
+        core.follower.want_commits(core.state.now + NEWS_S)
+        applier.expect_forwarded(expect)
 
 
 def _attest(query: Query, core: RaftCore, applier: Applier) -> None:

@@ -23,7 +23,7 @@ from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.messages.protocol import encode
 from tests.support.certificates import append, crl, travel
-from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Http, Json, JsonHttp2, Native, Refusal, Secured
+from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Http, Json, JsonHttp2, Local, Native, Refusal, Secured
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport.system.tcp import bytes_moved
 from transport.telemetry import audit
@@ -40,7 +40,7 @@ def rule(*doors, **settings):
     """Add a rule for these ports, or for all, on a server with these settings."""
 
     def add(story):
-        for door in doors or DOORS:
+        for door in doors or (*DOORS, Local):
             RULES.append(pytest.param(story, door, settings, id=f"{story.__name__}-{door.__name__}"))
 
     return add
@@ -148,7 +148,7 @@ async def no_client_takes_all_leases(_server, connect):
         await other.grant()
 
 
-@rule(Native, Json, JsonHttp2, Grpc)
+@rule(Native, Local, Json, JsonHttp2, Grpc)
 async def locks_stay_within_prefixes(server, connect):
     """HTTP has no locks."""
     shop = await connect("shop", "write", "lock/shop-")
@@ -162,7 +162,7 @@ async def locks_stay_within_prefixes(server, connect):
     assert not (await server.kv.list("lock/job")).items
 
 
-@rule(Native, Json, JsonHttp2, Grpc)
+@rule(Native, Local, Json, JsonHttp2, Grpc)
 async def a_reader_adds_only_denials_to_the_audit(_server, connect):
     """The lines of denials are limited.  HTTP has no audited request."""
     reader = await connect("reader", "read")
@@ -247,7 +247,7 @@ async def narrowing_ends_only_what_is_no_longer_allowed(server, connect):
     assert await anext(own) == b"1"
 
 
-@rule(Native, Json, JsonHttp2, Grpc)
+@rule(Native, Local, Json, JsonHttp2, Grpc)
 async def a_wait_for_a_lock_ends_when_its_client_is_locked_out(server, connect):
     """HTTP has no locks.  A native client's place in the queue ends with its lease."""
     await (await server.connect(Json, "holder")).lock("job")

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.gateway.data.requests import PROPOSE, READ
 from actors.raft.apply.replays import StateLostError
-from actors.raft.core.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
+from actors.raft.core.messages import Configure, Expect, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.disk import RETRY_S, Disk
 from actors.raft.status import raft_status
-from actors.raft.turn import NEWS_S, answer_local
+from actors.raft.turn import NEWS_S, answer_local, expect_forwarded
 from actors.runtime.actor import Sender
 from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead, SnapshotSave
 from storage.kv.messages.protocol import get, put
@@ -432,12 +432,14 @@ class GuardedProcess(Process):
         """A client asks."""
         self._gateway.request(sender, request)
 
-    def from_gateway(self, message: Propose | Read) -> None:
+    def from_gateway(self, message: Propose | Read | Expect) -> None:
         """The gateway hands on what clients ask."""
         if self.server.running is None:
             return  # the caller that waits for the answer hears that Raft has died
         if isinstance(message, Propose):
             self.server.proposing.waiting.extend(message.batch)
+        elif isinstance(message, Expect):
+            expect_forwarded(message, self.server.core, self.server.applier)
         else:
             linearizable = answer_local(self._with_local_reads(message), self.server.core, self.server.applier)
             if linearizable:

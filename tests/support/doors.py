@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import json
 from base64 import b64decode
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from hashlib import sha256
+from time import monotonic
 
+import pytest
 from aiohttp import ClientConnectionError, ClientSession, TCPConnector
 from google.protobuf.json_format import MessageToDict, Parse
 from grpclib import GRPCError
@@ -28,9 +30,11 @@ from tests.etcd.servers import encode
 from tests.ports import free_ports
 from tests.support.certificates import CA, holding, issue, year
 from tests.support.command import run
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport import keys
 from transport.client import errors
+from transport.client.local_route import NotSentError, Pool
+from transport.wire import unpack
 
 HOST = "127.0.0.1"
 
@@ -190,6 +194,32 @@ class Native(Door):
             raise Refusal("unknown") from error
         except errors.Refused as error:
             raise Refusal("forbidden") from error
+
+
+class Local(Native):
+    """The local socket.  It carries all requests here, and only the server closes it."""
+
+    async def open(self):
+        await super().open()
+        while not self.client._local.is_ready(lambda ask: ask()):  # noqa: ASYNC110
+            await asyncio.sleep(PERIOD_S)
+        self.pool = Pool(self.client._local._pool._ticket)
+        self.server.stack.callback(self.pool.close)
+        self.client._calls.send = self.send
+
+    def send(self, _address, frame):
+        async def ask():
+            with suppress(NotSentError):
+                answer = await asyncio.to_thread(self.pool.ask, unpack(frame)[1], monotonic() + DEADLINE_S)
+                self.client._calls.answered(monotonic(), answer)
+
+        return self.client._spawn(ask())
+
+    async def lock_out(self):
+        await super().lock_out()
+        for pool in (self.pool, Pool(self.pool._ticket)):
+            with pytest.raises(NotSentError):
+                await asyncio.to_thread(pool.ask, b"", monotonic() + DEADLINE_S)
 
 
 class Http(Door):

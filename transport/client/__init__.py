@@ -3,6 +3,7 @@
 - client.py, requests.py, quorum_reads.py: for asyncio, through any server, trying again
 - own_server.py: reads at the server on the same host
 - stale_reads.py: keeps stale reads on that host
+- local_route.py: a thread's own connection to that server
 - held_key.py: the key, and its successor after a rotation
 - meant_cluster.py: which cluster a process without a server takes
 - blocking.py, entered_loop.py: the same for threads

@@ -13,16 +13,20 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
-from transport.client.client import Client
+from transport.client.client import RECOVERED, Client
 from transport.client.dealer import check_free
 from transport.client.entered_loop import EnteredLoop, RestingLoop
-from transport.client.errors import Unreachable
+from transport.client.errors import ClusterReplaced, RequestFailed, Unreachable
+from transport.client.local_route import NotSentError
+from transport.client.own_server import OWN
 from transport.client.requests import Call
 from transport.protocol import LINEARIZABLE, STALE, Stale
 from transport.system.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks
+from transport.wire import Origin
 
 C = TypeVar("C", bound=Client)
 T = TypeVar("T")
@@ -82,6 +86,23 @@ class Answer(Generic[T]):
             del self  # else the traceback would keep this, and this the traceback
 
 
+class _LocalPromise:
+    """The promise of a call that its own thread carries out.  It gets an `Answer` if the call has to go to the loop."""
+
+    answer: Answer[Any] | None = None
+
+    def done(self) -> bool:
+        return self.answer is not None and self.answer.done()
+
+    def set_result(self, result: Any, /) -> None:
+        if self.answer is not None:
+            self.answer.set_result(result)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        if self.answer is not None:
+            self.answer.set_exception(exception)
+
+
 class ClientThread(Generic[C]):
     """A client on its loop, in one process."""
 
@@ -125,9 +146,12 @@ class ClientThread(Generic[C]):
         """The answer to one call."""
         answer: Answer[Any] = Answer(self.loop)
         answer.call = self.client._make_call(op, body, timeout_s, answer)
+        return self._await(answer, self._begin)
+
+    def _await(self, answer: Answer[Any], begin: Callable[[Call], None]) -> Any:
         has_begun = False
         try:
-            self.loop.enter(self._begin, answer.call)
+            self.loop.enter(begin, answer.call)
             has_begun = True
             return answer.wait()
         except BaseException:
@@ -146,6 +170,59 @@ class ClientThread(Generic[C]):
         if not answer.done():
             answer.drop()
         self.client._mend()
+
+    def has_local_socket(self) -> bool:
+        """Whether calls can go by the local socket now.  If not, it is prepared for later ones."""
+        return self.client._local.is_ready(self.later)
+
+    def read_own(self, query: bytes, consistency: str, timeout_s: float | None) -> Any:
+        """The answer of this host's server to a query for the store; None if it gives none soon."""
+        client = self.client
+        if client._local.is_ready(self.later):
+            call = client._trace and client._make_call(OWN, (query, consistency), timeout_s, _LocalPromise())
+            try:
+                return client._local.read(
+                    query, consistency, timeout_s or client._timeout_s, call.traces if call else ()
+                )
+            except NotSentError:
+                pass
+            finally:
+                if call:
+                    call.promise.set_result(None)  # ends its span
+        return self.ask(OWN, (query, consistency), timeout_s)
+
+    def propose_locally(self, command: bytes, timeout_s: float | None) -> bytes:
+        """The result of a command, by the local socket or else, under the same number, by a port."""
+        client, promise = self.client, _LocalPromise()
+        call, origin = client._make_call(client._command_kind, command, timeout_s, promise), client._calls.origin
+        try:
+            payload = self.loop.enter(client._calls.number, call)
+            result = None if payload is None else client._local.propose(call, payload)
+            if result is not None:
+                self.loop.enter(call.finish)
+                call.promise.set_result(result)
+                return result
+            answer: Answer[bytes] = Answer(self.loop)
+            answer.call, promise.answer = call, answer
+            from_port: bytes = self._await(answer, partial(self._go_on, origin))
+        except BaseException as error:
+            if promise.answer is None:
+                call.promise.set_exception(error)
+                # An interrupt may have come in the middle of the session's counting.
+                self.later(call.finish if isinstance(error, RequestFailed) else client._mend)
+            elif not promise.done():
+                self.later(self._give_up, promise.answer)
+            raise
+        return from_port
+
+    def _go_on(self, origin: Origin, call: Call) -> None:
+        """Have the loop take over a command that may have been applied in the cluster of this origin."""
+        if not self.client.is_open:
+            call.refuse(Unreachable(CLOSED))
+        elif self.client._calls.origin != origin:
+            call.refuse(ClusterReplaced(RECOVERED))
+        else:
+            self.client._begin(call)
 
     def start(self, work: Callable[[], Coroutine[Any, Any, None]], over: Answer[None], *answers: Answer[Any]) -> None:
         """Run a coroutine on the loop.  At its end, `over` and the answers that have not come are its result or error.

@@ -37,6 +37,7 @@ from transport.client.errors import (
 )
 from transport.client.frames import of_cluster
 from transport.client.held_key import held
+from transport.client.local_route import LocalRoute
 from transport.client.meant_cluster import MeantCluster, Status
 from transport.client.own_server import OWN, OwnReads
 from transport.client.quorum_reads import QuorumReads
@@ -55,6 +56,7 @@ from transport.client.requests import (
 from transport.client.stale_reads import StaleReads
 from transport.errors import AddressError
 from transport.keys import ClusterKey
+from transport.local_socket import LOCAL_BYTES_MAX
 from transport.protocol import (
     LINEARIZABLE,
     NONCE_BYTES,
@@ -84,6 +86,8 @@ MEANT_REFRESH_S: Final = 1.0
 """How often a process without a server asks whether its cluster serves, or searches for it."""
 SEARCH_S: Final = 2.0
 """How long a search waits for the addresses that do not answer."""
+
+RECOVERED: Final = "the cluster was recovered, and may lack its latest writes: read again"
 
 _BOTH_FAMILIES: Final = Address("::", DEFAULT_PORT)
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
@@ -131,6 +135,7 @@ class Client:
         self._quorum_reads = QuorumReads(self._calls)
         self._own_reads = OwnReads(self._calls)
         self._stale_reads = StaleReads(self._calls)
+        self._local = LocalRoute(self._calls)
         self._links: dict[str, ClientLink] = {}
         self._leader = ""
         self._followers: list[str] = []
@@ -213,6 +218,7 @@ class Client:
         self._stale_reads.hand_over()
         self._calls.end(Unreachable("the client was closed"))
         self._own_reads.end()
+        self._local.choose(None)
         for link in self._links.values():
             link.close()
         self._links.clear()
@@ -282,7 +288,27 @@ class Client:
         rows: list[dict[str, Any]] = await self.call("members")
         return rows
 
-    def _ask(self, op: str, body: Any, timeout_s: float | None) -> tuple[Call, asyncio.Future[Any]]:
+    async def _propose_own(self, command: bytes, timeout_s: float | None) -> bytes:
+        """`propose`, through the port of this host's follower while that proves quicker than the leader's."""
+        local, link = self._local, self._local.link
+        # Commands in company share a request to the leader.  A short timeout has no room for a frozen follower.
+        is_fit = (
+            self._calls.is_lone and len(command) <= LOCAL_BYTES_MAX and (timeout_s or self._timeout_s) > 4 * STALL_S
+        )
+        if not (is_fit and link and link.address != self._leader and local.is_ready(self._loop.call_soon_threadsafe)):
+            return await self.propose(command, timeout_s=timeout_s)
+        began, by_follower = self._loop.time(), local.commit_times.tries_follower()
+        call, promise = self._ask(self._command_kind, command, timeout_s, link.address if by_follower else "")
+        try:
+            result: bytes = await promise
+        finally:
+            call.finish()
+            if by_follower and (call.may_be_applied or call.trouble or promise.cancelled()):
+                local.leave_out()
+        local.commit_times.note(self._loop.time() - began, by_follower=by_follower)
+        return result
+
+    def _ask(self, op: str, body: Any, timeout_s: float | None, via: str = "") -> tuple[Call, asyncio.Future[Any]]:
         if not self.is_open:
             raise Unreachable("the client is not connected, or was closed: use it inside an 'async with'")
         if self._home and (self._home != get_ident() or not self._loop.is_running()):
@@ -292,6 +318,7 @@ class Client:
             )
         promise = self._loop.create_future()
         call = self._make_call(op, body, timeout_s, promise)
+        call.via = via
         self._begin(call)
         return call, promise
 
@@ -307,7 +334,7 @@ class Client:
         """Send a call, or queue it.  The client has to be open."""
         if call.op == OWN:
             self._own_reads.begin(self._loop.time(), call)
-        elif call.op == STALE and self._asks_own_server(call):
+        elif (call.op == STALE and self._asks_own_server(call)) or (call.via and self._goes_via(call)):
             pass
         elif call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
             # If others are about to leave, this one joins them.
@@ -319,6 +346,10 @@ class Client:
                 self._pump_soon()
         if not self._tick_due:
             self._tick_soon()
+
+    def _goes_via(self, call: Call) -> bool:
+        """Send a command to the server that it names; False if it has to queue."""
+        return bool(self._calls.number(call)) and self._calls.send_to(self._loop.time(), call.via, [call])
 
     def _mend(self) -> None:
         """Resume sending after an exception has interrupted `_begin` at an unknown point."""
@@ -385,6 +416,9 @@ class Client:
             self._stale_reads.answered(self._loop.time(), response)
             if self._calls.has_queued:
                 self._pump_soon()
+            return
+        if response.id == self._local.question:
+            self._local.answered(response)
             return
         refused_by = self._calls.answered(self._loop.time(), response)
         if refused_by and self._meant is not None and self._question and self._question[0] == refused_by:
@@ -491,10 +525,11 @@ class Client:
     def _move_to(self, successor: str) -> None:
         """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
         self._stale_reads.hand_over()
-        self._calls.end(ClusterReplaced("the cluster was recovered, and may lack its latest writes: read again"))
+        self._calls.end(ClusterReplaced(RECOVERED))
         self._calls.origin, self._calls.session, self._calls.session_trouble = of_cluster(successor), None, None
         self._leader, self._followers, self._preferred = "", [], ""
         self._own_reads.end()
+        self._local.choose(None)
         # On new connections, since refusals may still be under way on these.
         for address in [*self._links]:
             self._close_link(address)
@@ -565,11 +600,13 @@ class Client:
         """Find the server on this host. One that the program has named goes before the addresses that members give.
 
         There is none before the cluster is known, since a server of another cluster must refuse the reads. A cluster
-        of one voter needs none.
+        of one voter needs no reads of its own, but has a local socket.
         """
-        links = [*self._links.values()] if self._followers and self._calls.origin is not CLIENT else []
+        links = [*self._links.values()] if self._calls.origin is not CLIENT else []
         named = [link for link in links if link.is_on_this_host and link.where in self._seeds]
-        self._own_reads.choose(named or links, self._leader)
+        self._own_reads.choose((named or links) if self._followers else [], self._leader)
+        here = (link for link in named or links if link.is_up and link.is_on_this_host)
+        self._local.choose(self._links.get(self._own_reads.address) or next(here, None))
 
     def _prefer_another_server(self) -> None:
         """Prefer another server: the current one has no leader, or is overloaded."""

@@ -112,7 +112,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def give(self, signal: Any) -> None:
         """Wake a thread once the loop is idle: woken earlier, it would only wait for the GIL."""
-        if self._is_waiting:
+        if self._is_waiting or self.is_closed():
             signal.release()
         else:
             self._signals.append(signal)

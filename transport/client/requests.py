@@ -209,6 +209,7 @@ class Call(msgspec.Struct, eq=False):
     may_be_applied: whether an attempt may have been carried out without an answer.
     silences: how many attempts had no answer in time.
     trouble: why the latest attempt was certainly not carried out.
+    via: the server for the first attempt of a command, if that is not to be the leader.
     """
 
     op: str
@@ -222,6 +223,7 @@ class Call(msgspec.Struct, eq=False):
     silences: int = 0
     trouble: ClientError | None = None
     traces: tracing.Parents = ()
+    via: str = ""
 
     def finish(self) -> None:
         """Retire the call: its answer is no longer awaited."""
@@ -493,6 +495,14 @@ class Calls:
         """A number for a request that is sent apart from these calls."""
         self._last_id += 1
         return self._last_id
+
+    def number(self, call: Call) -> bytes | None:
+        """Give a command its sequence ahead of the queue; returns its payload.  None if it has to queue."""
+        session = self.session
+        if call.op != SESSION_COMMANDS or session is None or session.room <= 0:
+            return None
+        call.sequence, call.session = session.claim(1), session
+        return session.payload(call.sequence, [call.body])
 
     def send_to(
         self, now: float, address: str, calls: list[Call], *, leads: bool = False, origin: Origin | None = None

@@ -25,6 +25,7 @@ from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.listener import Listener, OnFrames
 from transport.links.port import bound_address, peer_host, take_port
 from transport.links.sockets import ZapHandler
+from transport.local_socket import Ticket
 from transport.wire import Letter, Stamp
 
 _GREETING_BYTES: Final = 64
@@ -241,7 +242,7 @@ class Entrance:
         self._by_mark: dict[bytes, Listener] = {}
         self._zap: ZapHandler | None = None
         self._demux = Demux(config.limits, drops)
-        self._closed = {"frames_in": 0, "bytes_in": 0, "replies": 0, "gaps": 0}
+        self._closed = {"frames_in": 0, "bytes_in": 0, "replies": 0, "gaps": 0, "local_requests": 0}
 
     def bind(self) -> Address:
         """Take the address. Returns it with the port it got; raises LinkError, which says why not and what to try."""
@@ -313,9 +314,16 @@ class Entrance:
         peer = listener.peer(routing_id) if listener else ("", 0)
         return next((peer_host(caller.outer) for caller in self._demux.callers if caller.inner == peer), peer[0])
 
+    def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> Ticket | None:
+        """A client's ticket for the local socket; None if there is no socket, or its key was retired meanwhile."""
+        listener = self._by_mark.get(routing_id[-1:])
+        if listener is None:
+            return None
+        return listener.local.ticket(routing_id, bound_address(self._port).port, is_limited=is_limited)
+
     def unread_bytes(self) -> int:
         """Answers that wait in memory for clients to read them."""
-        return sum(listener.unread.total() for listener in self._listeners.values())
+        return sum(listener.unread.total() + listener.local.unsent_bytes for listener in self._listeners.values())
 
     def counts(self) -> dict[str, int]:
         """Frames and bytes that came in, replies and gaps, since the start."""

@@ -66,6 +66,7 @@ class Links:
         self.reply = self._entrance.reply
         self.is_full = self._entrance.is_full
         self.client_host = self._entrance.client_host
+        self.local_ticket = self._entrance.local_ticket
         self._bound: Address | None = None
         self._advertised = config.advertise
 

@@ -29,6 +29,7 @@ from transport.limits import CURVE_BYTES, LIMITED_BYTES_MAX, LinkLimits
 from transport.links.brake import Brake, ignore_resets
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
+from transport.links.local_listener import LocalListener
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
@@ -228,6 +229,11 @@ class Listener:
         """How often frames of a session were missing."""
         return self._sessions.gaps
 
+    @property
+    def local_requests(self) -> int:
+        """How many requests came by the local socket."""
+        return self.local.requests
+
     def bind(self, listening: net.socket) -> None:
         """Accept on a copy of a listening socket."""
         if not self._outside:
@@ -269,6 +275,9 @@ class Listener:
         self._loop = loop
         self._stamp = stamp
         self._heard = heard
+        self.local = LocalListener(
+            loop, self._limits, drops=self._drops, cluster_id=stamp.cluster_id, on_frames=self._on_frames
+        )
         self._monitor = self._socket.get_monitor_socket(int(_MONITORED))
         loop.add_reader(self._monitor.fileno(), self._on_monitor)
         loop.add_reader(self._socket.fileno(), self._drain)
@@ -283,6 +292,7 @@ class Listener:
         if self._socket.closed:
             return
         self._brake.close()
+        self.local.close()
         if self._request_check is not None:
             self._request_check.cancel()
         self._loop.remove_reader(self._socket.fileno())
@@ -316,6 +326,8 @@ class Listener:
 
     def reply(self, routing_id: bytes, letter: Letter) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
+        if -letter.ask in self.local.asks:
+            return self.local.reply(letter)
         header = Header(PROTOCOL_VERSION, letter.to, letter.kind, letter.actor, 0, letter.ask, None)
         try:
             frame = pack(header, letter.body)

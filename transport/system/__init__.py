@@ -4,7 +4,7 @@ No other module names `sys.platform`, /proc or a call that only Linux has.  Thes
 for a system's name where they can, and fall back on what the standard library has everywhere.
 
 - descriptors.py: which descriptors are open, and what is behind them
-- tcp.py: options and counts of TCP connections
+- tcp.py: options and counts of TCP connections; unix_sockets.py: sockets within one host
 - loops.py: what event loops can wait for; selecting.py: waiting for sockets without one
 - threads.py: waiting for locks and for the end of a thread
 - clock.py: a clock that runs on while the machine sleeps

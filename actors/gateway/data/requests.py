@@ -12,6 +12,8 @@
 4. Few long reads run at a time.  A client with many unread answers gets no large one: it is told to read them first.
 5. Few large writes are on their way at a time (write_window.py).  A write keeps its room when it is sent again.
 6. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
+7. A forwarded command of a client's session is answered by the leader, or by this server's Raft if that applies it
+   first.  A follower that commits by itself does, one round trip sooner.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from actors.gateway.admission.fair_queue import FairQueue
 from actors.gateway.data.histogram import Histogram
 from actors.gateway.data.messages import Forward, Forwarded, LocalRequest
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES, WriteWindow
-from actors.raft.core.messages import LeaderChanged, Propose, Read, Results
+from actors.raft.core.messages import APPLIED_HERE, Expect, LeaderChanged, Propose, Read, Results
 from storage.backup.staging import decode_step
 from storage.envelope import (
     ENVELOPE_BYTES_MAX,
@@ -63,6 +65,7 @@ from transport.protocol import (
     SessionCommands,
     decode_outcomes,
     encode_payload,
+    numbers_of,
 )
 from transport.util.decoding import UNDECODABLE
 
@@ -123,7 +126,7 @@ class Answer(Struct, frozen=True):
 class ToRaft(Struct, frozen=True):
     """Send to this server's Raft."""
 
-    message: Propose | Read
+    message: Propose | Read | Expect
 
 
 class ToGateway(Struct, frozen=True):
@@ -149,6 +152,8 @@ class GatewayStats:
     unknown_outcomes: int = 0
     late_answers: int = 0
     """Answers to attempts that nobody waits for any more."""
+    follower_answers: int = 0
+    """Forwarded requests that this server applied before the leader's answer came."""
 
 
 class Phase(Enum):
@@ -483,6 +488,8 @@ class GatewayCore:
         self._by_key: dict[int, ClientCall | PeerCall] = {}
         self.open: dict[ClientCall | PeerCall, bytes | str] = {}
         """Requests without an answer, and their clients.  While there are any, `tick` is needed."""
+        self._answered_here: set[int] = set()
+        """Keys for which the leader's answer is still to come, and will not be late."""
         self._ready: list[ClientCall] = []
         self._waiting: dict[ClientCall, None] = {}
         self._pending = Slots()
@@ -567,16 +574,26 @@ class GatewayCore:
         for key, code, result in msg.batch:
             call = self._by_key.pop(key, None)
             if call is None:
-                self.stats.late_answers += 1
+                self.stats.late_answers += code != APPLIED_HERE and key not in self._answered_here
+                self._answered_here.discard(key)
             elif isinstance(call, PeerCall):
                 self._results_for(call).append((call.keys[key - call.base], code, result))
                 call.outstanding -= 1
                 if not call.outstanding:
                     self._close(call)
             else:
+                if code == APPLIED_HERE:
+                    self._note_answered_here(key)
+                    code = OK
                 call.record(key, code, result)
                 if not call.outstanding:
                     self._end_attempt(now, call)
+
+    def _note_answered_here(self, key: int) -> None:
+        self.stats.follower_answers += 1
+        if len(self._answered_here) >= self._limits.pending_max:
+            self._answered_here.clear()  # The leader's answers were lost.
+        self._answered_here.add(key)
 
     def forwarded(self, now: float, msg: Forwarded) -> None:
         """The gateway of the leader answers."""
@@ -723,6 +740,9 @@ class GatewayCore:
                 room -= len(command) + _BYTES_PER_COMMAND
         timeout_ms = max(1, int((max(call.deadline for call in calls) - now) * 1000))
         self._effects += [ToGateway(address, Forward(self._epoch, reads, batch, timeout_ms)) for batch in batches]
+        # Not for etcd's API: its clients come in crowds, and early commits cost the leader a message for each entry.
+        if expected := [_expected(call) for call in calls if call.kind is Kind.SESSION and call.sender.routing_id]:
+            self._effects.append(ToRaft(Expect(expected)))
 
     def _with_keys(self, call: ClientCall | PeerCall) -> Iterator[tuple[int, bytes]]:
         """The commands of an attempt that begins, each with a new key."""
@@ -814,6 +834,11 @@ class GatewayCore:
     def _refuse(self, sender: Sender, request_id: int, code: str, why: str = "") -> None:
         self.stats.refused += 1
         self._effects.append(Answer(sender, refusal(request_id, code, why)))
+
+
+def _expected(call: ClientCall) -> tuple[int, bytes, int, int]:
+    numbers = numbers_of(memoryview(call.commands[0])[1:])
+    return call.base, numbers.session, numbers.first, call.count
 
 
 def _frames_of(results: list[_Result]) -> Iterator[list[_Result]]:

@@ -119,6 +119,8 @@ DEFINITIONS: Final = (
     Metric("gateway_pending", "gauge", "Commands and queries in progress."),
     Metric("gateway_requests", "counter", "Read and write requests from clients."),
     Metric("gateway_forwards", "counter", "Batches of requests that other servers forwarded to this one."),
+    Metric("gateway_follower_answers", "counter", "Forwarded writes answered here, ahead of the leader's answer."),
+    Metric("local_socket_requests", "counter", "Requests that came by the local socket."),
     Metric("gateway_refused", "counter", "Requests refused for exceeding a limit, or as invalid."),
     Metric("gateway_retried", "counter", "Requests that the server retried."),
     Metric("gateway_unknown_outcomes", "counter", "Writes answered with an unknown outcome."),
@@ -230,11 +232,12 @@ def tls_samples(tls: Certificates) -> Samples:
     return {"tls_expiry_timestamp_seconds": _one(tls.expires.timestamp()), "tls_failing": _one(int(bool(tls.error)))}
 
 
-def gateway_samples(core: GatewayCore, watches: int) -> Samples:
+def gateway_samples(core: GatewayCore, watches: int, local_requests: int = 0) -> Samples:
     """The gateway's own samples."""
     return {
         **{f"gateway_{name}": _one(count) for name, count in asdict(core.stats).items()},
         "rate_limited": _one(core.rate.refused if core.rate else 0),
+        "local_socket_requests": _one(local_requests),
         "gateway_pending": _one(core.pending),
         "gateway_request_seconds": [(["read"], _durations(core.reads)), (["write"], _durations(core.writes))],
         "gateway_watches": _one(watches),

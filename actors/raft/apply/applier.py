@@ -14,6 +14,8 @@ No clock and no I/O. Rules:
 5. Of long queries a turn answers one at most, after it let up to PUT_OFF_MAX turns pass while something was written
    or others read much. So a crowd that lists keeps no write waiting, and no flood keeps a list waiting for ever.
 6. While queries wait, a get of a large value is a long query too: small ones go past it.
+7. A follower answers the commands that its gateway has forwarded, if their session remembers the result. Any other
+   result may be that of an earlier copy, so it is left to the leader.
 """
 
 import heapq
@@ -33,14 +35,15 @@ from actors.raft.core.entries import (
     time_of,
     wall_of,
 )
+from actors.raft.core.messages import APPLIED_HERE, Expect
 from storage.digests import ResultChecksums, compared_result
 from storage.disk.log_table import Entry
-from storage.envelope import is_long_read
+from storage.envelope import SESSION, is_long_read
 from storage.kv.messages.protocol import asks_much
 from storage.kv.store import KeyValueStore
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, machine_error_text
-from transport.protocol import Numbers
+from transport.protocol import Numbers, numbers_of
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.raft")
@@ -70,8 +73,21 @@ PUT_OFF_MAX = 8
 QUIET_TURNS = 3
 """After this many turns without a write, none is assumed to be replicating."""
 
+_FORWARDED_KEPT = 4_096
+"""Forwarded commands may be lost on their way. So many are looked for, in so many entries."""
+
 NOT_APPLIED = "not_leader"
 UNKNOWN = "outcome_unknown"
+
+
+def numbers_in(command: bytes) -> Numbers | None:
+    """The numbers of a session's commands; None for other commands, and for malformed ones."""
+    if command[:1] != SESSION:
+        return None
+    try:
+        return numbers_of(memoryview(command)[1:])
+    except ValueError:
+        return None
 
 
 class _Dropped:
@@ -98,6 +114,9 @@ class Applier:
         """Second copies: (the index that they wait for, the gateway's key, which commands)."""
         self._pending: deque[tuple[int, int, Sequence[int]]] = deque()
         """Proposals: (index, term, the gateway's keys), by index."""
+        self._forwarded: dict[Numbers, int] = {}
+        """The gateway's keys of the commands that it has sent to the leader."""
+        self._forwarded_until = 0
         self._reads: list[_Waiting] = []
         self._reads_seen = 0
         self._due: deque[tuple[Query, bytes]] = deque()
@@ -132,6 +151,14 @@ class Applier:
             self._resolve(self._pending.pop()[2], UNKNOWN)
         self._pending.append((index, term, keys))
 
+    def expect_forwarded(self, expect: Expect) -> None:
+        """Look for these commands in the entries to come (rule 7)."""
+        if len(self._forwarded) > _FORWARDED_KEPT:
+            self._forwarded.clear()
+        self._forwarded_until = self.applied + _FORWARDED_KEPT
+        for key, session, first, count in expect.batch:
+            self._forwarded[Numbers(session, first, first + count)] = key
+
     def replace(self, machine: StateMachine, index: int, level: int = 1) -> None:
         """Go on with a state machine that was restored from the snapshot at ``index``, of a cluster at this level."""
         self._resolve([key for _, (key, _, _) in self.revokes.held], UNKNOWN)
@@ -159,6 +186,8 @@ class Applier:
                         answer = keys[position], code, result
                         if not self.revokes.hold(answer, command):
                             self.answers.append(answer)
+                    elif self._forwarded:
+                        self._answer_forwarded(command, result)
                 position = None
                 self.checksums.add(checksum)
                 if self._timed is not None:
@@ -173,6 +202,9 @@ class Applier:
                 raise StateLostError(index, position, error) from error
             self.applied = index
             self.bytes_since_snapshot += len(data)
+        self._answer_waiting()
+
+    def _answer_waiting(self) -> None:
         if self.revokes.held:
             self.answers += self.revokes.take_finished()
         if self._copies:
@@ -331,6 +363,16 @@ class Applier:
 
     def _resolve(self, keys: Sequence[int], code: str, why: bytes = b"") -> None:
         self.answers.extend((key, code, why) for key in keys)
+
+    def _answer_forwarded(self, command: bytes, result: bytes) -> None:
+        numbers, machine = numbers_in(command), self._remembering
+        if numbers in self._forwarded and machine is not None:
+            answer = self._forwarded.pop(numbers), APPLIED_HERE, result
+            is_final = machine.recall(numbers.session, numbers.first, numbers.end) == result
+            if is_final and not self.revokes.hold(answer, command):
+                self.answers.append(answer)
+        elif self.applied > self._forwarded_until:
+            self._forwarded.clear()
 
     def _answer_copies(self) -> None:
         copies, self._copies = self._copies, []

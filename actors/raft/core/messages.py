@@ -224,6 +224,19 @@ class Propose(Struct, frozen=True, array_like=True):
     batch: list[tuple[int, bytes]]
 
 
+@message("raft.expect", retry=False)
+class Expect(Struct, frozen=True, array_like=True):
+    """From the gateway: commands of sessions that it has forwarded, as (key, session, first sequence, count).
+
+    A follower that applies one answers it with the code APPLIED_HERE. It owes no answer, since the leader gives one.
+    """
+
+    batch: list[tuple[int, bytes, int, int]]
+
+
+APPLIED_HERE = "applied_here"
+
+
 @message("raft.read")
 class Read(Struct, frozen=True, array_like=True):
     """From the gateway: queries as (key, query, consistency); see transport/protocol.py."""

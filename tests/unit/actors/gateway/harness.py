@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.gateway.data.requests import PROPOSE, READ, Answer, Effect, GatewayCore, ToGateway, ToRaft
-from actors.raft.core.messages import LeaderChanged, Propose, Read, Results
+from actors.raft.core.messages import Expect, LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION
 from transport.protocol import LINEARIZABLE, Request, Response, decode_payload, encode_payload
@@ -37,6 +37,7 @@ class Bench:
         """Clients that have much to read already."""
         self.core = GatewayCore(self.limits, epoch=EPOCH, first_key=FIRST_KEY, is_full=self.full.__contains__)
         self.answers: dict[int, Response] = {}
+        self.expected: list[tuple[int, bytes, int, int]] = []
         self.effects: list[Effect] = []
         self._asked: set[int] = set()
 
@@ -85,6 +86,9 @@ class Bench:
             if isinstance(effect, Answer):
                 assert effect.response.id not in self.answers, "a request is answered once"
                 self.answers[effect.response.id] = effect.response
+                continue
+            if isinstance(effect.message, Expect):
+                self.expected += effect.message.batch
                 continue
             rest.append(effect)
             message = effect.message

@@ -28,7 +28,9 @@ def asked(op: str, payload: Any = None) -> Request:
 def test_every_operation_has_a_role() -> None:
     """A new operation needs one, too."""
     operations = Operations(*[Mock()] * 5).table
-    assert operations.keys() == {op for op, row in OPERATIONS.items() if row.answered_by not in ("raft", "watches")}
+    assert operations.keys() == {
+        op for op, row in OPERATIONS.items() if row.answered_by not in ("raft", "watches", "links")
+    }
 
 
 def test_arguments_of_operations_keep_their_names() -> None:

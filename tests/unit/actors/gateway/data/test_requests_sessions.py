@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from actors.gateway.data.messages import Forward
+from actors.raft.core.messages import APPLIED_HERE
 from storage.envelope import EXPIRED, MALFORMED, OPEN, SESSION, wrap_queries
 from tests.unit.actors.gateway.harness import CLIENT, PEER, Bench
 from transport.limits import COMMAND_BYTES_MAX
@@ -43,6 +44,23 @@ def test_a_sessions_commands_are_one_command_and_one_answer() -> None:
     assert command == SESSION + PAYLOAD
     assert bench.value(1) == [b"A", b"B"]
     assert bench.core.pending == 0
+
+
+@pytest.mark.parametrize("is_applied_first", [True, False])
+def test_a_follower_gives_the_first_of_its_own_answer_and_the_leaders(is_applied_first: bool) -> None:
+    """The second is not counted as late."""
+    bench = Bench()
+    bench.follow()
+    propose(bench)
+    ((key, _),) = bench.forward().batch
+    assert bench.expected == [(key, ID, 1, 2)]
+    answers = [lambda: bench.results((key, APPLIED_HERE, DONE)), lambda: bench.forwarded((key, "ok", DONE))]
+
+    for answer in answers if is_applied_first else reversed(answers):
+        answer()
+        assert bench.value(1) == [b"A", b"B"]
+
+    assert (bench.core.stats.follower_answers, bench.core.stats.late_answers) == (is_applied_first, 0)
 
 
 def test_a_session_is_opened_like_a_command_is_applied() -> None:

@@ -1,0 +1,230 @@
+"""Threads reach the server on their host by its local socket, and do without it when it fails."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from math import inf
+from threading import Thread
+
+import pytest
+
+from quorate import Client, OutcomeUnknown, SyncClient
+from quorate.internals import async_client, has_local_socket, propose_own, propose_own_blocking, read_own_blocking
+from storage.kv.messages.protocol import decode_result, get, put
+from tests.support.patient import PATIENT
+from tests.support.waiting import DEADLINE_S, wait_until
+from transport.client import local_route, own_server
+from transport.protocol import LINEARIZABLE
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """A busy machine does not pass for a silent server."""
+    monkeypatch.setattr(own_server, "PATIENCE_S", DEADLINE_S)
+
+
+def connected(server):
+    """A client that has a session and a local socket."""
+    client = SyncClient(server.address, timeout_s=4 * DEADLINE_S)
+    client.kv.put("first", "")
+    ready(client)
+    return client
+
+
+def ready(client):
+    wait_until("the local socket answers", lambda: has_local_socket(client) and read(client, "first"))
+
+
+def write(client, key, value=b""):
+    """The revision of a put.  One that is applied twice takes two."""
+    return decode_result(propose_own_blocking(client, put(key, value))).revision
+
+
+def read(client, key):
+    return read_own_blocking(client, get(key)[:], LINEARIZABLE)
+
+
+def local_requests(server):
+    return server.ask("links")["local_requests"]
+
+
+def once_sent(monkeypatch, action):
+    """Run an action between the next request and the reading of its answer."""
+    receive = local_route._receive
+
+    def after_action(socket, until):
+        monkeypatch.setattr(local_route, "_receive", receive)
+        action(socket)
+        return receive(socket, until)
+
+    monkeypatch.setattr(local_route, "_receive", after_action)
+
+
+@pytest.mark.usefixtures("patient")
+def test_short_lived_threads_share_one_session_and_few_connections(shared):
+    own = shared.followers()[0]
+    with connected(own) as client:
+        inner, before, revision = async_client(client), local_requests(own), write(client, "a")
+        session, pool = inner._calls.session, inner._local._pool
+        for _ in range(40):
+            thread = Thread(target=write, args=(client, "a"))
+            thread.start()
+            thread.join()
+        assert local_requests(own) > before
+        assert len(pool._open) == 1
+
+        with ThreadPoolExecutor(40) as threads:
+            revisions = sorted(threads.map(write, [client] * 200, map(str, range(200))))
+
+        assert revisions == [*range(revision + 41, revision + 241)]
+        assert (inner._calls.session, session._first_open) == (session, session._next)
+    wait_until("all are closed", lambda: not pool._open)
+
+
+@pytest.mark.usefixtures("patient")
+def test_large_commands_and_answers_arrive_whole(shared):
+    with connected(shared.leader()) as client:
+        for size in (100_000, 1_000_000):
+            write(client, "large", value := os.urandom(size))
+            assert value in wait_until("it answers", lambda: read(client, "large"))
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt, TimeoutError])
+def test_an_interrupt_reaches_the_caller_and_leaves_no_answer_to_the_next_call(shared, monkeypatch, interrupt):
+    """A TimeoutError is an OSError, like the socket's own errors."""
+
+    def handler(*_):
+        raise interrupt
+
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with connected(shared.leader()) as client:
+            client.kv.put_many({"ann": "for ann", "bob": "for bob"})
+            for call in (read, write):
+                once_sent(monkeypatch, lambda one: one.wait(DEADLINE_S) and signal.raise_signal(signal.SIGUSR1))
+                with pytest.raises(interrupt):
+                    call(client, "ann")
+                assert b"for bob" in wait_until("it answers", lambda: read(client, "bob"))
+                ready(client)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.usefixtures("patient")
+def test_closing_the_client_leaves_a_sent_command_in_doubt(shared, monkeypatch):
+    with connected(shared.leader()) as client:
+        once_sent(monkeypatch, lambda one: (one.wait(DEADLINE_S), one.recv(1_000), client.close()))
+        with pytest.raises(OutcomeUnknown):
+            write(client, "closed", b"applied")
+    assert shared.leader().get("closed") == b"applied"
+
+
+PROGRAM = """
+import os, signal, sys, time
+from quorate import SyncClient
+from quorate.internals import *
+from storage.kv.messages.protocol import get
+from transport.client import own_server
+
+own_server.PATIENCE_S = 60
+client = SyncClient(sys.argv[1], timeout_s=240)
+client.kv.put_many({"ann": "for ann", "bob": "for bob"})
+
+def check(name):
+    while not (has_local_socket(client) and (answer := read_own_blocking(client, get(name)[:], "linearizable"))):
+        time.sleep(0.01)
+    assert f"for {name}".encode() in answer
+
+check("ann")
+"""
+FORKS = f"""{PROGRAM}
+(socket,) = async_client(client)._local._pool._idle
+if not os.fork():
+    assert socket.fileno() == -1
+    check("bob")
+    client.close()
+    os._exit(0)
+assert os.wait()[1] == 0
+check("ann")
+assert async_client(client)._local._pool._idle == [socket]
+"""
+GREENLETS = f"""import gevent.monkey; gevent.monkey.patch_all(){PROGRAM}
+os.kill(int(sys.argv[2]), signal.SIGSTOP)
+with gevent.Timeout(0.05, False):
+    while True:
+        check("ann")
+gevent.spawn_later(0.05, os.kill, int(sys.argv[2]), signal.SIGCONT)
+check("bob")
+gevent.joinall([gevent.spawn(check, name) for name in ["ann", "bob"] * 20], raise_error=True)
+"""
+
+
+@pytest.mark.parametrize("program", [FORKS, GREENLETS], ids=["forks", "greenlets"])
+def test_children_and_greenlets_get_their_own_answers(shared, program):
+    """A child leaves its parent's connection open, and a greenlet that waits lets the others run."""
+    own = shared.followers()[0]
+    try:
+        subprocess.run([sys.executable, "-c", program, own.address, str(own.pid)], check=True, timeout=DEADLINE_S)
+    finally:
+        own.resume()
+
+
+def test_a_command_is_applied_once_whatever_becomes_of_the_hosts_server(cluster, monkeypatch):
+    """The socket is used again when the server is back."""
+    cluster.program = PATIENT
+    own = cluster.form().followers()[0]
+
+    def after_its_commit(fail):
+        def action(socket):
+            assert socket.wait(DEADLINE_S)
+            socket.recv(1_000)  # The answer is lost.
+            fail()
+
+        return lambda: once_sent(monkeypatch, action)
+
+    faults = [
+        (after_its_commit(own.kill), own.start),
+        (after_its_commit(lambda: own.crash("links")), bool),
+        (lambda: own.crash("gateway"), bool),
+        (own.pause, own.resume),  # It forwards its copy when it wakes up.
+        (lambda: cluster.isolate(own), cluster.heal),
+    ]
+    with connected(own) as client:
+        for fail, mend in faults:
+            revision = write(client, "a")
+            ready(client)
+            fail()
+            assert write(client, "a") == revision + 1
+            mend()
+            before = wait_until("it is back", own.look) and local_requests(own)
+            wait_until("it is used", lambda before=before: ready(client) or local_requests(own) > before)
+            assert write(client, "a") == revision + 2
+
+
+async def test_a_tasks_command_goes_to_the_leader_when_the_hosts_follower_is_frozen(shared, monkeypatch):
+    monkeypatch.setattr(local_route.CommitTimes, "tries_follower", lambda _: True)
+    own = shared.followers()[0]
+    async with Client(own.address, timeout_s=DEADLINE_S) as client, asyncio.timeout(2 * DEADLINE_S):
+        while min(client._local.commit_times._by_follower) == inf:
+            revision = decode_result(await propose_own(client, put("a", b""))).revision
+        own.pause()
+        try:
+            assert decode_result(await propose_own(client, put("a", b""))).revision == revision + 1
+        finally:
+            own.resume()
+
+
+def test_a_server_of_the_previous_release_is_asked_for_a_ticket_once(cluster, previous):
+    cluster.program = previous
+    with SyncClient(cluster.form(1).leader().address, timeout_s=DEADLINE_S) as client:
+        revision, route = write(client, "a"), async_client(client)._local
+        wait_until("it has refused", lambda: not has_local_socket(client) and route.question and route._ask_at == inf)
+        assert write(client, "a") == revision + 1

@@ -1,0 +1,306 @@
+"""The client's side of the local socket (transport/local_socket.py): a thread asks its host's server, and waits itself.
+
+The route is a short cut, and never the only way.  A request is sent once.  Without a result it goes to the port, a
+command under the number that it has in the client's one session.  The server is then left out until it has answered a
+linearizable read, which no caller waits for.
+
+A connection carries one request at a time, and returns to the pool only with its whole answer read.  So an interrupt
+leaves no answer for another call to find.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from socket import SHUT_RDWR
+from time import monotonic
+from typing import Any, Final
+from weakref import ref
+
+from transport.client import own_server
+from transport.client.connection import ClientLink
+from transport.client.errors import RequestFailed
+from transport.client.frames import encode_request
+from transport.client.requests import STALL_S, Call, Calls
+from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, READ_BYTES, TICKET, Ticket, framed, proof
+from transport.protocol import (
+    LINEARIZABLE,
+    SESSION_PROPOSE,
+    Code,
+    Failure,
+    LimitedRequest,
+    Request,
+    Response,
+    decode_outcomes,
+    encode_payload,
+)
+from transport.system.forks import tell_forks
+from transport.system.unix_sockets import HAS_UNIX_SOCKETS, NO_SIGPIPE, UnixSocket
+from transport.telemetry.tracing import Parents
+from transport.util.decoding import decoder
+from transport.util.interrupts import is_from_signal
+from transport.wire import encode_body
+
+CONNECTIONS_MAX: Final = 16
+"""Of one client.  Further threads go to the port, where their calls share requests."""
+
+_GRACE_S: Final = 0.1
+"""A gateway refuses a request up to a tick after its deadline, and may then know that nothing was applied."""
+_TIMES_KEPT: Final = 8
+_TRIAL_EVERY: Final = 32
+_CLEAR_GAIN: Final = 0.85
+_NO_ANSWER: Final = Response(0, Code.OUTCOME_UNKNOWN, b"")
+_OK: Final = Code.OK.value
+_NO_QUERIES: Final = encode_payload([[], LINEARIZABLE])
+_TICKET_OR_NONE: Final[Any] = Ticket | None
+
+_decode_ticket = decoder(_TICKET_OR_NONE)
+_decode_response = decoder(Response)
+_decode_read = decoder(tuple[bytes, int, int])
+
+
+class NotSentError(Exception):
+    """The server has certainly not got the request."""
+
+
+class Pool:
+    """The connections of one ticket.  It has no lock, since a signal's handler may use it in the middle of a call."""
+
+    def __init__(self, ticket: Ticket) -> None:
+        self._ticket = ticket
+        self._idle: list[UnixSocket] = []
+        self._open: set[ref[UnixSocket]] = set()
+        self._is_closed = False
+        self._grows_from = 0.0
+        tell_forks(self)
+
+    def ask(self, body: bytes, until: float) -> Response:
+        """The answer to a request, or _NO_ANSWER.  Raises NotSentError, with a cause if the socket does not work."""
+        socket, is_sent = None, False
+        try:
+            if (socket := self._take_idle()) is None:
+                socket = self._new_socket()
+                self._connect(socket, until)
+            _send(socket, body, until)
+            is_sent = True
+            answer = _receive(socket, until)
+        except BaseException as error:
+            if socket is not None:
+                self._discard(socket)
+            if not isinstance(error, OSError) or is_from_signal(error):
+                raise
+            if is_sent:
+                return _NO_ANSWER
+            self._grows_from = monotonic() + own_server.PROBE_S
+            raise NotSentError from (None if self._open else error)
+        self._idle.append(socket)
+        return _decode_response(answer)
+
+    def _take_idle(self) -> UnixSocket | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _discard(self, socket: UnixSocket) -> None:
+        self._open.discard(ref(socket))
+        socket.close()
+
+    def _new_socket(self) -> UnixSocket:
+        if self._is_closed or len(self._open) >= CONNECTIONS_MAX or monotonic() < self._grows_from:
+            raise NotSentError
+        socket = UnixSocket()
+        self._open.add(ref(socket, self._open.discard))
+        return socket
+
+    def _connect(self, socket: UnixSocket, until: float) -> None:
+        """Raises OSError, also if another process has taken the name after the server's end."""
+        ticket, nonce = self._ticket, os.urandom(NONCE_BYTES)
+        socket.connect(ticket.name)
+        # The proof alone would let another user relay the handshake into a container.
+        if socket.listening_user(ticket.name) != ticket.user:
+            raise PermissionError
+        nonces = _receive(socket, until) + nonce
+        _send(socket, nonce + proof(ticket.secret, b"client", nonces) + ticket.holder, until)
+        if not hmac.compare_digest(_receive(socket, until), proof(ticket.secret, b"server", nonces)):
+            raise PermissionError
+
+    def close(self) -> None:
+        """End all connections.  A thread that waits on one wakes up, and closes it."""
+        self._is_closed = True
+        for socket in self._sockets():
+            with suppress(OSError):
+                socket.shutdown(SHUT_RDWR)
+        while idle := self._take_idle():
+            self._discard(idle)
+
+    def forked(self) -> None:
+        """In a child: close the copies.  A shutdown would end the parent's connections too."""
+        self._is_closed = True
+        for socket in self._sockets():
+            self._discard(socket)
+
+    def _sockets(self) -> list[UnixSocket]:
+        return [socket for one in self._open.copy() if (socket := one())]
+
+
+def _send(socket: UnixSocket, body: bytes, until: float) -> None:
+    frame = framed(body)
+    while frame := frame[socket.send(frame, NO_SIGPIPE) :]:
+        if not socket.wait(until - monotonic(), to_send=True):
+            raise TimeoutError
+
+
+def _receive(socket: UnixSocket, until: float) -> bytes:
+    data = bytearray()
+    while len(data) < LENGTH.size or len(data) < LENGTH.size + LENGTH.unpack_from(data)[0]:
+        if not socket.wait(until - monotonic()):
+            raise TimeoutError
+        if not (part := socket.recv(READ_BYTES)):
+            raise ConnectionResetError
+        data += part
+    return bytes(data[LENGTH.size :])
+
+
+class CommitTimes:
+    """Whether the commits of tasks are quicker through this host's follower than straight to the leader.
+
+    They save a round trip where the follower commits by itself, and cost its time everywhere.  So both ways are timed.
+    """
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._by_follower = deque([inf], _TIMES_KEPT)
+        self._by_leader = deque([inf], _TIMES_KEPT)
+
+    def tries_follower(self) -> bool:
+        """The way of the next commit: the quicker one, and now and then the other."""
+        self._count += 1
+        is_trial = self._count % (2 if self._count <= _TIMES_KEPT else _TRIAL_EVERY) == 0
+        return (min(self._by_follower) < _CLEAR_GAIN * min(self._by_leader)) != is_trial
+
+    def note(self, seconds: float, *, by_follower: bool) -> None:
+        """Note how long a commit took."""
+        (self._by_follower if by_follower else self._by_leader).append(seconds)
+
+
+class LocalRoute:
+    """One client's way to the local socket."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+        self.link: ClientLink | None = None
+        """The connection to the port of this host's server."""
+        self.question = 0
+        """The id of the latest request for a ticket, or of the latest probe."""
+        self.commit_times = CommitTimes()
+        self._pool: Pool | None = None
+        self._is_ready = False
+        self._is_wanted = False
+        self._asked_at = 0.0
+        self._ask_at = inf
+        self._trip_s = 0.0
+        """How long the latest linearizable read took."""
+
+    # --- on the client's loop ---
+
+    def choose(self, link: ClientLink | None) -> None:
+        """Use the server of this link, or none.  A ticket ends with the connection that it was given to."""
+        if link is not self.link:
+            pool, self._pool, self._is_ready = self._pool, None, False
+            self.link, self.question, self._ask_at = link, 0, 0.0 if link and HAS_UNIX_SOCKETS else inf
+            if pool is not None:
+                pool.close()
+            if self._is_wanted and not self._ask_at:
+                self._ask()
+
+    def _ask(self) -> None:
+        """Ask for a ticket, or probe a server that is left out."""
+        if self.link is not None:
+            calls, self._asked_at = self._calls, monotonic()
+            self.question, self._ask_at = calls.next_id(), self._asked_at + own_server.PROBE_S
+            op, payload = ("read", _NO_QUERIES) if self._pool else (TICKET, encode_payload({}))
+            request = Request(self.question, op, payload, round(own_server.PROBE_S * 1000))
+            self.link.send(encode_request(request, calls.origin, calls.grant))
+
+    def answered(self, response: Response) -> None:
+        """Take the answer to `question`."""
+        if self._pool is not None:
+            if response.code == _OK:
+                self._is_ready, self._trip_s = True, monotonic() - self._asked_at
+        elif response.code == _OK and self.link is not None:
+            with suppress(ValueError):
+                if (ticket := _decode_ticket(response.payload)) is None:
+                    return
+                # Behind a proxy or a tunnel the server only seems to be here.
+                if ticket.port == self.link.where.port:
+                    self._pool, self._is_ready = Pool(ticket), True
+            self._ask_at = 0.0 if self._is_ready else inf
+        elif response.code in (Code.BAD_REQUEST, Code.REFUSED):  # by a release before 0.5.0
+            self._ask_at = inf
+
+    # --- on any thread ---
+
+    def is_ready(self, later: Callable[[Callable[[], None]], object]) -> bool:
+        """Whether the route is worth trying.  If not, it is prepared.  later: has the loop call a function."""
+        if not self._is_ready:
+            self._is_wanted = True
+            if self._ask_at <= (now := monotonic()):
+                self._ask_at = now + own_server.PROBE_S
+                later(self._ask)
+        return self._is_ready
+
+    def leave_out(self) -> None:
+        """Do without the server until it has answered a probe."""
+        self._is_ready = False
+
+    def read(self, query: bytes, consistency: str, timeout_s: float, traces: Parents = ()) -> bytes | None:
+        """The answer to a query for the store; None if the server gives none soon.  Raises NotSentError."""
+        began, is_linearizable = monotonic(), consistency == LINEARIZABLE
+        # Most of a short timeout is left for the leader.
+        wait_s = min(own_server.PATIENCE_S + 2 * self._trip_s * is_linearizable, timeout_s / 4)
+        request = Request(0, "read", encode_payload((query[:], consistency)), int(wait_s * 1000), traces, "", True)
+        response = self._exchange(request, began + wait_s)
+        if response.code != _OK:
+            return None
+        if is_linearizable:
+            self._trip_s = monotonic() - began
+        return _decode_read(response.payload)[0]
+
+    def propose(self, call: Call, payload: bytes) -> bytes | None:
+        """The result of a numbered command; None if it has to go to the port.  Raises RequestFailed."""
+        began = monotonic()
+        patience_s = max(STALL_S, own_server.PATIENCE_S) + 2 * max(self._trip_s, self._calls.pace_s)
+        wait_s = min(patience_s, (call.deadline - began) / 4)
+        request = Request(0, SESSION_PROPOSE, payload, int(wait_s * 1000), call.traces, "", call.for_store)
+        try:
+            response = self._exchange(request, began + wait_s + min(wait_s, _GRACE_S))
+        except NotSentError:
+            return None
+        if response.code != _OK:
+            call.may_be_applied = response.code == Code.OUTCOME_UNKNOWN
+            return None
+        (outcome,) = decode_outcomes(response.payload)
+        if isinstance(outcome, Failure):
+            raise RequestFailed(outcome.why)
+        return outcome if isinstance(outcome, bytes) else None
+
+    def _exchange(self, request: Request, until: float) -> Response:
+        pool, grant = self._pool, self._calls.grant
+        body = encode_body(request if grant is None else LimitedRequest(request, grant))
+        if pool is None or len(body) > LOCAL_BYTES_MAX:
+            raise NotSentError
+        try:
+            response = pool.ask(body, until)
+        except NotSentError as error:
+            if error.__cause__:
+                self.leave_out()
+            raise
+        # A missing right or an expired session is not the server's fault.
+        if response.code != _OK and response.code not in (Code.REFUSED, Code.SESSION_EXPIRED):
+            self.leave_out()
+        return response

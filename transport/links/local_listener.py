@@ -1,0 +1,265 @@
+"""The server's side of the local socket (transport/local_socket.py).
+
+Each `Listener` has one, which opens with its first ticket.  So the tickets and connections of a key end with that key.
+A request reaches the gateway under the routing id of its ticket's holder.  The number of its ask names the local
+connection, and leads the answer back here.
+
+A client does without a connection that ends.  So closing one is the answer to every limit and every error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from transport.limits import LinkLimits
+from transport.links.context import Drops
+from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, PROOF_BYTES, READ_BYTES, Ticket, framed, proof
+from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, RESPONSE, decode_payload, encode_payload
+from transport.system.forks import cover, tell_forks
+from transport.system.unix_sockets import NO_SIGPIPE, UnixSocket, new_name, remove_name
+from transport.wire import CLIENT, PROTOCOL_VERSION, Header, Letter
+
+if TYPE_CHECKING:
+    from transport.links.listener import Arrival, OnFrames
+
+_ACCEPT_PAUSE_S: Final = 1.0
+_DROPPED: Final = "local connection"
+
+
+class _Connection:
+    """One connection.  It has a header from the end of its handshake on."""
+
+    def __init__(self, socket: UnixSocket, ask: int) -> None:
+        self.socket = socket
+        self.ask = ask
+        self.nonce = os.urandom(NONCE_BYTES)
+        self.header: Header | None = None
+        self.routing_id = b""
+        self.cluster_id = ""
+        self.is_asking = False
+        self.unread = b""
+        self.unsent = memoryview(b"")
+        self.timer: asyncio.TimerHandle | None = None
+        """Ends a handshake, or the sending of an answer, that takes too long."""
+
+
+class LocalListener:
+    """Gives out tickets, receives the requests of their holders, and answers them."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        limits: LinkLimits,
+        *,
+        drops: Drops,
+        cluster_id: Callable[[], str],
+        on_frames: OnFrames,
+    ) -> None:
+        self._loop = loop
+        self._limits = limits
+        self._drops = drops
+        self._cluster_id = cluster_id
+        self._on_frames = on_frames
+        self._secret = os.urandom(PROOF_BYTES)
+        self._socket: UnixSocket | None = None
+        self._name = b""
+        first = (1 << 62) + int.from_bytes(os.urandom(7))
+        self.asks = range(first, first)
+        """The asks of all connections so far.  No client learns them, so none uses them at the port."""
+        self._connections: dict[int, _Connection] = {}
+        self._arrived: list[Arrival] = []
+        self._last_ask = 0
+        self.unsent_bytes = 0
+        self.requests = 0
+
+    def ticket(self, routing_id: bytes, port: int, *, is_limited: bool) -> Ticket | None:
+        """A ticket for a client of the port; None if the system gives no socket."""
+        try:
+            self._socket = self._socket or self._open()
+        except OSError as error:
+            self._drops.count(_DROPPED, f"no local socket, so clients use the port: {error}", level=logging.DEBUG)
+            return None
+        holder = encode_payload([routing_id, LIMITED_REQUEST if is_limited else REQUEST, self._cluster_id()])
+        return Ticket(self._name, os.geteuid(), port, holder, self._secret_of(holder))
+
+    def _secret_of(self, holder: bytes) -> bytes:
+        return hmac.digest(self._secret, holder, "sha256")
+
+    def _open(self) -> UnixSocket:
+        socket, self._name = UnixSocket(), new_name()
+        socket.bind(self._name)
+        socket.listen(self._limits.backlog)
+        self._loop.add_reader(socket.fileno(), self._accept, socket)
+        tell_forks(self)
+        return socket
+
+    def close(self) -> None:
+        """End the socket and its connections."""
+        for connection in [*self._connections.values()]:
+            self._close(connection)
+        if self._socket is not None:
+            self._loop.remove_reader(self._socket.fileno())
+            self._socket.close()
+            self._socket = None
+            remove_name(self._name)
+
+    def forked(self) -> None:
+        """In a child: let go of the sockets, or clients would not notice the server's end."""
+        if self._socket is not None:
+            cover([self._socket.fileno(), *(one.socket.fileno() for one in self._connections.values())])
+            self._name = b""
+
+    def reply(self, letter: Letter) -> bool:
+        """Answer one of `asks`.  False when its connection has ended; never waits."""
+        connection = self._connections.get(-letter.ask)
+        if connection is None:
+            return False
+        connection.is_asking = False
+        if letter.kind == RESPONSE:
+            self._send(connection, letter.body)
+        else:
+            self._close(connection)  # The gateway has died, or its mailbox is full.
+        return True
+
+    # --- receiving ---
+
+    def _accept(self, listening: UnixSocket) -> None:
+        try:
+            socket = listening.accept()
+        except (BlockingIOError, ConnectionError):
+            return
+        except OSError:
+            self._drops.count("connection not accepted", "out of file descriptors? raise `ulimit -n`")
+            self._loop.remove_reader(listening.fileno())
+            self._loop.call_later(_ACCEPT_PAUSE_S, self._accept_again)
+            return
+        if len(self._connections) >= self._limits.local_connections_max:
+            self._drops.quietly(_DROPPED)
+            socket.close()
+            return
+        connection = self._connections[self.asks.stop] = _Connection(socket, self.asks.stop)
+        self.asks = range(self.asks.start, self.asks.stop + 1)
+        self._loop.add_reader(socket.fileno(), self._read, connection)
+        self._set_timer(connection, "its handshake took too long")
+        self._send(connection, connection.nonce)
+
+    def _accept_again(self) -> None:
+        if self._socket is not None:
+            self._loop.add_reader(self._socket.fileno(), self._accept, self._socket)
+
+    def _read(self, connection: _Connection) -> None:
+        try:
+            data = connection.socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            self._close(connection)
+            return
+        data = connection.unread = connection.unread + data
+        if len(data) < LENGTH.size:
+            return
+        (size,) = LENGTH.unpack_from(data)
+        if size > LOCAL_BYTES_MAX:
+            self._drop(connection, f"a request of {size} bytes")
+        elif connection.is_asking or connection.unsent or len(data) > LENGTH.size + size:
+            self._drop(connection, "two requests at a time")
+        elif len(data) == LENGTH.size + size:
+            connection.unread = b""
+            self._take(connection, data[LENGTH.size :])
+
+    def _take(self, connection: _Connection, body: bytes) -> None:
+        if connection.header is None:
+            self._shake_hands(connection, body)
+        elif connection.cluster_id != self._cluster_id():
+            self._close(connection)
+        else:
+            self.requests += 1
+            connection.is_asking = True
+            self._arrived.append((connection.header, CLIENT, body, connection.routing_id))
+            # A lone caller is served at once.  Several share a turn of the actors, and so an entry and a sync.
+            if connection.ask == self._last_ask:
+                self._hand_over()
+            elif len(self._arrived) == 1:
+                self._loop.call_soon(self._hand_over)
+            self._last_ask = connection.ask
+
+    def _hand_over(self) -> None:
+        arrived, self._arrived = self._arrived, []
+        if arrived and self._socket is not None:
+            self._on_frames(arrived)
+
+    def _shake_hands(self, connection: _Connection, hello: bytes) -> None:
+        nonces, rest = connection.nonce + hello[:NONCE_BYTES], hello[NONCE_BYTES:]
+        shown, holder = rest[:PROOF_BYTES], rest[PROOF_BYTES:]
+        secret = self._secret_of(holder)
+        if not hmac.compare_digest(shown, proof(secret, b"client", nonces)):
+            self._drop(connection, "it has no ticket of this server")
+            return
+        connection.routing_id, kind, connection.cluster_id = decode_payload(holder)
+        connection.header = Header(PROTOCOL_VERSION, GATEWAY, kind, "", 0, connection.ask, None)
+        self._set_timer(connection, None)
+        self._send(connection, proof(secret, b"server", nonces))
+
+    # --- sending ---
+
+    def _send(self, connection: _Connection, body: bytes) -> None:
+        frame = framed(body)
+        sent = self._write(connection, frame)
+        if sent is None or sent == len(frame):
+            return
+        if self.unsent_bytes + len(frame) > self._limits.unread_bytes_max:
+            self._drop(connection, "too many answers are unread")
+            return
+        connection.unsent = memoryview(frame)[sent:]
+        self.unsent_bytes += len(frame)
+        self._loop.add_writer(connection.socket.fileno(), self._send_more, connection)
+        self._set_timer(connection, "it does not read its answer")
+
+    def _send_more(self, connection: _Connection) -> None:
+        sent = self._write(connection, connection.unsent)
+        if sent == len(connection.unsent):
+            self._end_sending(connection)
+        elif sent:
+            connection.unsent = connection.unsent[sent:]
+
+    def _write(self, connection: _Connection, data: bytes | memoryview) -> int | None:
+        """How many bytes the kernel has taken; None if the connection has ended."""
+        try:
+            return connection.socket.send(data, NO_SIGPIPE)
+        except BlockingIOError:
+            return 0
+        except OSError:
+            self._close(connection)
+            return None
+
+    def _end_sending(self, connection: _Connection) -> None:
+        self.unsent_bytes -= len(memoryview(connection.unsent.obj))
+        connection.unsent = memoryview(b"")
+        self._loop.remove_writer(connection.socket.fileno())
+        self._set_timer(connection, None)
+
+    # --- ending ---
+
+    def _set_timer(self, connection: _Connection, why: str | None) -> None:
+        """Have a connection dropped soon for this reason, or not at all."""
+        if connection.timer is not None:
+            connection.timer.cancel()
+        wait_s = self._limits.handshake_ms / 1000
+        connection.timer = self._loop.call_later(wait_s, self._drop, connection, why) if why else None
+
+    def _drop(self, connection: _Connection, why: str) -> None:
+        self._drops.count(_DROPPED, why)
+        self._close(connection)
+
+    def _close(self, connection: _Connection) -> None:
+        del self._connections[connection.ask]
+        self._end_sending(connection)
+        self._loop.remove_reader(connection.socket.fileno())
+        connection.socket.close()

@@ -1,0 +1,79 @@
+"""Unix sockets that need no place in a data directory.  Windows has none."""
+
+from __future__ import annotations
+
+import _socket
+import os
+import select
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final
+
+from transport.system import IS_LINUX
+from transport.system.greenlets import hub_of_caller, original
+
+HAS_UNIX_SOCKETS: Final = hasattr(os, "getuid") and hasattr(_socket, "AF_UNIX")
+NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
+"""A flag of `send`: a program may have restored the default of SIGPIPE, which ends it."""
+
+_ABSTRACT: Final = b"\0"
+_CREDENTIALS: Final = struct.Struct("iII")
+
+
+class UnixSocket(_socket.socket):
+    """A stream socket that never blocks, and that gevent leaves alone."""
+
+    # An interrupt may lose a socket at any line.  A method in Python would swallow the next interrupt.
+    __del__ = _socket.socket.close
+
+    def __init__(self, fileno: int | None = None) -> None:
+        super().__init__(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno)
+        self.setblocking(False)
+        self._poll: Any = original("select", "poll")()
+
+    def accept(self) -> UnixSocket:
+        """The next connection of a listening socket."""
+        return UnixSocket(self._accept()[0])  # type: ignore[attr-defined]
+
+    def wait(self, timeout_s: float, *, to_send: bool = False) -> bool:
+        """Wait until the socket is ready or has ended; False if the time is over.  Greenlets run meanwhile."""
+        timeout_s = max(timeout_s, 0)
+        if timeout_s and hub_of_caller() is not None:
+            green: Any = import_module("gevent.socket")
+            wait: Callable[..., None] = green.wait_write if to_send else green.wait_read
+            with suppress(_TimeIsOverError):
+                wait(self.fileno(), timeout_s, _TimeIsOverError)
+                return True
+            timeout_s = 0  # Another greenlet may have used up the time.
+        self._poll.register(self, select.POLLOUT if to_send else select.POLLIN)
+        return bool(self._poll.poll(1000 * timeout_s))
+
+    def listening_user(self, name: bytes) -> int:
+        """The user of the socket with this name, to which this one is connected."""
+        if not name.startswith(_ABSTRACT):
+            return os.stat(name).st_uid
+        credentials = self.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _CREDENTIALS.size)
+        return int(_CREDENTIALS.unpack(credentials)[1])
+
+
+class _TimeIsOverError(Exception):
+    """Ends a wait under gevent.  A TimeoutError could be the program's own."""
+
+
+def new_name() -> bytes:
+    """A name that nobody can guess.  On Linux it is abstract: it needs no file system, and ends with its process."""
+    name = f"quorate-{os.urandom(12).hex()}".encode()
+    if IS_LINUX:
+        return _ABSTRACT + name
+    from tempfile import gettempdirb
+
+    return os.path.join(gettempdirb(), name)
+
+
+def remove_name(name: bytes) -> None:
+    """Remove the file of a closed socket, if it has one."""
+    if not name.startswith(_ABSTRACT):
+        with suppress(OSError):
+            os.unlink(name)

@@ -17,6 +17,7 @@ from typing import Final
 from attrs import evolve
 
 from actors.config import RAFT_TIMING
+from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import Weather
@@ -53,6 +54,9 @@ class DeposingRun(Simulation):
         self.network.heal()
         self.gossip.heal()
         for process in self.processes.values():
+            # A follower that commits by itself is seldom behind as a successor, which would hide faults.
+            if isinstance(process, GuardedProcess) and self.seed % 4 != 2:
+                process.has_callers = False
             process.start()
         self.clock.run_until(self.clock.now + TIMING.election_max_s)
         for client in self.clients:

@@ -34,25 +34,25 @@ def a_leader_announces_before_its_sync() -> Patch:
     return _rewritten(Announcements, "send", "journal.durable_index", "journal.last_index")
 
 
-@MUTATIONS.row(22)
+@MUTATIONS.row(22, seed=1)
 def a_follower_commits_before_its_sync() -> Patch:
     """a follower commits an announced entry that its own disk lacks"""
     return _rewritten(FollowerCommit, "advance", "journal.durable_index", "journal.last_index")
 
 
-@MUTATIONS.row(22)
+@MUTATIONS.row(22, seed=7)
 def a_standby_commits_by_itself() -> Patch:
     """a leader of three voters announces to a server without a vote"""
     return _rewritten(Announcements, "send", "state.is_quorum([peer])", "len(state.configuration.voters) <= 3")
 
 
-@MUTATIONS.row(22)
+@MUTATIONS.row(22, seed=3)
 def a_minority_commits_by_itself() -> Patch:
     """a leader announces to one of four or five voters"""
     return _rewritten(Announcements, "send", "state.is_quorum([peer])", "peer in state.configuration.voters")
 
 
-@MUTATIONS.row(12)
+@MUTATIONS.row(12, seed=1)
 def a_leader_announces_during_a_change() -> Patch:
     """a leader announces while its configuration is not committed"""
     return _rewritten(Announcements, "send", "configurations.latest_index <= engine.commit", "True")

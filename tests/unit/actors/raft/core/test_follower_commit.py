@@ -76,13 +76,13 @@ def test_nothing_is_announced_below_level_5():
 
 
 def test_a_new_leader_announces_nothing_before_its_first_commit():
-    stage = Stage()
-    stage["s1"].core.follower.want_commits(stage.now + 1000)
-    stage.call_election("s0")
+    stage = with_callers("s1")
+    stage.cut_off = {"s0"}
+    stage.call_election("s2")
     for _ in range(3):
         hold_acknowledgements(stage)
-        stage.beat("s0")
-    assert "s1" in stage["s0"].core.leader.told_commits
+        stage.beat("s2")
+    assert "s1" in stage["s2"].core.leader.told_commits
     assert stage.commit("s1") < stage.last_index("s1")
 
 

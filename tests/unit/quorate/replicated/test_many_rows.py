@@ -57,6 +57,15 @@ class Club(Replicated, name="club"):
         return [user.points for user in self.users.values()]
 
 
+@dataclass
+class Member:
+    """It does not know `points`, which must stay."""
+
+
+class Renamed(Replicated, name="club", stored_as={"members": "users"}, dropped=["members.email"]):
+    members: Table[int, Member]
+
+
 @pytest.fixture(autouse=True)
 def at_any_speed(monkeypatch):
     monkeypatch.setattr(many_rows, "_PAUSE_S", 0)
@@ -174,6 +183,14 @@ def test_a_range_limits_the_rows_and_belongs_to_the_name(client, club):
     assert change_rows(club, Club.notes, double, name=None, start=("bo",), stop=("al",)) == 0
     assert club.do(lambda club: [*club.notes.values()]) == [1, 1, 1, 1, 2, 2, 1, 1, 1]
     assert b"ann" not in client.kv.list("replicated/club/default/~changes/notes/a%2Fb").items[0].value
+
+
+def test_a_dropped_field_leaves_each_row_and_a_renamed_table_keeps_its_changes(client, club):
+    assert change_rows(club, Club.users, Club.reward, name="gift") == 200
+    renamed = Renamed.on(client)
+    assert change_rows(renamed, Renamed.members, lambda *_: 1 / 0, name="gift") == 200
+    change_rows(renamed, Renamed.members, name=None)
+    assert {item.value for item in client.kv.list("replicated/club/default/users/").items} == {b'{"points":1}'}
 
 
 def test_rows_keep_their_deadlines_and_indexes_follow(client, club):

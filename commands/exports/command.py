@@ -68,9 +68,20 @@ def _grant_of(remote: Remote) -> Grant | None:
     return load(remote.key_file).grant if remote.key_file else None
 
 
-def _warn_of_no_rows(prefixes: tuple[str, ...]) -> None:
-    hint = " with that prefix; a table's is like replicated/CLASS/default/TABLE/" if prefixes else ""
-    say(f"warning: there are no rows{hint}", err=True)
+class _EmptyPrefixes:
+    """The prefixes that have matched no row so far. A total would hide a wrong prefix beside a right one."""
+
+    def __init__(self, prefixes: tuple[str, ...]) -> None:
+        self._left = prefixes or ("",)
+
+    def note(self, key: str) -> None:
+        if key.startswith(self._left):
+            self._left = tuple(prefix for prefix in self._left if not key.startswith(prefix))
+
+    def warn(self) -> None:
+        hint = "a table's is like replicated/CLASS/default/TABLE/, with its old name if it has stored_as="
+        for prefix in self._left:
+            say("warning: there are no rows" + (f" with the prefix {prefix!r}; {hint}" if prefix else ""), err=True)
 
 
 # --- export -----------------------------------------------------------------------------------------------------------
@@ -128,8 +139,7 @@ def export(
                 say(line_of(row).decode().rstrip())
         else:
             output.writelines(map(line_of, state.rows("written")))
-    if not (state.count or state.leased):
-        _warn_of_no_rows(prefixes)
+    state.empty.warn()
     report = {"file": file, "rows": state.count, "leased": state.leased, "revision": state.head.revision}
     remote.show(report, _exported, err=file == STDIO)
 
@@ -164,6 +174,7 @@ class _State:
     def __init__(self, backup: BinaryIO, name: str, prefixes: tuple[str, ...]) -> None:
         self._backup, self._name, self.prefixes = backup, name, prefixes
         self.count = self.leased = 0
+        self.empty = _EmptyPrefixes(prefixes)
         self.head = (reader := self._reader()).head
         if self.head.app:
             raise QuorateError(f"{name} has the state of {self.head.app}, which has no rows: use `restore`")
@@ -188,8 +199,11 @@ class _State:
                     deadline = reader.deadlines.get(key, 0)
                     if key in reader.ttls_ms:
                         self.leased += 1
+                        self.empty.note(key)
                     elif not 0 < deadline <= self.head.made_at * 1000 or moves(key_bytes(key)):
-                        self.count += not is_schema(key)
+                        if not is_schema(key):
+                            self.count += 1
+                            self.empty.note(key)
                         yield Row(key, value, 0 if deadline and is_claim(key_bytes(key)) else deadline)
                 progress.show(self.count, reader.bytes)
 
@@ -253,6 +267,7 @@ def _failing_with(outcome: str) -> Iterator[None]:
 def _read(name: str, prefixes: tuple[str, ...], checked: CheckedFile) -> Shapes:
     """Check a whole file, and keep the rows of the prefixes. Returns all its shapes."""
     shapes, count, size, shown = Shapes(), 0, 0, "stdin" if name == STDIO else name
+    empty = _EmptyPrefixes(prefixes)
     if name == STDIO and sys.stdin is None:
         raise QuorateError("stdin is closed")
     try:
@@ -264,14 +279,14 @@ def _read(name: str, prefixes: tuple[str, ...], checked: CheckedFile) -> Shapes:
                 shapes.add(row.key, row.value)
                 if row.key.startswith(prefixes or ""):
                     checked.add(line, row)
+                    empty.note(row.key)
                     count, size = count + 1, size + len(row.key) + len(row.value)
                 progress.show(count, size)
     except OSError as error:
         raise QuorateError(f"cannot read {shown}: {error.strerror or error}") from None
     except LineError as error:
         raise QuorateError(f"{shown}, {error}") from None
-    if not count:
-        _warn_of_no_rows(prefixes)
+    empty.warn()
     return shapes
 
 

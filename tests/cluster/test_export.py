@@ -351,3 +351,10 @@ def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
         assert delete.split()[-1] in terminal.type(search)
         terminal.type(delete)
         assert "ann@" not in server.cli("export", "-").out
+
+
+def test_an_import_names_a_prefix_without_rows_and_adds_the_others(server, file):
+    file.write_bytes(line_of(Row(SHOP + "notes/a", b'"hi"', 0)))
+    done = attempt(server, "import", file, f"--prefix={SHOP}notes/", f"--prefix={SHOP}members/")
+    [warning] = [line for line in done.err.splitlines() if "no rows" in line]
+    assert (done.json["added"], f"'{SHOP}members/'" in warning) == (1, True)

@@ -154,3 +154,12 @@ def test_progress_is_shown_beside_the_lines(tmp_path, monkeypatch):
     monkeypatch.setattr("commands.backups.backup_source.PROGRESS_LINES_S", 0)
     done = typed("export", "-", "--from", backup(tmp_path, {"a": b"1"}))
     assert (done.out, "written: 1 key" in done.err) == ('{"key":"a","value":1}\n', True)
+
+
+@pytest.mark.parametrize("name", ["some.jsonl", "some.sqlite"])
+def test_a_prefix_without_rows_is_named_also_beside_others(tmp_path, name):
+    prefixes = [f"--prefix={SHOP}{table}" for table in ("", "notes/", "members/")]
+    source = backup(tmp_path, {SHOP + "notes/a": b"1", SHOP + "users/a": b"1"})
+    done = typed("export", str(tmp_path / name), "--from", source, *prefixes)
+    [warning] = [line for line in done.err.splitlines() if "no rows" in line]
+    assert (done.code, f"'{SHOP}members/'" in warning, "stored_as" in warning) == (0, True, True)

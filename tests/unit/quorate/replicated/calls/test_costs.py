@@ -8,6 +8,7 @@ import logging
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
 
@@ -16,9 +17,12 @@ import pytest
 from quorate import Counter, Replicated, SyncClient, Table, command, query
 from quorate.replicated.calls import costs
 from quorate.testing import RequestCount, Servers, count_requests
+from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
 from tests.support.pages import programs
+from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.project.sources import ROOT
+from tests.unit.quorate.replicated.rivals import World
 
 SECRET = "hunter2"
 
@@ -202,6 +206,53 @@ def test_a_slow_method_is_told_from_a_slow_cluster(
     method, cluster = warnings()
     assert "its own code took" in method
     assert "it waited for the cluster" in cluster
+
+
+@pytest.mark.parametrize("writes", [False, True], ids=["read", "written"])
+@pytest.mark.parametrize(("took_s", "words"), [(1, "thousands of rows"), (2, "waited for the cluster")])
+def test_many_rows_are_blamed_only_if_they_explain_the_time(client, warnings, monkeypatch, writes, took_s, words):
+    shop = filled(client, 0 if writes else 2_000)
+    monkeypatch.setattr(costs, "SLOW_S", 1.0)
+    monkeypatch.setattr(costs, "perf_counter", iter([0, took_s]).__next__)
+    monkeypatch.setattr("quorate.replicated.calls.call.perf_counter", lambda: 0)
+    if writes:
+        shop.fill(2_000)
+    else:
+        shop.total()
+    [warning] = warnings()
+    assert words in warning
+
+
+@dataclass
+class Book:
+    year: int
+
+
+class Library(Replicated, name="library"):
+    books: Table[int, Book] = Table(index=["year"])
+
+    @query
+    def of_year(self, year):
+        return [key for key, _ in self.books.by("year").find(year)]
+
+
+@story
+async def test_a_wait_for_an_index_build_is_named_as_the_cause(warnings, monkeypatch):
+    world = World(monkeypatch, 1)
+    monkeypatch.setattr(costs, "SLOW_S", 1.0)
+    for module in ("call", "costs"):
+        monkeypatch.setattr(f"quorate.replicated.calls.{module}.perf_counter", asyncio.get_running_loop().time)
+    for key in range(1_000):
+        world.store.apply(kv.put(f"replicated/library/default/books/{key:020d}", b'{"year":%d}' % key))
+    [process] = world.processes(1)
+    found = asyncio.ensure_future(Library.on(process).of_year.aio(7))
+    while not found.done():
+        await asyncio.sleep(0.5)
+        world.store.advance(world.store.time_ms + 1)
+    assert await found == [7]
+    [warning] = warnings()
+    assert warning.startswith("Library.of_year took")
+    assert "it waited for the servers to build an index" in warning
 
 
 TRACED = """

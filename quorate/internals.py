@@ -151,11 +151,6 @@ def plain_store(client: Client) -> KeyValue:
     return KeyValue(machine)
 
 
-def cluster_of(client: Client) -> str:
-    """The addresses that the client was given.  It may learn its cluster's id only after its first call."""
-    return " ".join(map(str, client._seeds))
-
-
 def copies_of(client: Client) -> dict[str, Any]:
     """The client's local copies of replicated objects, by prefix (replicated/following/local_copy.py)."""
     return client._copies

@@ -11,14 +11,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.errors import Conflict
-from quorate.internals import async_client, cluster_of, finish_before_close, granted_prefixes, plain_store
+from quorate.internals import async_client, finish_before_close, granted_prefixes, plain_store
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
@@ -60,7 +60,7 @@ class StoredShape(msgspec.Struct):
 
 
 class Progress(msgspec.Struct):
-    """What this process has begun for one class and one list of shapes."""
+    """What a client has begun for one class and one list of shapes."""
 
     has_read: bool = False
     has_written: bool = False
@@ -73,7 +73,7 @@ class ShapeCheck:
         self, label: str, name: str | None, fields: Mapping[str, Iterable[IndexLayout]], shape: Callable[[], Shape]
     ) -> None:
         self._label, self._name, self._fields, self.shape = label, name, fields, shape
-        self._progress: dict[tuple[str, str], Progress] = {}
+        self._progress: WeakKeyDictionary[Client, dict[str, Progress]] = WeakKeyDictionary()
         self._told: set[Finding] = set()
         _classes.add(self)
 
@@ -83,7 +83,7 @@ class ShapeCheck:
             client = async_client(caller)
             if not (key := _key_for(client, prefix)):
                 return Progress(has_read=True, has_written=True)
-            progress = self._progress.setdefault((cluster_of(client), key), Progress())
+            progress = self._progress.setdefault(client, {}).setdefault(key, Progress())
             has_written = not progress.has_written and any(row.startswith(prefix) for row in written)
             # uWSGI's master must have no thread when it forks.  Its workers do the check.
             if (progress.has_read and not has_written) or is_uwsgi_master():

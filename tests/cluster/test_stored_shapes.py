@@ -120,6 +120,16 @@ def test_data_without_a_shape_is_taken_as_it_is_and_a_query_leaves_no_key(progra
     assert not program.run()
 
 
+def test_a_new_store_at_the_same_address_gets_the_shape_too(program):
+    """One process may outlive a cluster."""
+    cls = program.bank()
+    for _ in range(2):
+        with program.client() as client:
+            client.kv.delete(f"replicated/~shape.{program.name}")
+            write(cls.on(client))
+        assert program.keys("replicated/~shape") == ["replicated/~shape.NAME"]
+
+
 def test_binding_makes_no_request(program):
     """A client that was never opened could make none."""
     program.run()

@@ -43,7 +43,10 @@ class Field:
     def _rows_of(self, state: Any) -> Rows:
         rows: Rows | None = state._quorate_rows
         if rows is None:
-            raise AttributeError(f"{self._label} can be used only inside a @command or a @query, through its `self`")
+            message = f"{self._label} can be used only inside a @command or a @query, through its `self`"
+            if get_origin(self.annotation) is Table:
+                message += "; `change_rows` takes it from the class, not from an object"
+            raise AttributeError(message)
         return rows
 
 

@@ -301,3 +301,8 @@ def test_a_mistake_gets_advice_and_does_not_use_up_the_name(club, call, advice):
         call(club)
     change_rows(club, Club.users, Club.reward, name="x")
     assert club.points() == [1] * 200
+
+
+def test_the_table_of_an_object_gets_the_advice_to_name_the_class(club):
+    with pytest.raises(AttributeError, match="takes it from the class"):
+        change_rows(club, club.users, name="x")

@@ -325,6 +325,12 @@ SECTIONS: Final = {
             "the others go into the next commit",
         ),
         Limit(
+            "direct commands, or queries, of an instance in one process",
+            _count,
+            "quorate.replicated.calls.lanes DIRECT_CALLS_MAX",
+            "calls share batches",
+        ),
+        Limit(
             "time for which a slow batch of calls holds up the next one",
             _time,
             "quorate.replicated.calls.lanes LEASE_MAX_S",

@@ -276,7 +276,8 @@ class Table(Container, MutableMapping[K, V]):
         rows.note_scan(self._key, self._keys, self._codec)
         if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
             rows.prefetch().before_range(loop, (low, high), Reading(self._origin(), self._span, reverse, limit), caller)
-        return results(rows.items(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
+        read = rows.page if limit and not rows.is_command else rows.items
+        return results(read(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
 
     def count(
         self,

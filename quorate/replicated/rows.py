@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
-from itertools import islice
+from itertools import islice, repeat
 from types import CodeType, FrameType, MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +23,7 @@ from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
 from quorate.replicated.transactions.transaction import Transaction
 from transport.telemetry.logs import logger
+from transport.util.interrupts import is_from_signal
 
 if TYPE_CHECKING:
     from quorate.replicated.indexes import RunIndex
@@ -150,7 +151,7 @@ class Rows:
 
     def get(self, key: str, codec: ValueCodec, default: bytes | None = None) -> Any:
         """A row's value, or else the decoded default, or else ABSENT."""
-        transaction, row = self.reader(), self._rows.get(key)
+        transaction, row = self._transaction if self.is_open else self.reader(), self._rows.get(key)
         if row is not None:
             value = row.value
         else:
@@ -191,6 +192,17 @@ class Rows:
             if self.on_read:
                 self.on_read(value)
             yield decoded, value
+            if not self.is_open:
+                self.reader()
+
+    def page(
+        self, start: str, end: str, codec: ValueCodec, reverse: bool, keys: KeyCodec, skip: int, limit: int
+    ) -> Iterator[tuple[Any, Any]]:
+        """`items` for a query that takes at most `limit` rows.  Decoding them together is quicker."""
+        stored = self.reader().first_rows(start, end, reverse, limit)
+        decoded = None if stored is None else self._load_all(stored, codec, keys, skip)
+        for item in decoded or self.items(start, end, codec, reverse, keys, skip, limit):
+            yield item
             if not self.is_open:
                 self.reader()
 
@@ -323,6 +335,22 @@ class Rows:
                 elif known != raw and self._mends(codec, raw, known):
                     row.saved = None
         return value
+
+    def _load_all(
+        self, stored: dict[str, bytes], codec: ValueCodec, keys: KeyCodec, skip: int
+    ) -> Iterator[tuple[Any, Any]] | None:
+        """A query's keys and values; None if it has one of these rows already, or one cannot be read."""
+        if not self._rows.keys().isdisjoint(stored):
+            return None
+        try:
+            decoded, values = keys.decode_all([*stored], skip), codec.decode_all(stored.values())
+            if len(self._rows) < _QUERY_ROWS_KEPT and not SCALARS.issuperset(map(type, values)):
+                self._rows.update(zip(stored, map(_Row, repeat(codec), values, map(to_json, values)), strict=True))
+        except Exception as error:  # The method may never get to that row.
+            if is_from_signal(error):
+                raise
+            return None
+        return zip(decoded, values, strict=True)
 
     def _mends(self, codec: ValueCodec, raw: bytes, known: bytes) -> bool:
         """Whether to save a row because an index misses it, as when `__post_init__` has filled a new field."""

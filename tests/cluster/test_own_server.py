@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, Replicated, SyncClient, Table, command, query
-from quorate.internals import async_client, has_own_server
+from quorate.internals import async_client, has_local_socket, has_own_server
 from quorate.replicated.calls import lanes
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
@@ -21,6 +21,7 @@ from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from transport.client import own_server, quorum_reads
 from transport.client.connection import ClientLink
+from transport.client.local_route import LocalRoute
 from transport.client.requests import SESSION_COMMANDS, Call
 from transport.protocol import LINEARIZABLE, LOCAL, STALE, decode_payload
 
@@ -99,7 +100,10 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
             kinds.append(call.op)
         begin(client, call)
 
+    read, propose = LocalRoute.read, LocalRoute.propose
     monkeypatch.setattr(Client, "_begin", note)
+    monkeypatch.setattr(LocalRoute, "read", lambda *asked: (kinds.append(asked[2]), read(*asked))[1])
+    monkeypatch.setattr(LocalRoute, "propose", lambda *asked: (kinds.append(SESSION_COMMANDS), propose(*asked))[1])
     return kinds
 
 
@@ -204,7 +208,7 @@ def wait_used(client: SyncClient, address: str) -> None:
     def is_used() -> bool:
         # Only a call that wants the own server tries it again. A query of cached rows asks the leader alone.
         shop.book(uuid4().hex)
-        return reads.address == address and reads._probe_at is None
+        return reads.address == address and (reads._probe_at is None or has_local_socket(client))
 
     wait_until("the own server is used", is_used)
 

@@ -20,6 +20,7 @@ from quorate.replicated.calls import call as calls
 from quorate.replicated.calls import runner
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
+from quorate.replicated.calls.lanes import LoopLane
 from quorate.replicated.calls.links import LoopLink
 from quorate.replicated.workers import claims, failures
 from storage.kv.messages.protocol import Changes, decode_result
@@ -38,6 +39,7 @@ LAGS: Final = 0, 3, 12, 3, 6
 IN_BURSTS: Final = range(1, sys.maxsize, 4)
 """The seeds with which each client's tasks call together, and then rest."""
 _EPOCH_MS: Final = 1_800_000_000_000
+_join: Final = LoopLane.join
 
 
 async def pause(iterations: int) -> None:
@@ -191,8 +193,24 @@ class _LockstepLink(LoopLink):
 
 async def _settle_long(owner: runner.Runner, call: calls.Call, cache: Cache, _: object) -> None:
     link = _LockstepLink(owner._client, call)
+    await _in_lockstep(link, Batch(link, cache, [call]).settle_long)
+
+
+async def _join_directly(lane: Any, client: Any, call: calls.Call) -> None:
+    """A task's call goes as that of a thread with a local socket does."""
+    if call.followers or not client._own_reads.address or client.rng.random() < 0.2:
+        await _join(lane, client, call)
+        return
+    call._clock, call._limit = calls.Clock(), call.deadline
+    link, caches = _LockstepLink(client, call), vars(lane).setdefault("direct_caches", [])
+    link.is_local, cache = True, caches.pop() if caches else Cache(lane._scope)
+    await _in_lockstep(link, Batch(link, cache, [call]).settle_direct)
+    caches.append(cache)
+
+
+async def _in_lockstep(link: _LockstepLink, settle: Callable[[], None]) -> None:
     with ThreadPoolExecutor(1) as pool:
-        settled = pool.submit(copy_context().run, Batch(link, cache, [call]).settle_long)
+        settled = pool.submit(copy_context().run, settle)
         settled.add_done_callback(lambda _: link.asked.put(None))
         while work := link.asked.get():
             try:
@@ -206,7 +224,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def play(operations: Sequence[Operation], seeds: range) -> None:
+def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = False) -> None:
     """Check a history of these operations for each seed."""
     for seed in seeds:
         print("seed", seed)
@@ -215,6 +233,8 @@ def play(operations: Sequence[Operation], seeds: range) -> None:
                 if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
                     patch.setattr(module, "monotonic", loop.get_loop().time)
             patch.setattr(runner.Runner, "_settle_long", _settle_long)
+            if is_direct:
+                patch.setattr(LoopLane, "join", _join_directly)
             patch.setattr(claims.Keeper, "add", lambda *_: None)
             patch.setattr(failures, "random", Random(seed))
             patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.

@@ -4,6 +4,9 @@ Each call sees the writes of those before it. A call that lacks a row is stopped
 the whole batch. A snapshot is *fresh* if it was fetched after all calls of the batch began. An answer or an exception
 reaches its caller only if it rests on a fresh snapshot alone, or if the commit has validated what it read.
 
+A call that has a thread to itself waits for each row instead, and is not stopped: a *direct* call, whose server is on
+this host, or a *long* one.
+
 Calls may overtake each other, except for *followers*. Each is committed after the call that it follows, or is dropped.
 """
 
@@ -33,6 +36,8 @@ from transport.protocol import ForStore
 
 _FETCHES: Final = 16
 """A call that needs more fetches is long: restarting it for each would take quadratic time."""
+_VAIN_FETCHES: Final = 8
+"""After so many fetches a direct call is examined for keys that it makes up."""
 _DELETION_POLL_S: Final = 0.05
 
 
@@ -45,6 +50,8 @@ class Batch:
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
         self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)
         self._must_refresh = False
+        self._timed_fetches = 0
+        """How many more fetches inside a method count towards its timeout. After those the call is a long one."""
         self._fetch_error: BaseException | None = None
 
     async def settle(self) -> None:
@@ -70,12 +77,21 @@ class Batch:
         if self._fetcher.view.is_open:
             await self._fetcher.view.close()
 
+    def settle_direct(self) -> None:
+        """As `settle`, for one call beside its server. The cache must hold no rows, and is left without any."""
+        self._timed_fetches, self._snapshot.is_near = _FETCHES, True
+        self._settle_waiting()
+
     def settle_long(self) -> None:
-        """As `settle`, over a link that blocks: a method waits for each row, and is not restarted."""
-        self._snapshot.on_miss = self._fetch_now
+        """As `settle`, for one call that has needed too many fetches in another batch."""
         for call in self._calls:
             if call.runs:  # The first fetch brings all rows that the call has found so far.
                 self._snapshot.expect(call.transaction.read)
+        self._settle_waiting()
+
+    def _settle_waiting(self) -> None:
+        """The link blocks, so a method can wait for each row."""
+        self._snapshot.on_miss = self._fetch_now
         try:
             run_at_once(self.settle())
         finally:
@@ -181,7 +197,9 @@ class Batch:
                 done = self._answer_readers(done)
             if fetches == _FETCHES or (not waiting and self._fetcher.is_settled(done)):
                 break
-            if not await self._fetcher.fetch(self._open_calls()):
+            if not (open_calls := self._open_calls()):
+                return []
+            if not await self._fetcher.fetch(open_calls):
                 self._snapshot.guessed.clear()
                 waiting, done, pending = dict.fromkeys(calls), [], Pending()
         # Calls that depend on each other get on by one for each fetch. Those that are left go into the next commit.
@@ -206,7 +224,7 @@ class Batch:
             if may_foresee and call.foresee(self._snapshot, pending):
                 stopped[call] = None
                 continue
-            if not call.is_over and self._run(call, pending):
+            if not call.is_over and self._run(call, pending) and not self._fetch_error:
                 if ahead in stopped:  # It has run only so that one fetch brings the rows of both.
                     stopped[call] = None
                 else:
@@ -254,16 +272,33 @@ class Batch:
 
     def _fetch_now(self) -> None:
         """Fetch from inside a method. What ends that, also a signal's exception, goes past the method to its caller."""
-        if self._fetch_error or self._calls[0].is_over:
+        call, began = self._calls[0], monotonic()
+        if self._fetch_error or call.is_over:
             raise Restart
-        began = monotonic()
         try:
-            run_at_once(self._fetcher.fetch(self._open_calls()))
+            is_timed = self._count_fetch(call)
+            if not call.is_over:
+                run_at_once(self._fetcher.fetch([call]))
+            if is_timed:
+                call.count_wait(monotonic() - began)
         except BaseException as error:
             self._fetch_error = error
             raise Restart from None
         finally:
-            self._calls[0].running_s -= monotonic() - began
+            call.running_s -= monotonic() - began
+
+    def _count_fetch(self, call: Call) -> bool:
+        """Before a fetch inside a method: returns whether it counts towards the timeout. It may end the call."""
+        if not self._timed_fetches or is_long_scan(self._snapshot.missed[-1]):
+            self._timed_fetches = 0
+            self._fetcher.view.note_long_fetch()
+            return False
+        self._timed_fetches -= 1
+        if call.time_left <= 0:
+            call.end_as_late()
+        elif call.fetches == _VAIN_FETCHES and call.should_compare_runs():
+            call.end(error=Leave.ALONE)
+        return True
 
     async def _commit(self, calls: list[Call], took_s: float) -> None:
         snapshot, runs = self._snapshot, [call.transaction for call in calls]
@@ -293,7 +328,8 @@ class Batch:
         if not isinstance(result, Retry):
             for call in calls:
                 call.end(result.revision)
-            snapshot.committed((key for run in runs for key in run.read), runs[0].pending, result.revision)
+            if not snapshot.is_near:
+                snapshot.committed((key for run in runs for key in run.read), runs[0].pending, result.revision)
             self._fetcher.committed(runs[0].pending, result.revision)
             return
         for call in calls:

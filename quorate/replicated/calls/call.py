@@ -271,6 +271,17 @@ class Call:
             self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
 
+    def should_compare_runs(self) -> bool:
+        """Whether the running method seems to make up many keys. True at most once for a method.
+
+        Only a run that is stopped and repeated can prove that (guesses.py), and spare later calls a fetch for each key.
+        """
+        method = self.method
+        if not isinstance(method, Invocation) or not method.habits.trusts or method.habits.was_compared:
+            return False
+        method.habits.was_compared = 2 * [*self.transaction.read.values()].count(None) >= self.fetches
+        return method.habits.was_compared
+
     def give_up_mending(self) -> bool:
         """Have the call save no old rows unasked; returns whether its last run did. A refusal may be due to those."""
         has_mended = self._may_mend and self.runs > 0 and self.transaction.has_mended
@@ -309,6 +320,10 @@ class Call:
         """Postpone the call's deadline, so that a wait does not count towards its timeout."""
         self._limit += seconds
         self.began += seconds
+
+    def count_wait(self, seconds: float) -> None:
+        """Count a wait inside the method towards the timeout, although the clock stands still."""
+        self._limit -= seconds
 
     def end_as_long(self) -> None:
         """Hand the call back to its caller, to be run alone."""

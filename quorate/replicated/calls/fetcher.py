@@ -59,11 +59,12 @@ class OwnServerNotes:
 
     def lacks_write(self, query: Fetch, revision: int) -> bool:
         """Whether this client has changed what the query asks for after that revision."""
-        for written_at, keys, prefixes in self._commits:
-            if written_at > revision:
-                for start, end in [*((key, key + "\0") for key in query.keys), *query.named_spans]:
-                    if bisect_left(keys, start) < bisect_left(keys, end) or any(map(start.startswith, prefixes)):
-                        return True
+        for written_at, keys, prefixes in reversed(self._commits):
+            if written_at <= revision:
+                break
+            for start, end in [*((key, key + "\0") for key in query.keys), *query.named_spans]:
+                if bisect_left(keys, start) < bisect_left(keys, end) or any(map(start.startswith, prefixes)):
+                    return True
         return False
 
     def may_fetch_again(self, calls: list[Call]) -> bool:
@@ -169,8 +170,6 @@ class Fetcher:
         """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
         for call in calls:
             call.fetches += 1
-        if self._snapshot.on_miss:
-            self.view.note_long_fetch()
         try:
             holds = await self._fetch(calls)
         except (Refused, TooLarge):
@@ -218,12 +217,13 @@ class Fetcher:
     async def _fetch_fresh(self, calls: list[Call]) -> bool:
         """Fetch linearizably, in one trip between hosts; returns whether the runs so far hold."""
         snapshot, query, answer = self._snapshot, self._first_query(), None
-        # The leader answers sooner. But the own server has to catch up for its answer, and can then serve the rest.
-        if self._has_own_server and (self.is_unconfirmed or self._cache.own.may_fetch_again(calls)):
+        # By the port, the leader answers sooner. But the own server catches up for its answer, and can serve the rest.
+        prefers_own = self._link.is_local or self.is_unconfirmed
+        if self._has_own_server and (prefers_own or self._cache.own.may_fetch_again(calls)):
             answer = await self.view.ask_own(query, LINEARIZABLE)
         answer = answer or await self.view.ask_leader(query)
         # A run on an old state may have read more than this fetch can compare.
-        is_outdated = self.is_unconfirmed and answer.revision != snapshot.revision
+        is_outdated = self.is_unconfirmed and snapshot.has_dropped_pages and answer.revision != snapshot.revision
         holds = snapshot.learn(query, answer)
         if snapshot.used or snapshot.guessed:
             self._cache.is_trusted = holds

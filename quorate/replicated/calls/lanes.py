@@ -3,6 +3,9 @@
 A batch of several calls is driven by a thread, greenlet or task of the lane's own. A caller runs no method but its own,
 so an exception that is aimed at a caller can end only that caller's call.
 
+With a local socket, a thread's call is *direct*: it waits for no other call, and is a batch of its own. Threads queue
+only while sharing pays, because they are many or change the same rows.
+
 An exception can still skip any line here. So a lane has no lock, and nobody relies on being woken. The right to drive
 is a lease, which the next call takes over once it has run out, and waiting calls are reviewed at every tick. Two
 batches at once are safe: each has a cache of its own, and the store validates both.
@@ -20,10 +23,11 @@ from time import monotonic
 from types import MethodType
 from typing import Any, Final
 
+from quorate.internals import has_local_socket
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Call, Clock, Leave
 from quorate.replicated.calls.fetcher import Cache
-from quorate.replicated.calls.links import BlockingLink, LoopLink
+from quorate.replicated.calls.links import LocalLink, LoopLink, blocking_link
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.util.interrupts import is_from_signal
@@ -33,6 +37,10 @@ LEASE_MAX_S: Final = 1.0
 """How long a batch holds up the next one: this long, or a quarter of the timeout if that is less."""
 LONG_CALLS_MAX: Final = 16
 """The long calls of an event loop that get a thread at once."""
+DIRECT_CALLS_MAX: Final = 8
+"""With more calls at once in a lane, batches get more done."""
+SHARING_S: Final = 0.25
+"""For so long after a crowd or a conflict, calls queue although they could be direct."""
 _TICK_S: Final = 0.1
 
 
@@ -92,9 +100,46 @@ class ThreadLane(_Lane):
         super().__init__(scope, timeout_s)
         self._hub = hub
         self._lone_caller = 0
+        self._under_way: set[Call] = set()
+        """The calls that have found a local socket, direct or not."""
+        self._direct_caches: list[Cache] = []
+        self._crowded_until = 0.0
+        self._contested_until: dict[str, float] = {}
+        """By the label of a method."""
 
     def settle(self, client: SyncClient, call: Call) -> None:
         """Block until the call has an ending."""
+        if not has_local_socket(client):
+            self._share(client, call)
+            return
+        try:
+            self._under_way.add(call)
+            if self._should_share(call):
+                self._share(client, call)
+            else:
+                self._settle_direct(client, call)
+        finally:
+            self._under_way.discard(call)
+        if call.was_turned_back or (call.runs and call.transaction.saw_pending):
+            self._contested_until[call.label] = monotonic() + SHARING_S
+
+    def _should_share(self, call: Call) -> bool:
+        if len(self._under_way) > DIRECT_CALLS_MAX and call.began >= self._crowded_until - SHARING_S / 2:
+            self._crowded_until = call.began + SHARING_S
+            # An interrupt may have left a call here.
+            self._under_way.difference_update([one for one in self._under_way.copy() if one.is_over])
+        return bool(call.followers) or call.began < max(self._crowded_until, self._contested_until.get(call.label, 0))
+
+    def _settle_direct(self, client: SyncClient, call: Call) -> None:
+        try:
+            cache = self._direct_caches.pop()
+        except IndexError:
+            cache = Cache(self._scope)
+        calls = [call]
+        Batch(LocalLink(client, calls), cache, calls).settle_direct()
+        self._direct_caches.append(cache)
+
+    def _share(self, client: SyncClient, call: Call) -> None:
         caller = threading.get_ident()
         if self._lone_caller == caller:
             self._lease_end = 0.0  # A signal's handler cannot wait for the call that it has interrupted.
@@ -104,7 +149,7 @@ class ThreadLane(_Lane):
         is_whole = False
         try:
             self._lone_caller, calls = caller, [call]
-            run_at_once(Batch(BlockingLink(client, calls), cache, calls).settle())
+            run_at_once(Batch(blocking_link(client, calls), cache, calls).settle())
             is_whole = True
         finally:
             self._lone_caller = 0
@@ -138,7 +183,7 @@ class ThreadLane(_Lane):
         calls: list[Call] = []
         try:
             while self._next_batch(cache, calls := []):
-                run_at_once(Batch(BlockingLink(client, calls), cache, calls).settle())
+                run_at_once(Batch(blocking_link(client, calls), cache, calls).settle())
             self._give_back(cache, is_whole=True)
             self._start_driver(client)  # for a call that came just now
         except BaseException as error:

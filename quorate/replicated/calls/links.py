@@ -13,7 +13,15 @@ from functools import partial
 from typing import Any, Final
 
 from quorate.client import Client
-from quorate.internals import async_client, has_own_server, read_own, read_own_blocking
+from quorate.internals import (
+    async_client,
+    has_local_socket,
+    has_own_server,
+    propose_own,
+    propose_own_blocking,
+    read_own,
+    read_own_blocking,
+)
 from quorate.key_value import result_of
 from quorate.replicated.calls.call import Call
 from quorate.replicated.calls.client_loop import submit
@@ -41,6 +49,9 @@ NO_DEADLINES: Final = (
 
 class Link(ABC):
     """The way to the cluster for these calls. A request may take as long as one of them still waits."""
+
+    is_local = False
+    """Whether it uses the local socket of this host's server."""
 
     def __init__(self, client: Any, calls: list[Call]) -> None:
         self._client, self._calls = client, calls
@@ -93,6 +104,11 @@ class LoopLink(Link):
         super().__init__(async_client(client), calls)
         self._is_on_own_loop = self._client is not client
 
+    async def propose(self, command: bytes) -> bytes:
+        """The result of a command."""
+        result: bytes = await self._send(partial(propose_own, self._client), command, self._begin_request())
+        return result
+
     def _timeout_s(self) -> float:
         """The calls of a loop have one clock, so the youngest has the most time."""
         return max(_REQUEST_MIN_S, next((call.time_left for call in reversed(self._calls) if not call.is_over), 0))
@@ -118,6 +134,29 @@ class BlockingLink(Link):
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+
+
+class LocalLink(BlockingLink):
+    """A link over the local socket of this host's server."""
+
+    is_local = True
+
+    def has_own_server(self) -> bool:
+        """True, also in a cluster of one."""
+        return True
+
+    async def read_own(self, query: bytes, consistency: str) -> bytes | None:
+        """The answer of that server; None if it gives none soon."""
+        return read_own_blocking(self._client, query, consistency, self._begin_request())
+
+    async def propose(self, command: bytes) -> bytes:
+        """The result of a command."""
+        return propose_own_blocking(self._client, command, timeout_s=self._begin_request())
+
+
+def blocking_link(client: SyncClient, calls: list[Call]) -> BlockingLink:
+    """The shortest way that a thread has to the cluster."""
+    return LocalLink(client, calls) if has_local_socket(client) else BlockingLink(client, calls)
 
 
 class ThreadLink(BlockingLink):

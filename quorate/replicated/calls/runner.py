@@ -26,7 +26,7 @@ from quorate.replicated.calls.call import Call, Clock, Guard, Leave, Outcome, is
 from quorate.replicated.calls.costs import Meter, is_counted
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.lanes import LoopLane, ThreadLane
-from quorate.replicated.calls.links import BlockingLink, LoopLink, StoreLink, ThreadLink
+from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, blocking_link
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
@@ -88,7 +88,7 @@ class Runner(Struct):
                 while isinstance(way := call.ending, Leave):
                     meter.call = call = call.again()
                     calls = [call]
-                    batch = Batch(BlockingLink(client, calls), Cache(scope), calls)
+                    batch = Batch(blocking_link(client, calls), Cache(scope), calls)
                     batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
             finally:
                 call.is_over = True
@@ -120,7 +120,7 @@ class Runner(Struct):
     async def _settle_long(self, call: Call, cache: Cache, threads: asyncio.Semaphore) -> None:
         """Run a task's long call in a thread of its own: the loop's default pool is the program's."""
         client, calls, loop = self._client, [call], asyncio.get_running_loop()
-        link = BlockingLink(client, calls) if isinstance(client, SyncClient) else ThreadLink(client, calls, loop)
+        link = blocking_link(client, calls) if isinstance(client, SyncClient) else ThreadLink(client, calls, loop)
         async with AsyncExitStack() as stack:
             with suppress(TimeoutError):  # Other long calls may delay this one, but not make it fail.
                 async with asyncio.timeout(call.time_left / 2):

@@ -9,7 +9,7 @@ A table's keys are written so that the store sorts them as Python does.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime
 from enum import Enum
 from operator import call
@@ -169,6 +169,16 @@ class KeyCodec:
             f"{self._label}: the stored key {row!r} has another type or spelling than this table's keys; "
             f"remove it with the table's delete_stored({text!r}), or use a new table"
         )
+
+    def decode_all(self, rows: Sequence[str], start: int) -> list[Any]:
+        """`decode` of several rows."""
+        if self._is_int or self._is_str:
+            whole = "".join(texts := [row[start:] for row in rows])
+            if self._is_str and "\ufffd" not in whole:
+                return texts
+            if self._is_int and {*map(len, texts)} == {_DIGITS} and whole.encode().isdigit():
+                return [*map(int, texts)]
+        return [self.decode(row, start) for row in rows]
 
     def _parsed(self, text: str) -> Any:
         if not self._is_tuple:

@@ -111,6 +111,10 @@ class ValueCodec:
                 "give a new field a default and a field with a new type a new name, or replace or delete a wrong row"
             ) from None
 
+    def decode_all(self, raws: Iterable[bytes]) -> list[Any]:
+        """The values of several rows.  After any exception, `decode` tells which row is wrong and why."""
+        return [*map(self._decode, raws)]
+
     def encode(self, value: Any) -> bytes:
         """The value's JSON.  Raises TypeError unless that reads back as the value."""
         try:

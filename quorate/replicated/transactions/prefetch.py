@@ -115,6 +115,8 @@ class Habits:
         """Whether its runs must tell which record has which (quorate/replicated/encoding/unknown_fields.py)."""
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
+        self.was_compared = False
+        """Whether a direct call has been repeated, to find the keys that the method makes up."""
         self.opening: Opening | OpeningLookup | None = None
 
 

@@ -61,6 +61,10 @@ class Snapshot:
         """How often it has begun anew to note what is used."""
         self._was_cut = False
         self.on_miss: Callable[[], None] | None = None
+        self.is_near = False
+        """Whether `on_miss` asks a server on this host, which costs less than a wrong guess."""
+        self.has_dropped_pages = False
+        """Whether the runs have read more than `used` holds."""
         self._known: dict[Question, Any] = {}
         self.indexes: dict[str, StoredIndex] = {}
         """The indexes that its runs have used, by their keys."""
@@ -116,6 +120,7 @@ class Snapshot:
             # A query may scan more than fits into memory.
             del self._known[question]
             self.used.remove(question)
+            self.has_dropped_pages = True
         return rows
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
@@ -141,7 +146,7 @@ class Snapshot:
 
     def guess_absent(self, keys: Sequence[str]) -> list[str]:
         """Those of the keys that are not known, and are taken to be absent."""
-        if not self.may_guess:
+        if self.is_near or not self.may_guess:
             self.require(keys)
         unknown = [key for key in keys if key not in self._known]
         for key in unknown:
@@ -245,7 +250,7 @@ class Snapshot:
         """Keep only the latest single rows, within the limits, and let later batches ask for lacking indexes again."""
         kept: dict[Question, Any] = {}
         room = CACHED_BYTES_MAX
-        for key in islice(reversed(self._known), CACHED_ROWS_MAX):
+        for key in () if self.is_near else islice(reversed(self._known), CACHED_ROWS_MAX):
             if isinstance(key, str) and key in self.used:
                 row = self._known[key]
                 room -= len(key) + len(row[0] or b"")
@@ -266,6 +271,7 @@ class Snapshot:
         """Begin anew to note what is used, guessed and missed."""
         self.used, self.guessed, self.missed = set(), set(), []
         self.expected, self._second_pages, self._unasked = {}, {}, []
+        self.has_dropped_pages = False
         self.attempt += 1
 
 

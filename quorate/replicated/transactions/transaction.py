@@ -391,6 +391,24 @@ class Transaction:
                 yield key, stored
         spans[place] = start, end
 
+    def first_rows(self, start: str, end: str, reverse: bool, limit: int) -> dict[str, bytes] | None:
+        """The short way to the first rows of a range, which all count as read. None if it takes a `scan`."""
+        if self.writes or self.pending.writes or not self.guesses:  # Only a snapshot keeps the page for that scan.
+            return None
+        _check_bounds(start, end)
+        page = next(self._stored_pages(start, end, limit, reverse=reverse))
+        if len(page) >= limit:
+            last = page[limit - 1][0]
+            start, end = (last, end) if reverse else (start, last + "\0")
+        elif self._source.page(*first_page((start, end), limit, reverse=reverse))[1]:
+            return None
+        rows = dict(page[:limit])
+        self._begin_ranges()
+        self.read_spans.append((start, end))
+        if len(self.scanned) <= ROWS_READ_MAX:
+            self.scanned.update(rows)
+        return rows
+
     def count(self, start: str, end: str) -> int:
         """How many rows a range has."""
         if start >= end:

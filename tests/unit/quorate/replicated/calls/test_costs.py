@@ -94,6 +94,7 @@ def filled(client: SyncClient | None, rows: int = 40) -> Shop:
     [Shop.visit, lambda shop: shop.restock("tea"), lambda shop: shop.walk(3), lambda shop: shop.walk(40), Shop.total],
     ids=["blind", "read and write", "chain", "long", "scan"],
 )
+@pytest.mark.usefixtures("by_port")
 def test_a_count_is_the_same_in_memory_and_on_a_server(
     client: SyncClient, work: Callable[[Shop], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +264,9 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider, export
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from quorate import Client, Replicated, SyncClient, Table, command
+from transport.client import own_server
+
+own_server.PATIENCE_S = 60
 
 class Desk(Replicated, name="desk"):
     seats: Table[str, str]
@@ -324,7 +328,7 @@ def test_each_call_has_a_span_under_its_own_caller(servers: Servers) -> None:
         assert (call["name"], said["quorate.method"]) == ("quorate Desk.book", "Desk.book")
         assert said["quorate.runs"] >= 1
         assert (said["quorate.fetches"], said["quorate.commits"]) == (
-            sent.count("quorate read"),
+            sent.count("quorate read") + sent.count("quorate own read"),
             sent.count("quorate write"),
         )
         assert sent

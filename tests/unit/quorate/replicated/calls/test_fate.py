@@ -132,6 +132,7 @@ async def test_a_methods_own_exit_goes_to_its_caller(
     assert len(client.store) == 2
 
 
+@pytest.mark.usefixtures("by_port")
 def test_a_time_limit_is_not_dropped_with_a_run_on_old_rows(client: SyncClient, on_signal: Any) -> None:
     """A method's own exception would be: the method runs again on the present rows."""
     key = uuid4().hex
@@ -183,6 +184,7 @@ def test_a_handler_can_call_in_the_midst_of_the_client(client: SyncClient, on_si
     assert run(client, lambda tx: tx.get(key)) == b"2"
 
 
+@pytest.mark.usefixtures("by_port")
 def test_a_caller_runs_no_method_but_its_own(client: SyncClient) -> None:
     """So nothing that is aimed at its thread can end another call."""
     key = uuid4().hex
@@ -199,6 +201,7 @@ def test_a_caller_runs_no_method_but_its_own(client: SyncClient) -> None:
 # --- time -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("by_port")
 def test_a_method_that_hangs_holds_up_no_other_call_for_good(client: SyncClient) -> None:
     """The next call takes over the lane."""
     has_begun, may_end = threading.Event(), threading.Event()
@@ -212,6 +215,7 @@ def test_a_method_that_hangs_holds_up_no_other_call_for_good(client: SyncClient)
         stuck.result()
 
 
+@pytest.mark.usefixtures("by_port")
 def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It goes on alone after half its time, and is applied once."""
     key, now = uuid4().hex, [1e12]

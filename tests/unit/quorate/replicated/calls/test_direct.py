@@ -1,0 +1,191 @@
+"""A blocking call beside its server runs once and on its own thread, unless sharing a batch pays."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from time import monotonic
+from uuid import uuid4
+
+import pytest
+
+from quorate import NoLeader, Replicated, SyncClient, Table, command, query
+from quorate.internals import has_local_socket
+from quorate.replicated.calls import batch, lanes
+from quorate.replicated.calls.links import LocalLink
+from quorate.replicated.transactions.snapshot import Snapshot
+from quorate.testing import Servers, count_requests
+from tests.support.waiting import wait_until
+from transport.client import own_server
+
+TIMEOUT_S = 60
+
+
+@dataclass
+class Item:
+    """A record, which a client reads before it replaces it."""
+
+    next: int
+
+
+@pytest.fixture(scope="module")
+def client():
+    """A client for which a busy machine does not pass for a silent server."""
+    with pytest.MonkeyPatch.context() as patch, Servers() as servers:
+        patch.setattr(own_server, "PATIENCE_S", TIMEOUT_S)
+        patch.setattr(lanes, "LEASE_MAX_S", TIMEOUT_S)
+        with SyncClient(servers.addresses[0], timeout_s=TIMEOUT_S) as client:
+            wait_until("it has a local socket", lambda: has_local_socket(client))
+            yield client
+
+
+@pytest.fixture
+def shop(client):
+    """An instance of a new class, so that no test sees what another has taught the methods."""
+
+    class Shop(Replicated, name="shop"):
+        items: Table[int, Item]
+        seats: Table[str, int]
+        total: int = 0
+
+        @command
+        def change(self, work):
+            return work(self)
+
+        @query
+        def read(self, work):
+            return work(self)
+
+    made = Shop.on(client, uuid4().hex)
+    made.change(lambda self: self.items.update({key: Item((7 * key + 13) % 499) for key in range(500)}))
+    return made
+
+
+def walk(self, steps=40):
+    """Read rows that each name the next."""
+    key = 1
+    for _ in range(steps):
+        key = self.items[key].next
+    return key
+
+
+def bump(self):
+    """Change the row that all change."""
+    self.total += 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "work"),
+    [
+        ("read", walk),
+        ("read", lambda self: len([*self.items.values()])),
+        ("change", walk),
+        ("change", lambda self: self.seats.update(a=walk(self))),
+        ("change", lambda self: self.items.update({3: Item(0)})),
+        ("change", lambda self: self.seats.setdefault(uuid4().hex, self.read(walk))),
+    ],
+)
+def test_a_method_runs_once_whatever_it_reads(shop, kind, work):
+    """Also a scan, a row that it replaces, and a nested call."""
+    runs = []
+    getattr(shop, kind)(lambda self: (runs.append(threading.get_ident()), work(self)))
+    assert runs == [threading.get_ident()]
+
+
+@pytest.mark.parametrize(("changed", "runs"), [("b", [None]), ("a", [None, 1])])
+def test_a_command_that_writes_nothing_runs_again_only_if_its_rows_have_changed(shop, changed, runs):
+    """On a busy cluster, the revision has always moved."""
+    seen = []
+
+    def look(self):
+        seen.append(self.seats.get("a"))
+        if len(seen) == 1:
+            pool.submit(shop.change, lambda other: other.seats.update({changed: 1})).result()
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        shop.change(look)
+    assert seen == runs
+
+
+def test_threads_with_rows_of_their_own_do_not_wait_for_each_other(shop):
+    """All are inside their methods at once."""
+    inside = threading.Barrier(3, timeout=10)
+    with ThreadPoolExecutor(3) as pool:
+        [*pool.map(lambda seat: shop.change(lambda self: self.seats.setdefault(seat, inside.wait())), "abc")]
+    assert shop.read(lambda self: sorted(self.seats.values())) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("cause", ["a conflict", "a crowd"])
+def test_threads_share_a_commit_after(cause, shop, monkeypatch):
+    """Three calls queue behind a fourth, and take one commit."""
+    monkeypatch.setattr(lanes, "SHARING_S", 1_000)
+    queued, commits, is_inside = [], [], threading.Event()
+    start_driver, encode_commit = lanes.ThreadLane._start_driver, batch.encode_commit
+    with ThreadPoolExecutor(4) as pool:
+        [*pool.map(threading.Barrier(4).wait, [TIMEOUT_S] * 4)]
+        with monkeypatch.context() as patch:
+            if cause == "a crowd":
+                patch.setattr(lanes, "DIRECT_CALLS_MAX", 1)
+            rivals = [bump if cause == "a conflict" else walk]
+            shop.change(lambda self: (bump(self), rivals and pool.submit(shop.change, rivals.pop()).result()))
+        before = shop.read(lambda self: self.total)
+
+        def note_queue(lane, client):
+            queued.append(len(lane._waiting))
+            start_driver(lane, client)
+
+        def note_commit(runs, *rest):
+            commits.append(len(runs))
+            return encode_commit(runs, *rest)
+
+        monkeypatch.setattr(lanes.ThreadLane, "_start_driver", note_queue)
+        monkeypatch.setattr(batch, "encode_commit", note_commit)
+        first = pool.submit(shop.change, lambda _: (is_inside.set(), wait_until("all queue", lambda: 3 in queued)))
+        is_inside.wait(TIMEOUT_S)
+        [*pool.map(shop.change, [bump] * 3), first.result()]
+    assert set(commits) == {3}
+    assert shop.read(lambda self: self.total) == before + 3
+
+
+def test_waiting_for_rows_counts_towards_the_timeout(shop, monkeypatch):
+    """Each fetch takes over a third of it."""
+    fetches, read_own = [], LocalLink.read_own
+    monkeypatch.setattr(LocalLink, "read_own", lambda *asked: (fetches.append(1), read_own(*asked))[1])
+    monkeypatch.setattr(batch, "monotonic", lambda: monotonic() + 0.35 * TIMEOUT_S * len(fetches))
+    with pytest.raises(NoLeader, match="nothing was written"):
+        shop.change(lambda self: (bump(self), walk(self, 10)))
+    assert len(fetches) == 3
+    assert shop.read(lambda self: self.total) == 0
+
+
+def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(shop, monkeypatch):
+    """Not even once the row has arrived."""
+    learn = Snapshot.learn
+
+    def interrupted(*arguments):
+        monkeypatch.undo()
+        learn(*arguments)
+        raise TimeoutError
+
+    def careless(self):
+        with suppress(BaseException):
+            walk(self, 1)
+        self.total = 7
+
+    monkeypatch.setattr(Snapshot, "learn", interrupted)
+    with pytest.raises(TimeoutError):
+        shop.change(careless)
+    assert shop.read(lambda self: self.total) == 0
+
+
+def test_many_made_up_keys_take_few_fetches(shop):
+    """The first call finds out that they are made up."""
+    for fetches in (12, 1):
+        with count_requests() as count:
+            shop.change(lambda self: [self.seats.setdefault(uuid4().hex, 1) for _ in range(200)])
+        assert count.fetches <= fetches
+    assert count.runs == 1
+    assert shop.read(lambda self: len(self.seats)) == 400

@@ -1,4 +1,4 @@
-"""Ways into a cluster for clients of registers: the client library, and one server's HTTP or etcd API.
+"""Ways into a cluster for clients of registers: the client library, and one server's local socket, HTTP or etcd API.
 
 What lives here: reading, writing and comparing through each, and which errors mean "certainly not done". What does not:
 what is asked and when, and noting it (registers.py).
@@ -22,8 +22,12 @@ from urllib.parse import quote
 
 from actors.etcd.errors import NO_LEADER, STOPPED, TOO_MANY_REQUESTS
 from quorate.client import Client
+from quorate.internals import propose_own_blocking, read_own_blocking
+from quorate.sync_client import SyncClient
+from storage.kv.messages.protocol import Changed, Found, cas, decode_result, get, put
 from tests.etcd.servers import post
 from transport.client.errors import ClientError
+from transport.protocol import LINEARIZABLE, LOCAL
 
 Consistency = Literal["linearizable", "stale"]
 
@@ -91,6 +95,40 @@ class LibraryDoor(Door):
 
     def seen(self, key: str) -> str | None:
         return self._seen.get(key)
+
+
+class LocalDoor(Door):
+    """A thread beside one server, which asks as a replicated call does. A follower then commits by itself."""
+
+    def __init__(self, client: SyncClient, threads: Executor) -> None:
+        self._client = client
+        self._in_thread = partial(asyncio.get_running_loop().run_in_executor, threads)
+        self._seen: dict[str, str | None] = {}
+
+    async def read(self, key: str) -> str | None:
+        found = decode_result(await self._in_thread(self._read, key))
+        self._seen[key] = found.value.decode() if isinstance(found, Found) else None
+        return self._seen[key]
+
+    async def write(self, key: str, value: str) -> None:
+        assert await self._in_thread(self._change, key, value, put(key, value.encode()))
+
+    async def cas(self, key: str, new: str) -> bool:
+        old = self.seen(key)
+        command = cas(key, None if old is None else old.encode(), new.encode())
+        return bool(await self._in_thread(self._change, key, new, command))
+
+    def seen(self, key: str) -> str | None:
+        return self._seen.get(key)
+
+    def _read(self, key: str) -> bytes:
+        return read_own_blocking(self._client, get(key), LINEARIZABLE) or self._client.read(get(key))
+
+    def _change(self, key: str, value: str, command: bytes) -> bool:
+        read_own_blocking(self._client, get(key), LOCAL)  # A command fetches its rows first.
+        if done := isinstance(decode_result(propose_own_blocking(self._client, command)), Changed):
+            self._seen[key] = value
+        return done
 
 
 class HttpDoor(Door):

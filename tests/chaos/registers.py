@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack
 from attrs import frozen
 
 from quorate.client import Client
+from quorate.sync_client import SyncClient
 from tests.chaos.batches import read_batch, write_batch
 from tests.chaos.doors import (
     ANSWER_TIMEOUT_S,
@@ -27,6 +28,7 @@ from tests.chaos.doors import (
     HttpDoor,
     InDoubtError,
     LibraryDoor,
+    LocalDoor,
     NotDoneError,
 )
 from tests.etcd.servers import endpoint
@@ -39,7 +41,7 @@ KEYS = tuple(f"register/{number}" for number in range(5))
 ONCE = "once/"
 SESSION_CLIENTS, PLAIN_CLIENTS = 2, 1
 WORKERS_PER_CLIENT = 4
-HTTP_WORKERS, HTTP_READERS = 2, 2
+HTTP_WORKERS, HTTP_READERS, LOCAL_WORKERS = 2, 2, 1
 """For each server. A server that is cut off holds up its writers; somebody has to go on reading there."""
 
 CAS_SHARE, ONCE_SHARE = 0.5, 0.1
@@ -90,8 +92,12 @@ class Clients(Worker):
                 kind, habit = ("session", EAGER) if has_session else ("plain", MIXED)
                 for worker in range(WORKERS_PER_CLIENT):
                     doors[f"{kind}{number}.{worker}"] = LibraryDoor(client, self._reads), habit
-            threads = stack.enter_context(ThreadPoolExecutor((HTTP_WORKERS + HTTP_READERS) * len(self._servers)))
+            per_server = HTTP_WORKERS + HTTP_READERS + LOCAL_WORKERS
+            threads = stack.enter_context(ThreadPoolExecutor(per_server * len(self._servers)))
             for server in self._servers:
+                beside = stack.enter_context(SyncClient(server.address, timeout_s=ANSWER_TIMEOUT_S))
+                for worker in range(LOCAL_WORKERS):
+                    doors[f"local-{server}.{worker}"] = LocalDoor(beside, threads), EAGER
                 for worker in range(HTTP_WORKERS + HTTP_READERS):
                     habit = MIXED if worker < HTTP_WORKERS else READER
                     if worker % 2 and "--etcd" in server.options:

@@ -136,6 +136,10 @@ def _tell(plan: Plan, cluster: Cluster, nemesis: Nemesis, recorder: Recorder) ->
     with Clients(cluster.servers, plan.seed, recorder, plan.reads):
         if plan.reads == "stale":
             _leave_one_behind(cluster, recorder)
+        elif plan.servers == 3:
+            wait_until(
+                "a follower commits by itself", lambda: any(one.status()["follower_commits"] for one in cluster.servers)
+            )
         nemesis.run(plan.seconds)
         nemesis.end()
     cluster.agree()

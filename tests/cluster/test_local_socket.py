@@ -8,15 +8,20 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from math import inf
 from threading import Thread
 
 import pytest
 
-from quorate import Client, OutcomeUnknown, SyncClient
+from quorate import Client, ClientError, NodeConfig, OutcomeUnknown, SyncClient, hosted
 from quorate.internals import async_client, has_local_socket, propose_own, propose_own_blocking, read_own_blocking
 from storage.kv.messages.protocol import decode_result, get, put
+from tests.cluster.harness import generate
+from tests.cluster.test_recover_running import lose, recover
+from tests.laptops import harness as laptops
 from tests.support.patient import PATIENT
+from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client import local_route, own_server
 from transport.protocol import LINEARIZABLE
@@ -32,14 +37,18 @@ def patient(monkeypatch):
 
 def connected(server):
     """A client that has a session and a local socket."""
-    client = SyncClient(server.address, timeout_s=4 * DEADLINE_S)
+    client = SyncClient(server.address, key=server.key, timeout_s=4 * DEADLINE_S)
     client.kv.put("first", "")
     ready(client)
     return client
 
 
 def ready(client):
-    wait_until("the local socket answers", lambda: has_local_socket(client) and read(client, "first"))
+    def answers():
+        with suppress(local_route.NotSentError):
+            return has_local_socket(client) and async_client(client)._local.read(get("first"), LINEARIZABLE, DEADLINE_S)
+
+    wait_until("the local socket answers", answers)
 
 
 def write(client, key, value=b""):
@@ -165,6 +174,45 @@ gevent.spawn_later(0.05, os.kill, int(sys.argv[2]), signal.SIGCONT)
 check("bob")
 gevent.joinall([gevent.spawn(check, name) for name in ["ann", "bob"] * 20], raise_error=True)
 """
+TRACES = f"""
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, export
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+spans, provider = InMemorySpanExporter(), TracerProvider()
+provider.add_span_processor(export.SimpleSpanProcessor(spans))
+trace.set_tracer_provider(provider)
+{PROGRAM}
+from storage.kv.messages.protocol import put
+pool, sent = async_client(client)._local._pool, []
+pool.ask = lambda body, until, ask=pool.ask: sent.append(body) or ask(body, until)
+spans.clear()
+check("ann")
+propose_own_blocking(client, put("ann", b""))
+for span, body in zip(spans.get_finished_spans(), sent, strict=True):
+    assert b"%016x" % span.context.span_id in body
+print(len(sent))
+"""
+
+
+def test_each_request_has_a_span_and_carries_it_to_the_server(shared):
+    command = [sys.executable, "-c", TRACES, shared.leader().address]
+    assert subprocess.check_output(command, timeout=DEADLINE_S).split() == [b"2"]
+
+
+def test_a_hosted_program_has_the_socket_on_macos_and_under_a_long_path(cluster):
+    source = f"""
+import sys, quorate
+host = quorate.hosted(quorate.NodeConfig(sys.argv[2], bind=sys.argv[1]), timeout_s=60)
+host.start()
+{PROGRAM}
+print(async_client(client)._local._pool._ticket.name.decode())
+client.close()
+host.__exit__(None, None, None)
+"""
+    command = [sys.executable, "-c", source, f"{HOST}:{cluster.port(0)}", cluster.folder / ("long" * 40)]
+    name = subprocess.check_output(command, env=os.environ | laptops.pretending("darwin"), timeout=DEADLINE_S).strip()
+    assert os.path.isabs(name)
+    wait_until("its file is removed", lambda: not os.path.exists(name))
 
 
 @pytest.mark.parametrize("program", [FORKS, GREENLETS], ids=["forks", "greenlets"])
@@ -204,9 +252,43 @@ def test_a_command_is_applied_once_whatever_becomes_of_the_hosts_server(cluster,
             fail()
             assert write(client, "a") == revision + 1
             mend()
-            before = wait_until("it is back", own.look) and local_requests(own)
-            wait_until("it is used", lambda before=before: ready(client) or local_requests(own) > before)
+            ready(client)
             assert write(client, "a") == revision + 2
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_command_in_doubt_is_not_sent_to_a_recovered_cluster(cluster, monkeypatch):
+    lost, address = cluster.form(1).leader(), f"{HOST}:{cluster.port(1)}"
+    host = hosted(NodeConfig(cluster.folder / "a", name="a", bind=address, peers=(lost.address,)), timeout_s=DEADLINE_S)
+    with host as client:
+        wait_until("it votes", host.is_ready)
+        write(client, "first")
+        ready(client)
+
+        def recover_meanwhile(socket):
+            assert socket.wait(DEADLINE_S)
+            socket.recv(1_000)
+            lose(lost)
+            assert recover(address).code == 0
+            ready(client)
+
+        once_sent(monkeypatch, recover_meanwhile)
+        with pytest.raises(ClientError, match="recovered") as raised:
+            write(client, "a")
+        assert not raised.value.certainly_not_applied
+        assert write(client, "a") + 1 == write(client, "a")
+
+
+def test_a_client_gets_a_ticket_in_each_stage_of_a_rotation(cluster, tmp_path):
+    cluster.key, new = generate(tmp_path / "old"), generate(tmp_path / "new")
+    own = cluster.form(1).leader()
+    with connected(own) as client:
+        revision = write(client, "a")
+        for number, step in enumerate((str(new), "--finish"), 1):
+            assert own.cli("keys", "rotate", step).code == 0
+            cluster.key.write_text(new.read_text())
+            assert write(client, "a") == revision + number
+            ready(client)
 
 
 async def test_a_tasks_command_goes_to_the_leader_when_the_hosts_follower_is_frozen(shared, monkeypatch):

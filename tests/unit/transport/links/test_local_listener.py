@@ -21,6 +21,7 @@ from transport.links.local_listener import LocalListener
 from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, Ticket, framed
 from transport.protocol import LIMITED_REQUEST, RESPONSE, Code, Response, encode_payload
 from transport.system import unix_sockets
+from transport.system.descriptors import is_socket
 from transport.wire import Letter, encode_body
 
 
@@ -50,7 +51,7 @@ async def ends(socket):
         await asyncio.to_thread(lambda: [_receive(socket, monotonic() + DEADLINE_S) for _ in range(2)])
 
 
-@pytest.mark.parametrize("is_abstract", {unix_sockets.IS_LINUX, False})
+@pytest.mark.parametrize("is_abstract", sorted({unix_sockets.IS_LINUX, False}))
 async def test_a_request_counts_as_one_of_the_tickets_holder(monkeypatch, is_abstract):
     monkeypatch.setattr(unix_sockets, "IS_LINUX", is_abstract)
     with listening() as (listener, ticket):
@@ -111,6 +112,17 @@ async def test_a_connection_over_a_limit_ends_and_makes_room(sent):
 
         await ends(pool._idle[0])
         assert ((await ask(Pool(ticket))).code, listener.unsent_bytes) == (Code.OK, 0)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_a_servers_forked_child_keeps_no_connection_open():
+    with listening() as (listener, ticket):
+        await ask(pool := Pool(ticket))
+        held = [listener._socket, *(one.socket for one in listener._connections.values())]
+        if not (child := os.fork()):
+            os._exit(sum(is_socket(one.fileno()) for one in held))
+        assert await asyncio.to_thread(os.waitpid, child, 0) == (child, 0)
+        assert (await ask(pool)).code == Code.OK
 
 
 async def test_a_silent_stranger_is_dropped():

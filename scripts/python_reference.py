@@ -68,7 +68,7 @@ NOT_CONSTRUCTED: Final = {
 """Classes whose objects a program gets from Quorate."""
 INTERNAL: Final = {
     *("Client.forked", "SyncClient.forked", "QuorateError.is_final"),
-    *("Node.forked", "Node.faults", "Node.survivor", "Node.link_stats", "Node.client_host", "Node.local_ticket"),
+    *("Node.forked", "Node.faults", "Node.survivor", "Node.link_stats", "Node.client_host"),
     "Node.container_warnings",
     *("NodeConfig.handlers", "NodeConfig.raft_timing", "NodeConfig.all_tags", "NodeConfig.knows_only_itself"),
     *("ClusterKey.server_public", "ClusterKey.client", "ClusterKey.server", "ClusterKey.grant", "ClusterKey.limited"),

@@ -50,7 +50,7 @@ from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport.frozen_texts import NOTHING_CHANGED
-from transport.local_socket import TICKET
+from transport.local_socket import TICKET, Ticket
 from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response, encode_payload
 from transport.telemetry import tracing
@@ -87,8 +87,11 @@ class Gateway(Actor):
         limits: GatewayLimits | None = None,
         admission: Admission | None = None,
         store_filter: StoreFilter | None = None,
+        *,
+        ticket: Callable[[Sender], Ticket | None] = lambda _: None,
     ) -> None:
         super().__init__(context)
+        self._ticket = ticket
         self._admission = admission or Admission(identity=server.identity)
         self._server = server
         self._store_filter = store_filter
@@ -190,9 +193,8 @@ class Gateway(Actor):
             self._core.request(self.context.boot_now(), sender, msg)
         elif operation(msg.op).answered_by == "watches":
             self._watches.request(self.context.boot_now(), sender, msg)
-        elif msg.op == TICKET and sender.routing_id:
-            ticket = self._server.local_ticket(sender.routing_id, is_limited=role != "all")
-            self.context.reply(sender, Response(msg.id, Code.OK, encode_payload(ticket)))
+        elif msg.op == TICKET:
+            self.context.reply(sender, Response(msg.id, Code.OK, encode_payload(self._ticket(sender))))
         else:
             request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
             self._operate(request, sender, msg.id, self._change_of(msg, sender, role))

@@ -52,7 +52,6 @@ from transport.descriptors import check_descriptors
 from transport.errors import QuorateError
 from transport.keys import ClusterKey, Ring, load_cluster, starting_ring
 from transport.links.links import check_free
-from transport.local_socket import Ticket
 from transport.own_address import OwnAddressError, find_own_address
 from transport.protocol import Stale, age_s
 from transport.system import require_posix
@@ -526,11 +525,6 @@ class Node:
     def link_stats(self) -> dict[str, Any]:
         """Counters of the links."""
         return self._wiring.links.links.stats() if self._wiring.links else {}
-
-    def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> Ticket | None:
-        """A ticket for the local socket, for a client at the links; None if there is no such socket."""
-        actor = self._wiring.links
-        return actor.links.local_ticket(routing_id, is_limited=is_limited) if actor else None
 
     def client_host(self, routing_id: bytes) -> str:
         """The host of a client at the links; "" if it has gone."""

@@ -40,11 +40,12 @@ if TYPE_CHECKING:
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
     from actors.raft.apply.replays import Replays
-    from actors.runtime.actor import Actor, Context
+    from actors.runtime.actor import Actor, Context, Sender
     from actors.runtime.system import System
     from storage.backup.encrypted_target import EncryptedTarget, Keys
     from storage.disk.data_dir import DataDir
     from storage.state_machine import StateMachine
+    from transport.local_socket import Ticket
 
 
 def import_rest() -> tuple[ModuleType, ...]:
@@ -278,7 +279,15 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(context, server=self.server, admission=self._admission, store_filter=self._store_filter)
+        return Gateway(
+            context, server=self.server, admission=self._admission, store_filter=self._store_filter, ticket=self._ticket
+        )
+
+    def _ticket(self, sender: Sender) -> Ticket | None:
+        """A ticket for the local socket, for a client of the port."""
+        if self.links is None or sender.routing_id is None:
+            return None
+        return self.links.links.local_ticket(sender.routing_id, is_limited=bool(sender.key_file))
 
     @cached_property
     def _admission(self) -> Admission:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from transport.local_socket import Ticket
-
 if TYPE_CHECKING:
     from actors.config import NodeConfig
     from actors.gateway.admission.tokens import Tokens
@@ -119,9 +117,6 @@ class Server(Protocol):
 
     def link_stats(self) -> dict[str, Any]:
         """Counters of the links to other servers."""
-
-    def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> Ticket | None:
-        """A ticket for the local socket, for a client at the links; None if there is no such socket."""
 
     def client_host(self, routing_id: bytes) -> str:
         """The host of a client at the links; "" if it has gone."""

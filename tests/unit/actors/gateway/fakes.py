@@ -314,9 +314,6 @@ class Server:
         """Virtual."""
         return self.stage.loop.time()
 
-    def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> None:
-        """There is no local socket."""
-
     def link_stats(self) -> dict[str, Any]:
         """There are no links."""
         return {}

@@ -2,6 +2,8 @@
 
 import asyncio
 import time
+from math import inf
+from unittest import mock
 
 import pytest
 from attrs import evolve
@@ -54,6 +56,41 @@ async def test_changes_keep_their_seconds_and_their_age_through_an_outage_and_a_
     assert {at: await world.at_target(at) for at in moments} == moments
     status = await world.status()
     assert (status.unshipped_s, status.ship_error) == (0, "")
+
+
+@story
+async def test_the_tail_for_a_restore_has_what_only_a_follower_has_committed(world):
+    await world.found()
+    leader, follower = world.leader, next(one for one in world.servers if one is not world.leader)
+    follower.raft.state.commits_wanted_until = inf
+    await asyncio.sleep(3)
+    with mock.patch.object(leader.raft.leader, "on_reply"):
+        writing = asyncio.create_task(world.write("early"))
+        await asyncio.sleep(0.1)
+        assert follower.raft.applied_index > leader.raft.applied_index
+        shipping = asyncio.create_task(world.ask("shipper", ShipTail(catches_up=True)))
+        await asyncio.sleep(0.3)
+    assert (await shipping).revision == await writing
+
+
+@story
+async def test_a_follower_that_ships_ahead_of_its_leader_costs_no_base(world):
+    await world.found(ship_every=3600)
+    leader, follower = world.leader, next(one for one in world.servers if one is not world.leader)
+    follower.raft.state.commits_wanted_until = inf
+    await asyncio.sleep(3)
+    bases = world.bases
+    await world.write("known to both")
+    with mock.patch.object(leader.raft.leader, "on_reply"):
+        writing = asyncio.create_task(world.write("early"))
+        await asyncio.sleep(0.1)
+        ahead = await world.ask("shipper", ShipTail(), follower)
+        shipping = asyncio.create_task(world.ask("shipper", ShipTail()))
+        await asyncio.sleep(0.5)
+    assert ahead.revision == await writing
+    assert not (await shipping).needs_base
+    assert await world.is_shipped_after(3)
+    assert world.bases == bases
 
 
 async def check_moments_with_a_wrong_clock(world, error_s):

@@ -16,6 +16,7 @@ from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
 _STORIES = "actors/raft/core/test_follower_commit.py"
+_SHIPPING = "../simulation/test_shipping.py"
 
 
 def _rewritten(owner: object, name: str, old: str, new: str) -> Patch:
@@ -162,7 +163,13 @@ def a_held_read_passes_the_seal() -> Patch:
     return _rewritten(Reads, "_release", "self._state.is_closed", "False")
 
 
-@MUTATIONS.row(20, story="actors/backups/test_shipping.py")
+@MUTATIONS.row(20, story=f"{_SHIPPING}::test_a_follower_that_ships_ahead_of_its_leader_costs_no_base")
 def a_followers_segment_breaks_the_log() -> Patch:
     """a leader takes what a follower has shipped first for another history (storms ship nothing)"""
     return _rewritten(Shipping, "cut", "self._has_caught_up(before)", "False")
+
+
+@MUTATIONS.row(20, story=f"{_SHIPPING}::test_the_tail_for_a_restore_has_what_only_a_follower_has_committed")
+def the_shipped_tail_ignores_announcements() -> Patch:
+    """a leader calls its tail whole while a follower has applied more (storms ship nothing)"""
+    return _rewritten(Shipping, "cut", "frames=[]", "frames=[], is_behind=False")

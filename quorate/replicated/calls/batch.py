@@ -12,11 +12,14 @@ Calls may overtake each other, except for *followers*. Each is committed after t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
+
+from msgspec.structs import replace
 
 from quorate.errors import Compacted, StoreFull
 from quorate.replicated.calls.call import Call, Leave
@@ -43,6 +46,8 @@ _DELETION_POLL_S: Final = 0.05
 
 class Batch:
     """Calls of one instance on their way to an answer."""
+
+    _meets_others: Callable[[Call], bool] | None = None
 
     def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
         if any(call.followers for call in calls):
@@ -77,9 +82,12 @@ class Batch:
         if self._fetcher.view.is_open:
             await self._fetcher.view.close()
 
-    def settle_direct(self) -> None:
-        """As `settle`, for one call beside its server. The cache must hold no rows, and is left without any."""
-        self._timed_fetches, self._snapshot.is_near = _FETCHES, True
+    def settle_direct(self, meets_others: Callable[[Call], bool] | None = None) -> None:
+        """As `settle`, for one call beside its server. The cache must hold no rows, and is left without any.
+
+        meets_others: is asked before a commit and after a loss. If true, the call is left open, for a shared batch.
+        """
+        self._timed_fetches, self._snapshot.is_near, self._meets_others = _FETCHES, True, meets_others
         self._settle_waiting()
 
     def settle_long(self) -> None:
@@ -170,7 +178,7 @@ class Batch:
             why = "the store changes too fast for so long a call: read fewer rows"
             self._contention.lose(self._open_calls(), Compacted(why, error.revision))
             return
-        if calls:
+        if calls and not self._hands_back():
             try:
                 await self._commit(calls, monotonic() - began)
             except TooLarge:
@@ -178,6 +186,12 @@ class Batch:
                     raise
                 for call in calls:
                     call.is_sent = False
+
+    def _hands_back(self) -> bool:
+        """Give a direct call up if it is better off in a shared batch, which a long one never is."""
+        if self._meets_others and self._timed_fetches and self._meets_others(self._calls[0]):
+            self._calls = []
+        return not self._calls
 
     def _next_calls(self) -> list[Call]:
         """The calls of this attempt. Those that have lost only because of others go first, and without them."""
@@ -334,4 +348,4 @@ class Batch:
             return
         for call in calls:
             call.is_sent, call.was_turned_back = False, True
-        await self._contention.after_loss(calls, result)
+        await self._contention.after_loss(calls, replace(result, wait_ms=0) if self._hands_back() else result)

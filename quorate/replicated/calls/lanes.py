@@ -114,10 +114,10 @@ class ThreadLane(_Lane):
             return
         try:
             self._under_way.add(call)
-            if self._should_share(call):
-                self._share(client, call)
-            else:
+            if not self._should_share(call):
                 self._settle_direct(client, call)
+            if call.ending is None:
+                self._share(client, call)
         finally:
             self._under_way.discard(call)
         if call.was_turned_back or (call.runs and call.transaction.saw_pending):
@@ -136,8 +136,19 @@ class ThreadLane(_Lane):
         except IndexError:
             cache = Cache(self._scope)
         calls = [call]
-        Batch(LocalLink(client, calls), cache, calls).settle_direct()
+        Batch(LocalLink(client, calls), cache, calls).settle_direct(self._meets_others)
         self._direct_caches.append(cache)
+
+    def _meets_others(self, call: Call) -> bool:
+        """Whether a direct call is at odds with other threads. They would only queue for reservations one by one."""
+        if len(self._under_way) == 1:
+            return False
+        read = call.transaction.read.keys()
+        sent = (one.transaction.writes.keys() for one in self._under_way.copy() if one.is_sent and not one.is_over)
+        if not call.was_turned_back and all(map(read.isdisjoint, sent)):
+            return False
+        self._contested_until[call.label] = monotonic() + SHARING_S
+        return True
 
     def _share(self, client: SyncClient, call: Call) -> None:
         caller = threading.get_ident()

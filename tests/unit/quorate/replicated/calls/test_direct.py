@@ -150,6 +150,26 @@ def test_threads_share_a_commit_after(cause, shop, monkeypatch):
     assert shop.read(lambda self: self.total) == before + 3
 
 
+def test_a_thread_queues_if_another_is_committing_its_row(shop, monkeypatch):
+    """It sends no commit that could only lose."""
+    is_sent, has_queued, sent = threading.Event(), threading.Event(), []
+    propose, share = LocalLink.propose, lanes.ThreadLane._share
+
+    def hold_first(link, commit):
+        sent.append(commit)
+        is_sent.set()
+        assert has_queued.wait(TIMEOUT_S)
+        return propose(link, commit)
+
+    monkeypatch.setattr(LocalLink, "propose", hold_first)
+    monkeypatch.setattr(lanes.ThreadLane, "_share", lambda *call: (has_queued.set(), first.result(), share(*call)))
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(shop.change, bump)
+        is_sent.wait(TIMEOUT_S)
+        shop.change(bump)
+    assert len(sent) == shop.read(lambda self: self.total) == 2
+
+
 def test_waiting_for_rows_counts_towards_the_timeout(shop, monkeypatch):
     """Each fetch takes over a third of it."""
     fetches, read_own = [], LocalLink.read_own

@@ -92,6 +92,7 @@ ROWS: Final = {
         _graph("Syncs, 99th percentile", "s", "storage_commit_seconds"),
         _graph("Knows a leader", "bool_yes_no", "raft_leader_known"),
         _graph("Elections", "ops", "raft_elections"),
+        _graph("Follower commits", "ops", "raft_follower_commits"),
         _graph("Log", "none", *(f"raft_{one}_index" for one in ("last", "durable", "commit", "applied"))),
         _graph("Voters that may fail", "short", "raft_failure_tolerance"),
         _graph("Entries that followers lack", "short", "raft_peer_lag"),

@@ -17,8 +17,7 @@ from urllib.request import urlopen
 import pytest
 
 from quorate import Client, SyncClient
-from tests.chaos.test_serializable import check_against
-from tests.serializability.callers import Caller
+from tests.serializability.callers import Caller, check_against
 from tests.serializability.checker import AnomalyError
 from tests.serializability.venue import CONSUMERS, EVERYTHING, Venue, audit_money, transfer
 from tests.support.slow_links import SLOW_LINKS, WITHOUT_READ_RULE, slow_down

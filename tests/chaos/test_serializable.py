@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections import Counter
-from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from random import Random
 from time import monotonic_ns
@@ -15,11 +12,10 @@ from time import monotonic_ns
 import pytest
 
 from bench.harness.fleet import Fleet
-from quorate import SyncClient
 from quorate.testing import Servers
-from tests.serializability.callers import call_in_every_way, consuming, read_history
-from tests.serializability.checker import Call, after_restore, check
-from tests.serializability.venue import EVERYTHING, Journal, Venue
+from tests.serializability.callers import call_in_every_way, check_against, read_history
+from tests.serializability.checker import Call
+from tests.serializability.venue import EVERYTHING
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.waiting import pass_time, wait_until
@@ -27,26 +23,6 @@ from tests.support.waiting import pass_time, wait_until
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 FAULTS = ["kill caller", "pause caller", "kill leader", "pause leader"] * 2 + ["kill all servers", "restore"]
-
-
-async def drained(venue: Venue) -> tuple[Journal, str]:
-    """The ending, once consumers have handled the items that were left."""
-    async with consuming(venue, Random(0)):
-        with suppress(AssertionError):  # The checker names an item that is lost.
-            await asyncio.to_thread(wait_until, "the items are handled", venue.is_drained, 60)
-    return await venue.ending.aio()
-
-
-def check_against(addresses: list[str], history: list[Call], undone: Sequence[tuple[int, int]] = ()) -> None:
-    """Compare a history with what the cluster holds. undone: the times from each backup to its restore."""
-    with SyncClient(*addresses, timeout_s=60) as client:
-        journal, final = asyncio.run(drained(Venue.on(client)))
-        print("left over:", [row.key for row in client.kv.list("replicated/venue/default/~queue/").items])
-    for backup_began, restore_ended in undone:
-        history = after_restore(history, journal, backup_began, restore_ended)
-    print(Counter({call.id: call.outcome for call in history}.values()))
-    check(history, journal, final)
-    assert journal
 
 
 def test_threads_and_tasks(seed: int) -> None:

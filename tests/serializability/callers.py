@@ -1,4 +1,4 @@
-"""Threads and tasks that make seeded calls and record them.
+"""Threads and tasks that make seeded calls and record them, and the check of their history against a cluster.
 
 As a program it calls until it is killed: `python -m tests.serializability.callers SEED FILE ADDRESS...`
 """
@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from time import monotonic_ns
@@ -19,7 +20,7 @@ import msgspec
 
 from quorate import Client, SyncClient, consume
 from quorate.replicated.workers import failures
-from tests.serializability.checker import DECLINED, Call
+from tests.serializability.checker import DECLINED, Call, after_restore, check
 from tests.serializability.venue import (
     CHOICES,
     CONSUMERS,
@@ -28,10 +29,12 @@ from tests.serializability.venue import (
     READERS,
     Annex,
     DeclinedError,
+    Journal,
     Operation,
     Venue,
     report_torn,
 )
+from tests.support.waiting import wait_until
 from transport.client.errors import ClientError
 
 CLAIM_TTL_S: Final = 1.0
@@ -127,6 +130,26 @@ async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[C
                 *(asyncio.to_thread(caller.run, calls) for caller in callers[:3]),
                 *(caller.run_async(calls) for caller in callers[3:]),
             )
+
+
+async def drained(venue: Venue) -> tuple[Journal, str]:
+    """The ending, once consumers have handled the items that were left."""
+    async with consuming(venue, Random(0)):
+        with suppress(AssertionError):  # The checker names an item that is lost.
+            await asyncio.to_thread(wait_until, "the items are handled", venue.is_drained, 60)
+    return await venue.ending.aio()
+
+
+def check_against(addresses: list[str], history: list[Call], undone: Sequence[tuple[int, int]] = ()) -> None:
+    """Compare a history with what the cluster holds. undone: the times from each backup to its restore."""
+    with SyncClient(*addresses, timeout_s=60) as client:
+        journal, final = asyncio.run(drained(Venue.on(client)))
+        print("left over:", [row.key for row in client.kv.list("replicated/venue/default/~queue/").items])
+    for backup_began, restore_ended in undone:
+        history = after_restore(history, journal, backup_began, restore_ended)
+    print(Counter({call.id: call.outcome for call in history}.values()))
+    check(history, journal, final)
+    assert journal
 
 
 def read_history(path: Path) -> list[Call]:

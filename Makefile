@@ -200,29 +200,29 @@ deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose a
 ##@ Benchmarks
 .PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-work-before bench-million bench-bucket bench-serf failover distance growth scale snapshots gossip-scale
 
-bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/performance.md
+bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/internals/performance.md
 	@$(RUN) -m bench.needs
 	@$(RUN) -m bench.compare --idle-seconds 30 --out docs/results
 
 bench-before: $(READY) ## Compare puts, gets, .aio calls and gRPC with 0.4.0 (3 minutes; Debian: nghttp2-client); ROWS="aio gRPC" measures only some
 	@$(RUN) -m bench.before $(ROWS)
 
-bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/performance.md
+bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/internals/performance.md
 	@$(RUN) -m bench.etcd_api --out docs/results
 
 bench-watchers: $(ETCD_READY) ## Compare the cost of 5,000 watchers with etcd's (half a minute)
 	@$(RUN) -m bench.etcd_watchers
 
-bench-disks: $(ETCD_READY) ## Compare with etcd on slow and stalling disks (2 minutes; Debian: gcc), into docs/performance.md
+bench-disks: $(ETCD_READY) ## Compare with etcd on slow and stalling disks (2 minutes; Debian: gcc), into docs/internals/performance.md
 	@$(RUN) -m bench.disks --out docs/results
 
 bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj (2 minutes); ROWS="lone 64" measures only some
 	@$(RUN) -m bench.replicated $(ROWS)
 
-bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's (5 minutes; Debian: postgresql, gcc), into docs/performance.md; ROWS="booking hot-2ms" only prints some
+bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's (5 minutes; Debian: postgresql, gcc), into docs/internals/performance.md; ROWS="booking hot-2ms" only prints some
 	@$(RUN) -m bench.calls $(or $(ROWS),--out docs/results)
 
-bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/performance.md; ROWS="jobs idle" only prints some
+bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="jobs idle" only prints some
 	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
 
 bench-work-before: $(READY) ## Jobs and lookups a second beside 0.4.0's; it fails below 0.95 of those (2 minutes)
@@ -232,29 +232,29 @@ bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows 
 	@$(RUN) -m bench.million
 
 bench-bucket: MEGABYTES = 1000
-bench-bucket: $(READY) $(WEED) ## What shipping to a bucket saves and costs (7 minutes; micromamba), into docs/performance.md; MEGABYTES=1000; ROWS="lost stop" only prints some
+bench-bucket: $(READY) $(WEED) ## What shipping to a bucket saves and costs (7 minutes; micromamba), into docs/internals/performance.md; MEGABYTES=1000; ROWS="lost stop" only prints some
 	@$(RUN) -m tests.buckets.costs --megabytes $(MEGABYTES) $(or $(ROWS),--out docs/results)
 
-bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/performance.md
+bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/internals/performance.md
 	@$(RUN) -m bench.serf --out docs/results
 
-failover: $(BENCH_READY) ## Time failovers of Quorate and etcd (5 minutes), into docs/performance.md
+failover: $(BENCH_READY) ## Time failovers of Quorate and etcd (5 minutes), into docs/internals/performance.md
 	@$(RUN) -m bench.needs
 	@$(RUN) -m bench.failover
 
-distance: $(READY) ## Failovers of both profiles on slow links (8 minutes; root; Debian: vde-switch, vde-wirefilter), into docs/performance.md
+distance: $(READY) ## Failovers of both profiles on slow links (8 minutes; root; Debian: vde-switch, vde-wirefilter), into docs/internals/performance.md
 	@$(RUN) -m tests.operating.distance
 
-growth: $(BENCH_READY) ## Five million puts: does anything grow for ever? (10 minutes), into docs/performance.md
+growth: $(BENCH_READY) ## Five million puts: does anything grow for ever? (10 minutes), into docs/internals/performance.md
 	@$(RUN) bench/growth.py --out docs/results/growth
 
-scale: $(READY) ## Everything that may grow at ten and a hundred times its size (4 minutes), into docs/performance.md
+scale: $(READY) ## Everything that may grow at ten and a hundred times its size (4 minutes), into docs/internals/performance.md
 	@$(RUN) -m bench.scale --out docs/results
 
 snapshots: $(READY) ## A million keys: stalls and times of snapshots made, sent and restored (3 minutes)
 	@$(RUN) -m bench.snapshots
 
-gossip-scale: $(READY) ## Gossip of up to 3,000 simulated members: detection, load, dissemination (20 minutes), into docs/performance.md
+gossip-scale: $(READY) ## Gossip of up to 3,000 simulated members: detection, load, dissemination (20 minutes), into docs/internals/performance.md
 	@$(RUN) -c 'import matplotlib' 2>/dev/null \
 		|| $(INSTALL) --editable '.[bench]'
 	@$(RUN) -m tests.membership

@@ -48,7 +48,7 @@ HISTORY_AGE_DEFAULT_S = 15 * 60.0
 """Kubernetes relies on ten minutes: every five it compacts to the revision of five minutes before."""
 HISTORY_SIZE_DEFAULT = 256 << 20
 MEMORY_PER_HISTORY = 12
-"""The default is at most a twelfth of a memory limit.  A history takes up to 2.5 times its size (docs/storage.md)."""
+"""By default at most 1/12 of a memory limit: a history takes up to 2.5 times its size (docs/internals/storage.md)."""
 BACKUP_EVERY_DEFAULT_S = 300.0
 BACKUP_EVERY_MAX_S = 366 * 86_400
 BACKUP_KEEP_DEFAULT = 24

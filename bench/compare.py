@@ -5,8 +5,8 @@
 
 The systems alternate, each as three server processes that are started anew, and nothing of the others runs meanwhile;
 so a slow time of the machine hits all of them, and none pays for another's heartbeats.  Prints tables; with --out it
-also writes benchmarks.json and benchmarks.svg, and puts the figures into docs/performance.md and the README (pages.py).
-Absolute figures move with the machine; what counts are the ratios within one run.
+also writes benchmarks.json and benchmarks.svg, and puts the figures into docs/internals/performance.md and the README
+(pages.py). Absolute figures move with the machine; what counts are the ratios within one run.
 
 One load in a minute, while working on it: python -m bench.compare --systems quorate,etcd --loads put-1 --repeats 3
 

@@ -4,8 +4,8 @@
 
 Prints a row for each part of the way: puts a second and their latency, and of every server the worst memory, raft.db,
 its write-ahead log, log entries in memory, and the worst lag of an event loop.  With --out it writes NAME.csv and the
-conditions to NAME.txt, draws NAME.svg (bench/reports/growth_plot.py) and puts a table into docs/performance.md.  What
-is stored grows until every key was written once; nothing may grow after that.
+conditions to NAME.txt, draws NAME.svg (bench/reports/growth_plot.py) and puts a table into
+docs/internals/performance.md.  What is stored grows until every key was written once; nothing may grow after that.
 """
 
 from __future__ import annotations

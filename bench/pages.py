@@ -1,4 +1,4 @@
-"""Where measured figures are published: docs/performance.md, and the README's headline figures.
+"""Where measured figures are published: docs/internals/performance.md, and the README's headline figures.
 
     python -m bench.pages [docs/results]
 
@@ -35,7 +35,7 @@ from bench.reports.serf import tables as serf_tables
 
 T = TypeVar("T")
 
-PAGE = "performance.md"
+PAGE = "internals/performance.md"
 HEADLINES = "python -m bench.pages"
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
@@ -204,7 +204,7 @@ def of_loads(result: Result) -> str:
         f"ratios are of one repeat each: median (least to most).{again}"
     )
     return "\n\n".join(
-        [conditions, "![Throughput and latency under each load](results/benchmarks.svg)", speed_tables(result)]
+        [conditions, "![Throughput and latency under each load](../results/benchmarks.svg)", speed_tables(result)]
     )
 
 
@@ -233,7 +233,7 @@ def of_membership(result: SerfResult) -> str:
         f"favour, and is the median of the ratios of each repeat.{idle_run}{again}"
     )
     return "\n\n".join(
-        [conditions, "![Seconds until all know, Quorate and Serf](results/membership.svg)", serf_tables(result)]
+        [conditions, "![Seconds until all know, Quorate and Serf](../results/membership.svg)", serf_tables(result)]
     )
 
 

@@ -21,8 +21,8 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-[etcd's API](etcd.md) says how to serve these. As JSON, a call is a POST to its path, which may also begin with
-`/v3beta` or `/v3alpha`. Bytes are base64. A stream takes several requests in its body, and answers with lines
+[etcd's API](../how-to/etcd.md) says how to serve these. As JSON, a call is a POST to its path, which may also begin
+with `/v3beta` or `/v3alpha`. Bytes are base64. A stream takes several requests in its body, and answers with lines
 `{"result": …}`. An error is `{"error": TEXT, "message": TEXT, "code": N}` with gRPC's code.
 
 | error | code | the write |
@@ -30,7 +30,7 @@ HEAD: Final = """\
 | `etcdserver: no leader`, `etcdserver: server stopped` | 14 | was not made: ask another server |
 | `etcdserver: too many requests` | 8 | was not made: try again later |
 | `etcdserver: request timed out` | 14 | may have been made |
-| `context deadline exceeded`, after the call's own [deadline](etcd.md#deadlines) | 4 | may have been made |
+| `context deadline exceeded`, after the call's own [deadline](../how-to/etcd.md#deadlines) | 4 | may have been made |
 
 *Needs* applies to a server with [tokens](access.md). The token goes into the header `Authorization`.
 
@@ -44,7 +44,7 @@ _SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys
 
 
 def etcd_reference() -> str:
-    """docs/reference-etcd.md."""
+    """docs/reference/etcd.md."""
     return "\n".join([HEAD, *_lines()]) + "\n"
 
 

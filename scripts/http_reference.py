@@ -27,7 +27,7 @@ reference as an OpenAPI document.
 
 
 def http_reference() -> str:
-    """docs/reference-http.md."""
+    """docs/reference/http.md."""
     parts = [HEAD]
     codes = {str(NO_METHOD[0]): NO_METHOD[1]}
     for path, item in DOCUMENT["paths"].items():

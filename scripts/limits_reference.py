@@ -21,7 +21,7 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-Most programs meet only the limits of the first table, and the memory of their servers ([sizing](sizing.md)).
+Most programs meet only the limits of the first table, and the memory of their servers ([sizing](../how-to/sizing.md)).
 The third column says what happens beyond a limit:
 
 - *refused*: nothing was done, and one line names the limit. A program gets `TooLarge`, `BadRequest` or `Refused`, a
@@ -93,7 +93,8 @@ SECTIONS: Final = {
             "refused",
         ),
         Limit(
-            "the [history](storage.md#how-much-history-is-kept) for watches and reads at a revision: `--history-size`; "
+            "the [history](../internals/storage.md#how-much-history-is-kept) for watches "
+            "and reads at a revision: `--history-size`; "
             "less under a memory limit",
             _size,
             "actors.config HISTORY_SIZE_DEFAULT",
@@ -108,14 +109,14 @@ SECTIONS: Final = {
     ),
     "Keys and values": (
         Limit(
-            "a value below [level 3](upgrades.md#levels-and-formats)",
+            "a value below [level 3](../how-to/upgrades.md#levels-and-formats)",
             _size,
             "storage.kv.messages.protocol OLD_VALUE_BYTES_MAX",
             "refused",
         ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
         Limit(
-            "a command below [level 3](upgrades.md#levels-and-formats)",
+            "a command below [level 3](../how-to/upgrades.md#levels-and-formats)",
             _size,
             "transport.limits OLD_COMMAND_BYTES_MAX",
             "refused",
@@ -124,7 +125,7 @@ SECTIONS: Final = {
             "all values that a transaction reads",
             _size,
             "storage.kv.messages.protocol TXN_ANSWER_BYTES_MAX",
-            "refused, at [level 2](upgrades.md#levels-and-formats)",
+            "refused, at [level 2](../how-to/upgrades.md#levels-and-formats)",
         ),
         Limit(
             "backups that read one server at a time",
@@ -195,7 +196,7 @@ SECTIONS: Final = {
             "a new base is made",
         ),
         Limit(
-            "fields of one table that get a column in an [export for SQL](sql.md)",
+            "fields of one table that get a column in an [export for SQL](../how-to/sql.md)",
             _count,
             "commands.exports.database FIELD_COLUMNS_MAX",
             "the others are JSON in `_rest`",
@@ -408,7 +409,7 @@ SECTIONS: Final = {
             "keys deleted in one step when their lease ends",
             _count,
             "storage.kv.state.leases ENDED_KEYS_MAX",
-            "the others follow in further steps, at [level 2](upgrades.md#levels-and-formats)",
+            "the others follow in further steps, at [level 2](../how-to/upgrades.md#levels-and-formats)",
         ),
         Limit(
             "client sessions (each write is applied once)",
@@ -417,7 +418,7 @@ SECTIONS: Final = {
             "the one that wrote longest ago is dropped; its client opens another by itself",
         ),
         Limit(
-            "client sessions at [level 1](upgrades.md#levels-and-formats)",
+            "client sessions at [level 1](../how-to/upgrades.md#levels-and-formats)",
             _count,
             "storage.sessions FIRST_SESSIONS_MAX",
             "as above",
@@ -641,7 +642,7 @@ def value_of(limit: Limit) -> float:
 
 
 def limits_reference() -> str:
-    """docs/limits.md."""
+    """docs/reference/limits.md."""
     return "\n".join([HEAD, *_lines(), _memory()]) + "\n"
 
 
@@ -715,8 +716,8 @@ all its connections, or else one connection. Key files with the same role and pr
 {table}
 | **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
 
-A server reaches this sum only if clients exhaust all these limits at once. The store [comes on top](sizing.md#memory).
-The manifest for Kubernetes requests this sum and the memory for a million small keys.
+A server reaches this sum only if clients exhaust all these limits at once. The store [comes on
+top](../how-to/sizing.md#memory). The manifest for Kubernetes requests this sum and the memory for a million small keys.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.

@@ -1,4 +1,4 @@
-"""The page docs/reference-python.md, from the signatures and docstrings of the public names.
+"""The page docs/reference/python.md, from the signatures and docstrings of the public names.
 
 It reads the source, not the imported objects: only the source has the docstrings of fields, and the annotations as they
 were written.  In a docstring an indented block is an example, and a line that begins with `name: ` describes that
@@ -28,7 +28,7 @@ HEAD: Final = """\
 
 Import these names from `quorate`, and those for tests from `quorate.testing`. They keep working in later releases;
 other modules may change. `quorate.__version__` is the release. The guides to [replicated classes](replicated.md),
-[hosting](hosted.md) and [clients](programs.md) show them at work."""
+[hosting](hosted.md) and [clients](../how-to/programs.md) show them at work."""
 SECTIONS: Final = {
     "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter change_rows singleton",
     "Queues": "Queue consume FailedItem",

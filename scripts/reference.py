@@ -27,7 +27,7 @@ from scripts.http_reference import http_reference
 from scripts.limits_reference import limits_reference
 from scripts.python_reference import python_reference
 
-DOCS: Final = Path(__file__).resolve().parent.parent / "docs"
+DOCS: Final = Path(__file__).resolve().parent.parent / "docs/reference"
 CLI_HEAD: Final = """\
 # Command line
 
@@ -130,7 +130,7 @@ REMOTE: Final = {parameter.name: parameter for parameter in _any_remote.params}
 
 
 def cli_reference() -> str:
-    """docs/reference-cli.md."""
+    """docs/reference/cli.md."""
     parts = [CLI_HEAD, _table(_any_remote)]
     for context in _commands(click.Context(root, info_name="quorate")):
         parts += _section(context)
@@ -138,7 +138,7 @@ def cli_reference() -> str:
 
 
 def config_reference() -> str:
-    """docs/reference-config.md."""
+    """docs/reference/config.md."""
     return f"{CONFIG_HEAD}\n\n{_settings(start)}\n\n{CLIENT_HEAD}\n\n{_settings(_any_remote)}\n"
 
 
@@ -252,14 +252,14 @@ def _cell(text: str) -> str:
 
 def main() -> None:
     """Write all files."""
-    (DOCS / "reference-cli.md").write_text(cli_reference(), "utf-8")
-    (DOCS / "reference-config.md").write_text(config_reference(), "utf-8")
-    (DOCS / "reference-http.md").write_text(http_reference(), "utf-8")
-    (DOCS / "reference-etcd.md").write_text(etcd_reference(), "utf-8")
-    (DOCS / "reference-python.md").write_text(python_reference(), "utf-8")
+    (DOCS / "cli.md").write_text(cli_reference(), "utf-8")
+    (DOCS / "config.md").write_text(config_reference(), "utf-8")
+    (DOCS / "http.md").write_text(http_reference(), "utf-8")
+    (DOCS / "etcd.md").write_text(etcd_reference(), "utf-8")
+    (DOCS / "python.md").write_text(python_reference(), "utf-8")
     (DOCS / "limits.md").write_text(limits_reference(), "utf-8")
     (DOCS / "metrics.md").write_text(metrics_reference(), "utf-8")
-    (DOCS.parent / "deploy/monitoring/dashboard.json").write_text(dashboard(), "utf-8")
+    (DOCS.parents[1] / "deploy/monitoring/dashboard.json").write_text(dashboard(), "utf-8")
 
 
 if __name__ == "__main__":

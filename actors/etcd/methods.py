@@ -1,4 +1,4 @@
-"""The methods of etcd's API: one table for JSON, for gRPC and for docs/reference-etcd.md."""
+"""The methods of etcd's API: one table for JSON, for gRPC and for docs/reference/etcd.md."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ _JOIN: Final = "a server joins by itself: start it with --peer"
 _LEAVE: Final = "servers are removed at their own port: use `quorate leave`, or `quorate force-leave` for a dead one"
 _MOVE: Final = "a server tells its address itself: start it again with another --bind or --advertise"
 _PROMOTE: Final = "a standby gets a vote by itself, up to --max-voters"
-_RELEASES: Final = "etcd's releases mean nothing here: see docs/upgrades.md"
+_RELEASES: Final = "etcd's releases mean nothing here: see docs/how-to/upgrades.md"
 _SWITCH: Final = "authentication is on where a server is started with --http-tokens FILE"
 _USERS: Final = "users and roles are the tokens of --http-tokens FILE: use `quorate tokens generate`, or edit the file"
 

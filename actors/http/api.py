@@ -347,7 +347,7 @@ class HttpApi:
         return {"healthy": report["healthy"], "ready": report["ready"], "checks": checks}
 
     async def metrics(self, request: web.Request) -> web.Response:
-        """Answer with the metrics (docs/metrics.md) as Prometheus' text."""
+        """Answer with the metrics (docs/reference/metrics.md) as Prometheus' text."""
         samples = await self._ask(request, "metrics", {})
         # A read that is sure to be refused would count as a failed request.
         is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}

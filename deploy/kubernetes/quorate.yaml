@@ -133,7 +133,7 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 3
-          # The sum in docs/limits.md, and a million small keys. A limit on CPU would delay heartbeats.
+          # The sum in docs/reference/limits.md, and a million small keys. A limit on CPU would delay heartbeats.
           resources:
             requests: {cpu: 250m, memory: 3200Mi}
           securityContext:

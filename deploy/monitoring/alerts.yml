@@ -34,7 +34,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no majority, and takes no writes"
-          description: Start the stopped voters. If they are lost for good, see docs/recovery.md.
+          description: Start the stopped voters. If they are lost for good, see docs/how-to/recovery.md.
 
       - alert: QuorateServerCutOff
         expr: quorate_raft_quorum == 0 and on (job) quorate_raft_quorum == 1
@@ -74,35 +74,35 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has met another cluster with its key"
-          description: The two share no data. `quorate health` names the other one. See docs/recovery.md.
+          description: The two share no data. `quorate health` names the other one. See docs/how-to/recovery.md.
 
       - alert: QuorateDiverged
         expr: quorate_raft_diverged == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has writes that its cluster has lost"
-          description: An older copy of a data directory was put back. See docs/recovery.md.
+          description: An older copy of a data directory was put back. See docs/how-to/recovery.md.
 
       - alert: QuorateReplicasDiffer
         expr: max by (job) (quorate_replicas_differ) == 1
         labels: {severity: critical}
         annotations:
           summary: "The replicas of {{ $labels.job }} differ"
-          description: No refill will end it. `quorate replicas diff` shows the keys. See docs/recovery.md.
+          description: No refill will end it. `quorate replicas diff` shows the keys. See docs/how-to/recovery.md.
 
       - alert: QuorateStoreInQuarantine
         expr: quorate_replica_quarantined == 1
         labels: {severity: critical}
         annotations:
           summary: "The store of {{ $labels.instance }} differs from the majority's"
-          description: It serves nothing until a leader has refilled it. See docs/recovery.md.
+          description: It serves nothing until a leader has refilled it. See docs/how-to/recovery.md.
 
       - alert: QuorateStoreDiffered
         expr: quorate_replica_evidence > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has kept a store that differed"
-          description: Test the machine's memory, then remove the evidence. See docs/recovery.md.
+          description: Test the machine's memory, then remove the evidence. See docs/how-to/recovery.md.
 
       - alert: QuorateFrequentElections
         expr: max by (job) (changes(quorate_raft_term[15m])) > 5

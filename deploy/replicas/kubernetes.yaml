@@ -126,7 +126,7 @@ spec:
           # The service takes a moment to stop sending guests.
           lifecycle:
             preStop: {sleep: {seconds: 3}}
-          # docs/sizing.md has the memory for a larger store. A limit on CPU would delay heartbeats.
+          # docs/how-to/sizing.md has the memory for a larger store. A limit on CPU would delay heartbeats.
           resources:
             requests: {cpu: 250m, memory: 1Gi}
           securityContext:

@@ -12,6 +12,7 @@ include_patterns = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "docs/*.md",
+    "docs/*/*.md",
     "bench/README.md",
     "tests/*.md",
     "tests/*/*.md",

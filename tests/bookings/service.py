@@ -1,4 +1,4 @@
-"""The booking service of docs/guide.md: installed from the wheel, on hosts with four workers each."""
+"""The booking service of docs/tutorial/guide.md: installed from the wheel, on hosts with four workers each."""
 
 import json
 import os

@@ -130,7 +130,7 @@ def test_a_programs_own_state_is_backed_up(cluster, folder):
 @pytest.mark.slow
 def test_the_line_of_the_manual_backs_up(cluster, folder, monkeypatch):
     """The first backup does not wait for the interval."""
-    (line,) = commands("docs/backups.md", "Let the servers back up")
+    (line,) = commands("docs/reference/backups.md", "Let the servers back up")
     monkeypatch.chdir(folder.parent)
     cluster.add(*shlex.split(line)[2:]).start()
     wait_until("there is a backup", lambda: names(folder))

@@ -1,4 +1,4 @@
-"""A reader follows docs/console.md: a local cluster, the console in a terminal, a killed actor, a killed server."""
+"""A reader follows docs/how-to/console.md: a local cluster, its console, a killed actor, a killed server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.unit.actors.console.telnet import CURSOR_ASKED, CURSOR_AT_TOP, ESCAPE
 
 pytestmark = pytest.mark.cluster
 
-PAGE = "docs/console.md"
+PAGE = "docs/how-to/console.md"
 PROMPT = "server-0 >>>"
 
 

@@ -131,7 +131,7 @@ def test_the_cluster(shared: Cluster) -> None:
 
 
 def test_metrics(shared: Cluster) -> None:
-    """Every metric of docs/metrics.md is there on the leader, and the figures are those of `status`."""
+    """Every metric of docs/reference/metrics.md is there on the leader, and the figures are those of `status`."""
     leader = shared.leader()
     leader.put("http/metrics", "1")
     status, text = http(leader, "GET", "/metrics")

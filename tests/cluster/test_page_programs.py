@@ -30,7 +30,7 @@ def server(cluster: Cluster) -> Server:
 
 def test_the_script_works_although_one_server_is_missing(server: Server, tmp_path: Path) -> None:
     """It knows several servers, of which one is not there."""
-    program = one_with("docs/programs.md", "client.lock")
+    program = one_with("docs/how-to/programs.md", "client.lock")
     program = changed(program, {"7946": str(server.port), "7956": str(free_ports(1))})
 
     assert said(program, tmp_path).startswith("hello\ntoken ")
@@ -40,7 +40,7 @@ def test_the_script_works_although_one_server_is_missing(server: Server, tmp_pat
 @pytest.mark.slow
 def test_the_transaction_commits_and_the_watch_sees_its_change(server: Server, tmp_path: Path) -> None:
     """Both changes are made, and the watch is told of its own."""
-    program = one_with("docs/programs.md", "kv.txn").replace("7946", str(server.port))
+    program = one_with("docs/how-to/programs.md", "kv.txn").replace("7946", str(server.port))
 
     assert said(program, tmp_path) == "True\n[('stock/apples', b'2')]\n"
     assert server.get("sales/1") == b"apple"
@@ -49,7 +49,7 @@ def test_the_transaction_commits_and_the_watch_sees_its_change(server: Server, t
 @pytest.mark.slow
 def test_the_lock_gives_a_token_and_the_lease_ends_with_the_program(server: Server, tmp_path: Path) -> None:
     """What is written under a lock names its token; a lease is gone with the program."""
-    lock, lease = (program.replace("7946", str(server.port)) for program in programs("docs/locks.md"))
+    lock, lease = (program.replace("7946", str(server.port)) for program in programs("docs/how-to/locks.md"))
 
     assert said(lock, tmp_path) == "token 1 written\n"
     assert said(lease, tmp_path) == "1\n"
@@ -63,10 +63,10 @@ async def test_the_programs_about_replicated_classes_see_bookings_and_poll(serve
     desk, watch, stale, poller = (
         blocks(f"docs/{name}.md", heading)[0].text
         for name, heading in (
-            ("replicated", "Replicated classes"),
-            ("watching", "Watching a query"),
-            ("watching", "Stale answers"),
-            ("singleton", "Work for one replica"),
+            ("reference/replicated", "Replicated classes"),
+            ("how-to/watching", "Watching a query"),
+            ("how-to/watching", "Stale answers"),
+            ("how-to/singleton", "Work for one replica"),
         )
     )
     exec(f"{desk}\n{poller}\nasync def watch():\n{indent(watch, '    ')}", page)

@@ -309,9 +309,9 @@ def test_the_commands_of_the_pages_save_a_survivor(cluster: Cluster, tmp_path: P
     survivor.put("seat", "ann")
     lose(lost)
     wait_until("it would recover", lambda: "confirm with --yes" in survivor.cli("recover").err)
-    backup, recovery = commands("docs/recovery.md", "Recover a running server")
+    backup, recovery = commands("docs/how-to/recovery.md", "Recover a running server")
 
-    terminal.type(*commands("docs/backups.md", "Back up without a quorum"), backup)
+    terminal.type(*commands("docs/reference/backups.md", "Back up without a quorum"), backup)
     terminal.type(recovery, answer="y")
 
     assert survivor.get("seat") == b"ann"

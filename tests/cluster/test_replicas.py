@@ -104,7 +104,10 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
     (doubted,) = (tmp_path / "backups").glob("*-doubt.backup")
     assert "the backup is in doubt" in made.err
 
-    assert commands("docs/recovery.md", "Choose a store") == ["quorate replicas diff", "quorate replicas keep s1"]
+    assert commands("docs/how-to/recovery.md", "Choose a store") == [
+        "quorate replicas diff",
+        "quorate replicas keep s1",
+    ]
     assert "k    s1      1         fragile" in heir.refuses(5, "replicas", "diff").out
     assert "refilling s0, s2" in heir.cli("replicas", "keep", "s1").out
     heir.wait_log("action=replicas.keep outcome=ok")

@@ -153,8 +153,8 @@ class ControlPlane:
 
 
 def _options_of_the_page(store: Store) -> list[str]:
-    """An apiserver's options in docs/kubernetes.md, with this store's addresses and files."""
-    _, *options, _ = blocks("docs/kubernetes.md", "Setting it up")[1].text.replace("\\\n", "").split()
+    """An apiserver's options in docs/how-to/etcd-for-kubernetes.md, with this store's addresses and files."""
+    _, *options, _ = blocks("docs/how-to/etcd-for-kubernetes.md", "Setting it up")[1].text.replace("\\\n", "").split()
     ours = {f"https://10.0.0.{number}:2379": url for number, url in enumerate(store.urls, 1)}
     ours |= {"ca.crt": str(store.ca), "client.crt": str(store.cert), "client.key": str(store.key)}
     pairs = (option.split("=") for option in options)

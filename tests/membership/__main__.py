@@ -1,4 +1,4 @@
-"""Measure gossip among many in virtual time: `python -m tests.membership`, into docs/performance.md and its picture.
+"""Measure gossip among many in virtual time: `python -m tests.membership`, into docs/internals/performance.md.
 
 Ends with 0 if every goal is reached, 1 if one is missed, 2 for wrong usage, and 130 when interrupted.
 

@@ -1,4 +1,4 @@
-"""The tables of gossip among many in docs/performance.md, and their picture, from the figures of a measurement."""
+"""The tables of gossip among many in docs/internals/performance.md, and their picture, from a measurement."""
 
 from __future__ import annotations
 

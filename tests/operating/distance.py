@@ -1,4 +1,4 @@
-"""From which round trip on is `--profile wan` better?  `make distance` puts the answer into docs/performance.md.
+"""From which round trip on is `--profile wan` better?  `make distance` answers in docs/internals/performance.md.
 
 Three servers found a cluster over delayed links.  Then the leader's host falls silent, again and again.
 """
@@ -84,7 +84,7 @@ def main():
         for ms, (lan, wan) in rows.items():
             lines.append(f"| {ms} ms | {lan} | {wan} |")
             print(lines[-1], flush=True)
-    page = ROOT / "docs/performance.md"
+    page = ROOT / "docs/internals/performance.md"
     page.write_text(with_figures(page.read_text("utf-8"), "make distance", "\n".join(lines)), "utf-8")
 
 

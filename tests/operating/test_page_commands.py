@@ -27,13 +27,13 @@ def terminal(cluster, tmp_path):
 
 
 def make_certificates(terminal):
-    """Paste the lines of docs/access.md."""
-    terminal.type(blocks("docs/access.md", "TLS")[0].text.replace("10.0.0.", "127.0.0."))
+    """Paste the lines of docs/reference/access.md."""
+    terminal.type(blocks("docs/reference/access.md", "TLS")[0].text.replace("10.0.0.", "127.0.0."))
 
 
 def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
     """Kubernetes itself runs in `make kubernetes`."""
-    start, save, restore = commands("docs/kubernetes.md")
+    start, save, restore = commands("docs/how-to/etcd-for-kubernetes.md")
     make_certificates(terminal)
     with terminal.serving(start):
         terminal.type("quorate kv put stock 3")
@@ -45,7 +45,7 @@ def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
 
 def test_a_server_with_tls(terminal):
     """It answers curl with the page's certificates."""
-    start, curl = commands("docs/access.md", "TLS")
+    start, curl = commands("docs/reference/access.md", "TLS")
     make_certificates(terminal)
     with terminal.serving(start):
         assert json.loads(terminal.succeeds(curl))["healthy"]
@@ -54,7 +54,7 @@ def test_a_server_with_tls(terminal):
 def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
     """A later write is undone."""
     (server,) = form(cluster, count=1).servers
-    save, check, restore = commands("docs/backups.md", "Back up with etcdctl")
+    save, check, restore = commands("docs/reference/backups.md", "Back up with etcdctl")
     server.put("stock", "3")
     terminal.type(save)
     server.put("stock", "0")
@@ -66,7 +66,7 @@ def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
 
 def test_a_move_follows_until_ctrl_c(terminal, cluster, tmp_path):
     """A write during the move arrives."""
-    (move,) = commands("docs/moving.md")
+    (move,) = commands("docs/how-to/moving.md")
     server, _ = form(cluster, count=2).servers
     with real_etcd(tmp_path / "etcd") as etcd, terminal.running(re.sub(r"etcd\d:2379", etcd, move)) as process:
         wait_until("the copy has caught up", lambda: "in step" in terminal.log)
@@ -78,18 +78,18 @@ def test_a_move_follows_until_ctrl_c(terminal, cluster, tmp_path):
 
 
 def timer_units(folder):
-    """Write the units of docs/locks.md and their job into the folder; returns the service's text."""
+    """Write the units of docs/how-to/locks.md and their job into the folder; returns the service's text."""
     (folder / "quorate").symlink_to(BIN / "quorate")
     (folder / "report").write_text("#!/bin/sh\necho ran >>runs\n")
     (folder / "report").chmod(0o755)
-    for unit in blocks("docs/locks.md", "A systemd timer, or cron"):
+    for unit in blocks("docs/how-to/locks.md", "A systemd timer, or cron"):
         (folder / Path(unit.text.split()[1]).name).write_text(unit.text.replace("/usr/local/bin", str(folder)))
     return (folder / "report.service").read_text()
 
 
 def backup_unit(folder):
-    """Write the backup's unit and the drop-in of docs/deploying.md into the folder; returns both texts as one."""
-    (drop_in,) = blocks("docs/deploying.md", "Back up on a schedule")
+    """Write the backup's unit and the drop-in of docs/how-to/deploy-servers.md into the folder; returns both."""
+    (drop_in,) = blocks("docs/how-to/deploy-servers.md", "Back up on a schedule")
     unit = (ROOT / "deploy/systemd/quorate-backup.service").read_text().replace("/opt/quorate/bin", str(BIN))
     override = drop_in.text.replace("/mnt/backups", str(folder / "backups"))
     (folder / "quorate-backup.service").write_text(unit)
@@ -138,7 +138,7 @@ def test_systemd_understands_the_units(terminal):
 
 def test_a_change_is_compared_with_the_last_commit(terminal):
     """With fewer repeats than the benchmarks make by default."""
-    compare, count = commands("docs/performance.md", "Measure a change")
+    compare, count = commands("docs/internals/performance.md", "Measure a change")
 
     table = terminal.type(f"cd {ROOT} && {compare} --rounds 1 --seconds 0.5")
     assert "| load | after | before | etcd |" in table

@@ -64,7 +64,11 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
 
 @pytest.mark.parametrize(
     ("page", "modules"),
-    [("docs/install.md", "zmq"), ("docs/guide.md", "fastapi, uvicorn, pytest"), ("docs/deploying.md", "hpack")],
+    [
+        ("docs/tutorial/install.md", "zmq"),
+        ("docs/tutorial/guide.md", "fastapi, uvicorn, pytest"),
+        ("docs/how-to/deploy-servers.md", "hpack"),
+    ],
 )
 def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, source, tmp_path):
     """It runs in a checkout, without sudo, and with an environment of the test's in place of /opt/quorate."""

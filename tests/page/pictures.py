@@ -1,4 +1,4 @@
-"""The pictures of docs/monitoring.md and the README, from a real cluster: python -m tests.page.pictures [FOLDER]."""
+"""The pictures of the manual, from a real cluster: python -m tests.page.pictures [FOLDER]."""
 
 from __future__ import annotations
 

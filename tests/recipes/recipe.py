@@ -15,7 +15,7 @@ from tests.support.command import ROOT, environment
 from tests.support.pages import changed
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PROGRAMS = "frameworks.md"
+PROGRAMS = "docs/how-to/frameworks.md"
 COMMAND_TIMEOUT_S = 120
 
 
@@ -92,7 +92,7 @@ class Recipe(Shell):
     """
 
     def __init__(self, heading: str, folder: Path, changes: Mapping[str, str], page: str = PROGRAMS) -> None:
-        text = re.split(r"\n##+ ", (ROOT / "docs" / page).read_text("utf-8").partition(f"## {heading}\n")[2])[0]
+        text = re.split(r"\n##+ ", (ROOT / page).read_text("utf-8").partition(f"## {heading}\n")[2])[0]
         if example := re.search(r"\.\./examples/(\w+\.py)", text):
             text += f"\n```python\n# {example[1]}\n{(ROOT / 'examples' / example[1]).read_text('utf-8')}```\n"
         for old in changes:

@@ -1,4 +1,4 @@
-"""Django's tests of a program with `hosted().start()` at import never reach its data (docs/application-tests.md)."""
+"""Django's tests of a program with `hosted().start()` at import never reach its data."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class Views(Both, SimpleTestCase):
 def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, start_method: str) -> None:
     """A server would make its data directory."""
     page = dict(
-        re.findall(r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/application-tests.md").read_text(), re.DOTALL)
+        re.findall(r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/application-tests.md").read_text(), re.DOTALL)
     )
     for name, text in (FILES | {name: page[name] for name in ("shop.py", "store.py", "tests.py")}).items():
         (tmp_path / name).write_text(text)

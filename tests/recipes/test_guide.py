@@ -1,4 +1,4 @@
-"""The programs and command lines of docs/guide.md work as the page has them, and so does its example."""
+"""The programs and command lines of docs/tutorial/guide.md work as the page has them, and so does its example."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from tests.support.pages import changed, programs, section
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.recipes
-GUIDE = "docs/guide.md"
+GUIDE = "docs/tutorial/guide.md"
 
 
 class Reader(Shell):

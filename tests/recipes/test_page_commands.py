@@ -35,7 +35,7 @@ def test_the_demo(terminal, cluster):
 
 def test_three_hosts_found_one_cluster(cluster, tmp_path):
     """Each runs the same line with its own address."""
-    (start,) = commands("docs/operating.md", "Start on several hosts")
+    (start,) = commands("docs/reference/clusters.md", "Start on several hosts")
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type("quorate keys generate cluster.key", "cp cluster.key ../b", "cp cluster.key ../c")
     with ExitStack() as stack:
@@ -52,7 +52,7 @@ def test_three_hosts_found_one_cluster(cluster, tmp_path):
 
 def test_a_token_opens_http(terminal):
     """The placeholder itself is refused."""
-    generate, start, curl = commands("docs/access.md", "Tokens for HTTP")
+    generate, start, curl = commands("docs/reference/access.md", "Tokens for HTTP")
     token = terminal.type(generate).strip()
     with terminal.serving(start):
         terminal.type("quorate kv put shop/cart 1")
@@ -63,7 +63,7 @@ def test_a_token_opens_http(terminal):
 
 def test_a_server_answers_to_the_name_of_its_proxy(terminal):
     """It refuses other names."""
-    (start,) = commands("docs/access.md", "HTTP through a proxy or a browser")
+    (start,) = commands("docs/reference/access.md", "HTTP through a proxy or a browser")
     status = "curl -o /dev/null -w '%{{http_code}}' -H 'Host: {}' http://127.0.0.1:7947/v1/status"
     with terminal.serving(start):
         assert terminal.succeeds(status.format("kv.example.org")) == "200"
@@ -72,7 +72,7 @@ def test_a_server_answers_to_the_name_of_its_proxy(terminal):
 
 def test_a_key_from_etcds_api_is_read_by_a_command(terminal):
     """Both APIs have one store."""
-    start, put, get = commands("docs/etcd.md", "etcd's API")
+    start, put, get = commands("docs/how-to/etcd.md", "etcd's API")
     with terminal.serving(start):
         terminal.succeeds(put)
 
@@ -81,7 +81,7 @@ def test_a_key_from_etcds_api_is_read_by_a_command(terminal):
 
 def test_the_servers_for_patroni_take_its_token_as_a_password(terminal):
     """Patroni itself runs in `make patroni`."""
-    generate, start = commands("docs/patroni.md")
+    generate, start = commands("docs/how-to/patroni.md")
     login = json.dumps({"name": "patroni", "password": terminal.type(generate).strip()})
     with terminal.serving(start):
         assert "token" in json.loads(terminal.succeeds(f"curl 127.0.0.1:2379/v3/auth/authenticate -d '{login}'"))
@@ -89,7 +89,7 @@ def test_the_servers_for_patroni_take_its_token_as_a_password(terminal):
 
 def test_handlers_get_an_event_and_answer_a_query(terminal):
     """A watch sees the event too."""
-    send, watch, query, start = commands("docs/events.md")
+    send, watch, query, start = commands("docs/how-to/events.md")
     write_script(terminal.folder / "deploy.sh", "cat >>deployed")
     with terminal.serving(start), terminal.running(watch):
         terminal.type("quorate tags set role=db")
@@ -107,24 +107,24 @@ def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
     (server,) = cluster.form(1).servers
     write_script(terminal.folder / "report.sh", "echo $QUORATE_LOCK_TOKEN")
     write_script(terminal.folder / "serve.sh", "quorate kv get $QUORATE_LOCK_KEY")
-    lock, elect = commands("docs/locks.md", "Run a command under a lock")
+    lock, elect = commands("docs/how-to/locks.md", "Run a command under a lock")
 
     assert int(terminal.type(lock)) < int(terminal.type(lock))
     assert terminal.type(elect) == terminal.type('printf %s "$HOSTNAME"')
 
-    terminal.type(*commands("docs/locks.md", "Locks with a limited key file"))
+    terminal.type(*commands("docs/how-to/locks.md", "Locks with a limited key file"))
     terminal.type("quorate lock shop-report --key shop.key -- true")
     terminal.type("quorate lock report --key shop.key -- true", code=1)
 
-    assert "revision" in json.loads(terminal.type(*commands("docs/locks.md", "Leases")))
+    assert "revision" in json.loads(terminal.type(*commands("docs/how-to/locks.md", "Leases")))
     terminal.type('quorate lease revoke "$lease"')
     assert server.get("workers/host-7") is None
 
 
 def test_a_recovery_is_undone_and_made_again_with_two_survivors(cluster, tmp_path):
     """One of them has a new address."""
-    alone, together = commands("docs/recovery.md", "Recover a stopped server")
-    (undo,) = commands("docs/recovery.md", "Undo a recovery")
+    alone, together = commands("docs/how-to/recovery.md", "Recover a stopped server")
+    (undo,) = commands("docs/how-to/recovery.md", "Undo a recovery")
     lost, one, two = (cluster.add() for _ in range(3))
     terminals = [Terminal(tmp_path / server.name, cluster) for server in (one, two)]
     for server, terminal in zip((one, two), terminals, strict=True):
@@ -155,7 +155,7 @@ def test_a_recovery_is_undone_and_made_again_with_two_survivors(cluster, tmp_pat
 
 def test_the_example_of_a_configuration_file(terminal, cluster):
     """The server joins its peers with its tag, and a command finds address and key in the same file."""
-    (config,) = blocks("docs/reference-config.md")
+    (config,) = blocks("docs/reference/config.md")
     text = re.sub(r"/var/lib/quorate|/etc/quorate", str(terminal.folder / "root"), terminal.local(config.text))
     (terminal.folder / "quorate.toml").write_text(text)
     terminal.type("mkdir root", "quorate keys generate root/key")
@@ -173,7 +173,7 @@ def test_the_example_of_a_configuration_file(terminal, cluster):
 def test_the_example_of_a_transaction(terminal, cluster):
     """It takes the key once."""
     cluster.form(1)
-    (transaction,) = blocks("docs/reference-http.md")
+    (transaction,) = blocks("docs/reference/http.md")
     post = f"curl --fail http://127.0.0.1:7947/v1/txn?timeout=60 -d '{transaction.text}'"
 
     assert json.loads(terminal.succeeds(post))["succeeded"]
@@ -182,7 +182,10 @@ def test_the_example_of_a_transaction(terminal, cluster):
 
 def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
     """The page's Flask program is ready on each, and all write to one store."""
-    (program,), (variables,) = blocks("docs/frameworks.md", "Flask"), blocks("docs/hosted.md", "Settings")
+    (program,), (variables,) = (
+        blocks("docs/how-to/frameworks.md", "Flask"),
+        blocks("docs/reference/hosted.md", "Settings"),
+    )
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type(f"quorate keys generate {tmp_path}/key")
     sites = [f"127.0.0.1:{cluster.port(index) + 8}" for index in range(3)]
@@ -202,9 +205,9 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
 def test_the_fixture_and_the_check_of_a_state_machine(terminal):
     """The page's files, and a test of the reader's own that uses the fixture."""
     for heading in ("State machines", "Check a state machine"):
-        program = blocks("docs/state-machines.md", heading)[0].text
+        program = blocks("docs/how-to/state-machines.md", heading)[0].text
         (terminal.folder / program.split()[1]).write_text(program)
-    (terminal.folder / "conftest.py").write_text(blocks("docs/application-tests.md", "Real servers")[0].text)
+    (terminal.folder / "conftest.py").write_text(blocks("docs/how-to/application-tests.md", "Real servers")[0].text)
     own = "def test_kv(kv):\n    kv.put('a', 'b')\n    assert kv.get('a').value == b'b'\n"
     (terminal.folder / "test_own.py").write_text(own)
 

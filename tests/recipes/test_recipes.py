@@ -1,4 +1,4 @@
-"""The recipes of docs/frameworks.md for FastAPI, Flask and Celery, each with the software that it is for.
+"""The recipes of docs/how-to/frameworks.md for FastAPI, Flask and Celery, each with the software that it is for.
 
 `python -m pytest tests/recipes -m long` writes 10,000 keys through them while leaders are killed, in four minutes.
 """

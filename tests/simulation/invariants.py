@@ -1,6 +1,6 @@
 """What may never happen, by name, and the exception that says it has.
 
-The names are those of the Raft paper (figure 3), of Raft's thesis for membership, and of docs/raft.md.
+The names are those of the Raft paper (figure 3), of Raft's thesis for membership, and of docs/internals/raft.md.
 """
 
 from __future__ import annotations

@@ -50,7 +50,9 @@ class Rows(click.ParamType[frozenset[int]]):
 
 
 @click.command(help=__doc__)
-@click.option("--rows", type=Rows(), default=None, help="Which rows of the table in docs/raft.md; all if not given.")
+@click.option(
+    "--rows", type=Rows(), default=None, help="Which rows of the table in docs/internals/raft.md; all if not given."
+)
 @click.option(
     "--seeds-max", type=click.IntRange(min=1), default=SEEDS_MAX, show_default=True, help="Runs tried for each."
 )

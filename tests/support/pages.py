@@ -14,7 +14,7 @@ _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^ *```", re.M
 
 README = ROOT / "README.md"
 CHANGELOG = ROOT / "CHANGELOG.md"
-PAGES = {path: path.read_text("utf-8") for path in (README, CHANGELOG, *sorted((ROOT / "docs").glob("*.md")))}
+PAGES = {path: path.read_text("utf-8") for path in (README, CHANGELOG, *sorted((ROOT / "docs").rglob("*.md")))}
 
 
 @frozen
@@ -32,7 +32,7 @@ class Block:
 
 
 def blocks(page: str, heading: str | None = None) -> list[Block]:
-    """The blocks of a page such as "docs/locks.md", or those under one of its headings."""
+    """The blocks of a page such as "docs/how-to/locks.md", or those under one of its headings."""
     found, current = [], ""
     for title, indent, language, text in _HEADING_OR_BLOCK.findall((ROOT / page).read_text("utf-8")):
         if title:

@@ -35,12 +35,13 @@ SHOWN_MAX: Final = 3
 _ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
 _ADVICE_BESIDE_ANOTHER: Final = (
     "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
-    "join it with an empty --data-dir; otherwise see docs/recovery.md"
+    "join it with an empty --data-dir; otherwise see docs/how-to/recovery.md"
 )
 
 SEALED: Final = (
     "the cluster answers only stale reads, since it was sealed for a final backup or for a successor; it "
-    "serves again when a majority of its voters runs and it holds the mark at the backup target (docs/backups.md)"
+    "serves again when a majority of its voters runs and it holds the mark at the backup target "
+    "(docs/reference/backups.md)"
 )
 NOT_CLEARED: Final = "after a start or a silence, the leader first asks the backup target whether there is a successor"
 

@@ -260,7 +260,7 @@ def _known(peers: Iterable[Json], key: str) -> list[Sample]:
 
 
 def reference() -> str:
-    """The text of docs/metrics.md."""
+    """The text of docs/reference/metrics.md."""
     rows = [
         f"| `{PREFIX}{one.name}{_SUFFIX.get(one.kind, '')}` | {one.kind} | {_labels(one)} | {one.help} |"
         for one in DEFINITIONS
@@ -279,8 +279,8 @@ _HEAD: Final = """# Metrics
 
 <!-- made by make reference -->
 
-Every server serves these at `GET /metrics`, in Prometheus' text format. [Monitoring](monitoring.md) has a scrape
-configuration, alerts and a dashboard.
+Every server serves these at `GET /metrics`, in Prometheus' text format. [Monitoring](../how-to/monitoring.md) has a
+scrape configuration, alerts and a dashboard.
 
 A server also shows its process: `process_cpu_seconds_total`, `process_resident_memory_bytes`, `process_open_fds`,
 `process_max_fds`, `process_virtual_memory_bytes` and `process_start_time_seconds`.

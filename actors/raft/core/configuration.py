@@ -1,8 +1,8 @@
 """The configuration: which servers take part in Raft, what one change makes of it, and its versions in the log.
 
 The snapshot and the log alone say which configuration is in force: it takes effect when its entry is appended, falls
-back when the entry is truncated, and *applying* its entry changes nothing (docs/raft.md, row 13). An entry holds the
-whole configuration, not the change, so that no order of replay can make two servers disagree about it.
+back when the entry is truncated, and *applying* its entry changes nothing (docs/internals/raft.md, row 13). An entry
+holds the whole configuration, not the change, so that no order of replay can make two servers disagree about it.
 """
 
 from collections.abc import Iterable, Sequence

@@ -96,7 +96,7 @@ class Terms:
         self._state.outbox.send(sender, reply)
 
     def is_answer_to_leader(self, term: int) -> bool:
-        """Compare terms with an answer to a leader's message; returns whether it counts (docs/raft.md, row 2)."""
+        """Compare terms with an answer to a leader; returns whether it counts (docs/internals/raft.md, row 2)."""
         engine = self._state.engine
         if term > engine.term:
             self._step_down(term)

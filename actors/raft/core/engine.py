@@ -1,7 +1,7 @@
 """PySyncObj 0.3.17 as an engine, driven in Raft's words: its private names and its messages stand in this file only.
 
 The engine decides nothing by itself. The guard, which is the rest of this folder, decides what reaches it: raw, it
-loses acknowledged writes (docs/raft.md holds the table of measured defects).
+loses acknowledged writes (docs/internals/raft.md holds the table of measured defects).
 
 The engine has the term, the vote and the counting of votes, nextIndex and matchIndex, the commit index, and the no-op
 of a new leader. Switched off are its timers, threads and sockets, its pickled dumps, its membership entries, its apply

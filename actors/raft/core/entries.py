@@ -1,7 +1,7 @@
 """What the bytes of a log entry mean.
 
 The first byte says what an entry is, and the rest is msgpack. An entry of a kind that is not known here is refused. No
-entry is ever unpickled (docs/raft.md, row 18).
+entry is ever unpickled (docs/internals/raft.md, row 18).
 """
 
 from collections.abc import Sequence
@@ -42,7 +42,7 @@ class ForeignEntryError(Exception):
 
 
 class EntryTooLargeError(ValueError):
-    """An entry of more than ENTRY_BYTES_MAX (docs/raft.md, row 6)."""
+    """An entry of more than ENTRY_BYTES_MAX (docs/internals/raft.md, row 6)."""
 
 
 def wrapped_bytes_max(level: int) -> int:

@@ -1,8 +1,8 @@
 """The follower's side of the log (Raft §5.3): what it takes of a leader's appends and heartbeats.
 
 The engine would truncate everything behind prevLogIdx, matching and applied entries included, and step back one entry a
-round trip after a divergence (docs/raft.md, rows 1 and 5). So it gets no entries: the logs are compared here, and only
-what is new or in conflict goes into the journal. Rules:
+round trip after a divergence (docs/internals/raft.md, rows 1 and 5). So it gets no entries: the logs are compared here,
+and only what is new or in conflict goes into the journal. Rules:
 
 1. A matching prefix is cut off. If nothing is new, nothing is written, and just that much is acknowledged.
 2. Only another entry at the same index truncates, and never at or below the commit index: a leader whose log differs

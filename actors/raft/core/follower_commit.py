@@ -1,4 +1,4 @@
-"""Follower commit: a follower that is a majority with its leader commits what both have synced (docs/raft.md).
+"""A follower that is a majority with its leader commits what both have synced (docs/internals/raft.md).
 
 Its callers then wait for one round trip instead of two. It is the leader's own rule, evaluated by the follower:
 

@@ -1,4 +1,4 @@
-"""Changing the configuration, one step at a time (docs/raft.md, rows 12 and 14).
+"""Changing the configuration, one step at a time (docs/internals/raft.md, rows 12 and 14).
 
 The reconciler says which change is wanted; here is whether it may be made now. Rules:
 

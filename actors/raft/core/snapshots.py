@@ -2,7 +2,7 @@
 
 Chunks are not kept here. The sender names those that are due, and the raft actor reads them from disk; the receiver
 hands each one to the journal as it arrives. The engine's own dumps, pickled and installed unchecked, never happen
-(docs/raft.md, rows 16 and 17). Rules:
+(docs/internals/raft.md, rows 16 and 17). Rules:
 
 1. A chunk counts only in the current term, from its leader, with the right checksum. An old one would do no harm to
    the log, since what a snapshot holds is committed; but it would interrupt the leader's own transfer, and its sender

@@ -3,7 +3,7 @@
 A leader that hands over takes no proposals, waits until the target has the whole log, and asks it to stand for
 election; the target's vote requests say so, and are granted although a leader is heard. The leader gives up after one
 election timeout, or as soon as the target's process is known to be gone, and serves on. The engine's own transfer is
-not used: it refuses while one entry is in flight (docs/raft.md, row 11).
+not used: it refuses while one entry is in flight (docs/internals/raft.md, row 11).
 """
 
 from math import inf

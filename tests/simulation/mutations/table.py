@@ -17,7 +17,7 @@ Patch = AbstractContextManager[Any]
 
 @frozen
 class Mutation:
-    """row: of the table in docs/raft.md.  name, what: for people.  apply(): the product without this guard.
+    """row: of the table in docs/internals/raft.md.  name, what: for people.  apply(): the product without this guard.
 
     seed: the simulated run that is tried first, since it showed it once; any other that does is as good.  story: where
     its harm does not show in simulated runs, or once in thousands, the test below tests/unit that must fail; else "".

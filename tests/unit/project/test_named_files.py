@@ -18,8 +18,8 @@ FOLDER = re.compile(f"({'|'.join(PACKAGES)})/(.+/)?__init__.py")
 # What the pages write for any file of a kind (tests/membership/cases.md says so).
 PLACEHOLDERS = {"tests/unit/actors/reconciler/test_x.py", "tests/unit/actors/gossip/test_x.py"}
 
-DESIGN = ROOT / "docs" / "design.md"
-PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
+DESIGN = ROOT / "docs/internals/design.md"
+PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
 
 
 def remarks(path: Path) -> Iterator[str]:
@@ -46,7 +46,7 @@ def test_a_file_that_a_remark_names_is_there() -> None:
 
 
 def test_a_file_that_a_page_names_is_there() -> None:
-    """A page may leave the folder out where its table names it; docs/design.md, which leads into the code, may not.
+    """A page may leave the folder out where its table names it; docs/internals/design.md may not.
     The programs of a page are files too, for a reader who has pasted them.
     """
     bare = {path.name for path in (*sources(), *PAGES)}

@@ -12,7 +12,7 @@ from tests.unit.project.sources import ROOT, name
 def test_the_navigation_has_every_page_once() -> None:
     """A new page needs a place in the table."""
     readme = [(ROOT / "README.md").read_text("utf-8")]
-    pages = [name(page) for page in (ROOT / "docs").glob("*.md")]
+    pages = [name(page) for page in (ROOT / "docs").rglob("*.md")]
     pages += ["CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md"]
 
     add_navigation(SimpleNamespace(config=SimpleNamespace(root_doc="README")), "README", readme)

@@ -14,7 +14,7 @@ import pytest
 from tests.support.pages import blocks
 from tests.unit.project.sources import ROOT, name
 
-PAGES = [name(path) for path in (*ROOT.glob("*.md"), *sorted((ROOT / "docs").glob("*.md")))]
+PAGES = [name(path) for path in (*ROOT.glob("*.md"), *sorted((ROOT / "docs").rglob("*.md")))]
 NOT_CODE = {"text", "mermaid"}
 """The languages of sample output and of diagrams."""
 
@@ -70,7 +70,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
         "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
     },
-    "docs/access.md": {
+    "docs/reference/access.md": {
         "The status page with a key": [
             "cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"
         ],
@@ -87,21 +87,21 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
         ],
     },
-    "docs/application-tests.md": {
+    "docs/how-to/application-tests.md": {
         "Testing your application": [IN_MEMORY],
         "Move the clock": [IN_MEMORY],
         "Wait for consumers": [IN_MEMORY],
         "Django": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"] * 2,
         "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
-    "docs/backups.md": {
+    "docs/reference/backups.md": {
         "Let the servers back up": ["cluster/test_backup_to.py::test_the_line_of_the_manual_backs_up"],
         "Go back to a time": ["cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"],
         "Back up and restore": [OPERATORS],
         "Back up without a quorum": [SURVIVOR],
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
-    "docs/deploying.md": {
+    "docs/how-to/deploy-servers.md": {
         "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
         "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
         "Containers": [
@@ -109,16 +109,16 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
         ],
     },
-    "docs/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
-    "docs/erasing.md": {"Erase a person": [EXPORTS]},
-    "docs/sql.md": {"Ask by SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
-    "docs/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
-    "docs/events.md": {
+    "docs/how-to/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
+    "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
+    "docs/how-to/sql.md": {"Ask by SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
+    "docs/how-to/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
+    "docs/how-to/events.md": {
         "Send and watch events": [EVENTS],
         "Send a query": [EVENTS],
         "Run a command on an event": [EVENTS],
     },
-    "docs/guide.md": {
+    "docs/tutorial/guide.md": {
         "From a class to a platform": [INSTALL],
         "Write the state as a class": [ONE_HOST],
         "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
@@ -129,28 +129,28 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run it on a platform": [NotRun("It needs a container engine, a name for the replicas, and a bucket.")],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
-    "docs/install.md": {"Installing": [INSTALL]},
-    "docs/hosted.md": {
+    "docs/tutorial/install.md": {"Installing": [INSTALL]},
+    "docs/reference/hosted.md": {
         "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
     },
-    "docs/run.md": {
+    "docs/reference/run.md": {
         "Running a server with your application": [
             "recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"
         ],
     },
-    "docs/expiry.md": {
+    "docs/how-to/expiry.md": {
         "Rows that expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
         "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
         "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
     },
-    "docs/kubernetes.md": {
+    "docs/how-to/etcd-for-kubernetes.md": {
         "Setting it up": [
             KUBERNETES,
             "kubernetes/test_kubernetes.py::test_the_control_plane_loses_nothing",
         ],
         "Backup and restore": [KUBERNETES],
     },
-    "docs/locks.md": {
+    "docs/how-to/locks.md": {
         "Locks, elections and leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
         "Locks with a limited key file": [LOCKS],
@@ -162,24 +162,24 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
-    "docs/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
-    "docs/operating.md": {
+    "docs/how-to/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
+    "docs/reference/clusters.md": {
         "Operating a cluster": [OPERATORS],
         "Start on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
         "Add, replace or remove a server": [OPERATORS],
     },
-    "docs/patroni.md": {
+    "docs/how-to/patroni.md": {
         "Setting it up": [
             COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",
             "patroni/test_patroni.py::test_kills_leave_one_primary_and_every_row",
         ]
     },
-    "docs/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
-    "docs/programs.md": {
+    "docs/internals/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
+    "docs/how-to/programs.md": {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
         "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
     },
-    "docs/frameworks.md": {
+    "docs/how-to/frameworks.md": {
         "FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
         "Flask": [GUNICORN],
         "Django": [GUNICORN],
@@ -190,45 +190,45 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             RECIPES + "test_workers_share_the_prices_of_a_cluster",
         ],
     },
-    "docs/state-machines.md": {
+    "docs/how-to/state-machines.md": {
         "State machines": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
         "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
-    "docs/instances.md": {
+    "docs/how-to/instances.md": {
         "Calls across instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
     },
-    "docs/watching.md": {
+    "docs/how-to/watching.md": {
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
     },
-    "docs/many-rows.md": {"Changing many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
-    "docs/singleton.md": {
+    "docs/how-to/many-rows.md": {"Changing many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
+    "docs/how-to/singleton.md": {
         "Work for one replica": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
     },
-    "docs/versions.md": {
+    "docs/how-to/change-a-class.md": {
         "Changing a class between versions": [VERSIONS],
         "Rename a table": [VERSIONS],
         "Split a field": [VERSIONS],
         "Add an enum's member and roll back": [VERSIONS] * 2,
         "End a field": [VERSIONS],
     },
-    "docs/recovery.md": {
+    "docs/how-to/recovery.md": {
         "Choose a store": ["cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"],
         "Recover a running server": [SURVIVOR],
         "Recover a stopped server": [RECOVERY] * 2,
         "Undo a recovery": [RECOVERY],
     },
-    "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
-    "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
-    "docs/indexes.md": {"Indexes": [INDEXES], "Duplicates from other writers": [INDEXES]},
-    "docs/fast-methods.md": {"Writing fast methods": [FAST], "Count requests in a test": [FAST]},
-    "docs/replicas.md": {
+    "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
+    "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
+    "docs/how-to/indexes.md": {"Indexes": [INDEXES], "Duplicates from other writers": [INDEXES]},
+    "docs/how-to/fast-methods.md": {"Writing fast methods": [FAST], "Count requests in a test": [FAST]},
+    "docs/how-to/deploy-application.md": {
         # make replicas runs the Dockerfile's lines.
         "Deploying an application": [DOCKERFILE],
     },
-    "docs/queues.md": {
+    "docs/how-to/queues.md": {
         "A job service": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],
         "A durable timer": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
@@ -237,16 +237,16 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"
         ],
     },
-    "docs/replicated.md": {
+    "docs/reference/replicated.md": {
         "Replicated classes": [REPLICATED],
     },
-    "docs/upgrades.md": {"Upgrade from 0.4.0": [OPERATORS]},
+    "docs/how-to/upgrades.md": {"Upgrade from 0.4.0": [OPERATORS]},
 }
 
 
 WHOLE_PAGES = {
-    "docs/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
-    "docs/reference-python.md": "cluster/test_python_reference.py::test_every_example_runs",
+    "docs/how-to/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
+    "docs/reference/python.md": "cluster/test_python_reference.py::test_every_example_runs",
 }
 """Pages whose test finds and runs a new block by itself."""
 

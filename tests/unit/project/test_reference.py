@@ -24,18 +24,18 @@ from tests.unit.project.sources import ROOT
 @pytest.mark.parametrize(
     ("file", "made"),
     [
-        ("reference-cli", cli_reference),
-        ("reference-config", config_reference),
-        ("reference-etcd", etcd_reference),
-        ("reference-http", http_reference),
-        ("reference-python", python_reference),
+        ("cli", cli_reference),
+        ("config", config_reference),
+        ("etcd", etcd_reference),
+        ("http", http_reference),
+        ("python", python_reference),
         ("limits", limits_reference),
         ("metrics", metrics_reference),
     ],
 )
 def test_the_reference_is_up_to_date(file: str, made: Callable[[], str]) -> None:
     """A change to a command, a route or a metric has to make it anew."""
-    written = (ROOT / "docs" / f"{file}.md").read_text("utf-8")
+    written = (ROOT / "docs/reference" / f"{file}.md").read_text("utf-8")
 
     assert written == made(), "run: make reference"
 

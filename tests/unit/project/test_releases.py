@@ -11,7 +11,7 @@ from tests.support.releases import RECORDED, VERSIONS
 from tests.unit.project.sources import ROOT
 from transport.version import __version__
 
-UPGRADES = ROOT / "docs/upgrades.md"
+UPGRADES = ROOT / "docs/how-to/upgrades.md"
 
 
 def test_the_changelog_has_every_release_and_the_latest_first() -> None:

@@ -11,7 +11,7 @@ from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES
 from tests.support.pages import blocks
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/replicas.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/how-to/deploy-application.md"])
 def test_the_page_shows_the_last_lines_of_the_dockerfile(page: str) -> None:
     """They have all of its settings for Quorate."""
     (shown,) = (block.text for block in blocks(page) if block.language == "dockerfile")

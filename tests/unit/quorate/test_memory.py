@@ -300,7 +300,7 @@ test_mail.test_a_mail_is_sent_after_its_delay_and_retried()
 def test_the_manuals_tests_pass_without_sockets_files_or_linux(tmp_path: Path) -> None:
     """Python lacks what it lacks on Windows."""
     for name, text in re.findall(
-        r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/application-tests.md").read_text(), re.DOTALL
+        r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/application-tests.md").read_text(), re.DOTALL
     ):
         (tmp_path / name).write_text(text)
     command = [sys.executable, "-B", "-c", WITHOUT_LINUX]

@@ -196,7 +196,10 @@ def test_a_stale_count_does_not_lose_an_expired_row_twice(before: bytes) -> None
 
 def of_manual(heading: str, name: str, client: MemoryClient) -> Any:
     page: dict[str, Any] = {"__name__": __name__}
-    exec("\n".join(blocks("docs/expiry.md", one)[0].text for one in dict.fromkeys(["Rows that expire", heading])), page)
+    exec(
+        "\n".join(blocks("docs/how-to/expiry.md", one)[0].text for one in dict.fromkeys(["Rows that expire", heading])),
+        page,
+    )
     return page[name].on(client)
 
 

@@ -1,4 +1,4 @@
-"""docs/raft.md, rows 18, 19 and 20: applying, answering and reading."""
+"""docs/internals/raft.md, rows 18, 19 and 20: applying, answering and reading."""
 
 from __future__ import annotations
 

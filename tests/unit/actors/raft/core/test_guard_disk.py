@@ -1,4 +1,4 @@
-"""docs/raft.md, row 22: persist, then speak."""
+"""docs/internals/raft.md, row 22: persist, then speak."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/raft.md, rows 7 to 11: what PySyncObj gets wrong about elections and transfers, and the guard against it."""
+"""docs/internals/raft.md, rows 7 to 11: what PySyncObj gets wrong about elections and transfers, and the guard."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/raft.md, rows 1 to 6: what PySyncObj gets wrong about the log, and the guard that keeps it from doing so."""
+"""docs/internals/raft.md, rows 1 to 6: what PySyncObj gets wrong about the log, and the guard against it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/raft.md, rows 12, 13 and 15: changes of the configuration, and standbys."""
+"""docs/internals/raft.md, rows 12, 13 and 15: changes of the configuration, and standbys."""
 
 from __future__ import annotations
 

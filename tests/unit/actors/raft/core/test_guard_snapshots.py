@@ -1,4 +1,4 @@
-"""docs/raft.md, rows 16 and 17: snapshots, on their way to another server and at a restart."""
+"""docs/internals/raft.md, rows 16 and 17: snapshots, on their way to another server and at a restart."""
 
 from __future__ import annotations
 

@@ -109,14 +109,14 @@ SECTIONS: Final = {
     ),
     "Keys and values": (
         Limit(
-            "a value below [level 3](../how-to/upgrades.md#levels-and-formats)",
+            "a value below [level 3](levels.md)",
             _size,
             "storage.kv.messages.protocol OLD_VALUE_BYTES_MAX",
             "refused",
         ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
         Limit(
-            "a command below [level 3](../how-to/upgrades.md#levels-and-formats)",
+            "a command below [level 3](levels.md)",
             _size,
             "transport.limits OLD_COMMAND_BYTES_MAX",
             "refused",
@@ -125,7 +125,7 @@ SECTIONS: Final = {
             "all values that a transaction reads",
             _size,
             "storage.kv.messages.protocol TXN_ANSWER_BYTES_MAX",
-            "refused, at [level 2](../how-to/upgrades.md#levels-and-formats)",
+            "refused, at [level 2](levels.md)",
         ),
         Limit(
             "backups that read one server at a time",
@@ -409,7 +409,7 @@ SECTIONS: Final = {
             "keys deleted in one step when their lease ends",
             _count,
             "storage.kv.state.leases ENDED_KEYS_MAX",
-            "the others follow in further steps, at [level 2](../how-to/upgrades.md#levels-and-formats)",
+            "the others follow in further steps, at [level 2](levels.md)",
         ),
         Limit(
             "client sessions (each write is applied once)",
@@ -418,7 +418,7 @@ SECTIONS: Final = {
             "the one that wrote longest ago is dropped; its client opens another by itself",
         ),
         Limit(
-            "client sessions at [level 1](../how-to/upgrades.md#levels-and-formats)",
+            "client sessions at [level 1](levels.md)",
             _count,
             "storage.sessions FIRST_SESSIONS_MAX",
             "as above",

@@ -6,7 +6,7 @@ the Raft configuration; the leader raises it when every server knows the next on
 (actors/raft/core/membership_changes.py). A server that does not know a log's level neither opens that log nor accepts
 its entries.
 
-What each level has brought: docs/how-to/upgrades.md.
+What each level has brought: docs/reference/levels.md.
 
 At a level a command never changes: it gets no field, and none means or answers anything else, not even in
 other words (transport/frozen_texts.py). To bring a new one:
@@ -15,7 +15,7 @@ other words (transport/frozen_texts.py). To bring a new one:
 2. In kv/messages/protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into
    `Command` and, under the new level, into `COMMANDS`. What it does goes into kv/store.py.
 3. Add it to tests/releases/make_level.py, and run that for the new level. What it keeps holds from the release on.
-4. Add a row to NEW_AT, and one to docs/how-to/upgrades.md.
+4. Add a row to NEW_AT, and one to docs/reference/levels.md.
 
 Below its level every server refuses the command, as a release does that has never heard of it. New bytes in a
 snapshot, an envelope or an entry go the same way: read both, and write the new ones from `at_cluster_level` on. The

@@ -32,5 +32,5 @@ def test_an_earlier_release_has_its_steps(version: str) -> None:
 @pytest.mark.parametrize(("commit", "version"), RECORDED.items())
 def test_a_release_has_its_commit(commit: str, version: str) -> None:
     """Both pages name the commit whose files the tests open."""
-    assert f"`{commit}`" in section(UPGRADES, "Levels and formats")
+    assert f"`{commit}`" in PAGES[ROOT / "docs/reference/levels.md"]
     assert f"`{commit}`" in section(CHANGELOG, version)

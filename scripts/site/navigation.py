@@ -1,30 +1,47 @@
-"""A Sphinx extension that makes the site's navigation from the README's table "Manual".
+"""A Sphinx extension that makes the site's navigation from the manual's contents, docs/README.md.
 
-Sphinx warns of a page that is in no navigation, so a page that the table lacks fails the build.
+Sphinx warns of a page that is in no navigation, so a page that the contents lack fails the build.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
+CONTENTS: Final = "docs/README"
+
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
-    """Append one hidden table of contents to the README for each row of its table."""
+    """Append one hidden table of contents to the front page for each list of the manual's contents."""
     if page.startswith("tests/"):
         # The manual links to these tables of the tests, but they are not its pages.
         source[0] = f"---\norphan: true\n---\n{source[0]}"
     if page != app.config.root_doc:
         return
-    table = source[0].partition("\n## Manual\n")[2]
-    for part, links in re.findall(r"^\| (.+?) \| (\[.+) \|$", table, re.MULTILINE):
-        entries = "".join(f"{title} <{path}>\n" for title, path in re.findall(r"\[(.+?)\]\((.+?)\.md\)", links))
-        source[0] += f"\n```{{toctree}}\n:caption: {part}\n:hidden:\n\n{entries}```\n"
+    source[0] += f"\n```{{toctree}}\n:hidden:\n\nContents <{CONTENTS}>\n```\n"
+    for caption, entries in _lists(Path(app.srcdir, f"{CONTENTS}.md").read_text("utf-8")).items():
+        source[0] += f"\n```{{toctree}}\n:caption: {caption}\n:hidden:\n\n{''.join(entries)}```\n"
+
+
+def _lists(contents: str) -> dict[str, list[str]]:
+    """The lines of each table of contents, by a caption such as "How-to: Ship"."""
+    lists: dict[str, list[str]] = {}
+    part = caption = ""
+    for line in contents.splitlines():
+        if line.startswith("## "):
+            part = caption = line.removeprefix("## ")
+        elif line.startswith("### "):
+            caption = f"{part}: {line.removeprefix('### ')}"
+        elif link := re.match(r"- \[(.+?)\]\((.+?)\.md\)", line):
+            title, page = link[1].replace("`", ""), posixpath.normpath(f"docs/{link[2]}")
+            lists.setdefault(caption, []).append(f"{title} <{page}>\n")
+    return lists
 
 
 def add_index(app: Sphinx, error: Exception | None) -> None:

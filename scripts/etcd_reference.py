@@ -30,7 +30,7 @@ with `/v3beta` or `/v3alpha`. Bytes are base64. A stream takes several requests 
 | `etcdserver: no leader`, `etcdserver: server stopped` | 14 | was not made: ask another server |
 | `etcdserver: too many requests` | 8 | was not made: try again later |
 | `etcdserver: request timed out` | 14 | may have been made |
-| `context deadline exceeded`, after the call's own [deadline](../how-to/etcd.md#deadlines) | 4 | may have been made |
+| `context deadline exceeded`, at the call's [deadline](etcd-differences.md#deadlines) | 4 | may have been made |
 
 *Needs* applies to a server with [tokens](access.md). The token goes into the header `Authorization`.
 

@@ -20,7 +20,8 @@ reference as an OpenAPI document.
 - Answers are JSON unless another type is named. An error is `{"error": CODE, "message": TEXT}`, with one of the
   [status codes](#status-codes).
 - Every path takes the parameter `timeout`, in seconds: 5 by default, and at most 60.
-- A server with `--http-tokens` needs the header `Authorization: Bearer TOKEN` ([tokens](access.md#tokens-for-http)).
+- A server with `--http-tokens` needs the header `Authorization: Bearer TOKEN`
+  ([tokens](../how-to/limit-a-client.md#tokens-for-http)).
 - Answers have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
 - A write with a condition or range that the server does not support, such as `If-Unmodified-Since` or `Content-Range`,
   gets 400."""

@@ -17,10 +17,10 @@ pytestmark = pytest.mark.cluster
 def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
     """Each ends well, with what those before it have left."""
     terminal = Terminal(tmp_path, cluster)
-    terminal.type(*commands("docs/reference/access.md", "Make a cluster key"))
+    terminal.type(*commands("docs/how-to/make-a-key.md", "Make a cluster key"))
     cluster.key = tmp_path / "cluster.key"
     first, second, _ = cluster.form().servers
-    start, *replace = commands("docs/reference/clusters.md", "Add, replace or remove a server")
+    start, *replace = commands("docs/how-to/replace-a-server.md", "Add, replace or remove a server")
 
     terminal.type(*commands("docs/reference/clusters.md", "Operating a cluster"))
     with terminal.serving(start):
@@ -28,7 +28,7 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         assert second.wait_exit() == 0
         terminal.type(*commands("docs/reference/backups.md", "Back up and restore"))
         terminal.type(*commands("docs/how-to/upgrades.md", "Upgrade from 0.4.0"))
-        terminal.type(*commands("docs/reference/access.md", "Key files for clients"))
+        terminal.type(*commands("docs/how-to/limit-a-client.md", "Key files for clients"))
         assert first.get("shop/cart") == b"1"
-        terminal.type(*commands("docs/reference/access.md", "Rotate the cluster key"))
+        terminal.type(*commands("docs/how-to/rotate-the-key.md", "Rotate the cluster key"))
         assert terminal.type("quorate kv get shop/cart --key new.key") == "1"

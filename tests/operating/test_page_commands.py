@@ -27,8 +27,8 @@ def terminal(cluster, tmp_path):
 
 
 def make_certificates(terminal):
-    """Paste the lines of docs/reference/access.md."""
-    terminal.type(blocks("docs/reference/access.md", "TLS")[0].text.replace("10.0.0.", "127.0.0."))
+    """Paste the lines of docs/how-to/tls.md."""
+    terminal.type(blocks("docs/how-to/tls.md", "Turn on TLS")[0].text.replace("10.0.0.", "127.0.0."))
 
 
 def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
@@ -45,7 +45,7 @@ def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
 
 def test_a_server_with_tls(terminal):
     """It answers curl with the page's certificates."""
-    start, curl = commands("docs/reference/access.md", "TLS")
+    start, curl = commands("docs/how-to/tls.md", "Turn on TLS")
     make_certificates(terminal)
     with terminal.serving(start):
         assert json.loads(terminal.succeeds(curl))["healthy"]

@@ -1,4 +1,4 @@
-"""TLS with the certificates that docs/reference/access.md makes, and with curl, etcdctl and OpenSSL as clients."""
+"""TLS with the certificates that docs/how-to/tls.md makes, and with curl, etcdctl and OpenSSL as clients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.operating
 
-PAGE = (ROOT / "docs/reference/access.md").read_text("utf-8").partition("\n## TLS\n")[2]
+PAGE = (ROOT / "docs/how-to/tls.md").read_text("utf-8")
 CLIENT = "--cacert ca.crt --cert client.crt --key client.key"
 ETCDCTL = f"etcdctl {CLIENT} --dial-timeout 60s --command-timeout 60s"
 

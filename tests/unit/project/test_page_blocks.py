@@ -70,21 +70,39 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
         "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
     },
-    "docs/reference/access.md": {
-        "The status page with a key": [
-            "cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"
-        ],
+    "docs/how-to/make-a-key.md": {
         "Make a cluster key": [OPERATORS],
         "The key in a variable": [
             "cluster/test_key_text.py::test_a_server_and_commands_share_a_text_that_nothing_shows"
         ],
+    },
+    "docs/how-to/rotate-the-key.md": {"Rotate the cluster key": [OPERATORS] * 2},
+    "docs/how-to/limit-a-client.md": {
         "Key files for clients": [OPERATORS],
-        "Rotate the cluster key": [OPERATORS] * 2,
         "Tokens for HTTP": [COMMANDS + "test_a_token_opens_http"],
-        "TLS": [TOOLS + "test_a_server_with_tls"] * 2,
-        "HTTP through a proxy or a browser": [
+    },
+    "docs/how-to/tls.md": {"Turn on TLS": [TOOLS + "test_a_server_with_tls"] * 2},
+    "docs/how-to/proxy.md": {
+        "Serve HTTP through a proxy": [
             "page/test_proxy.py::test_a_site_behind_nginx_hears_of_changes_and_writes",
             COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
+        ]
+    },
+    "docs/how-to/start-servers.md": {
+        "Start servers on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"]
+    },
+    "docs/how-to/replace-a-server.md": {"Add, replace or remove a server": [OPERATORS]},
+    "docs/how-to/choose-a-store.md": {
+        "Choose a store when replicas differ": [
+            "cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
+        ]
+    },
+    "docs/reference/state-machines.md": {
+        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"]
+    },
+    "docs/reference/access.md": {
+        "The status page with a key": [
+            "cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"
         ],
     },
     "docs/how-to/application-tests.md": {
@@ -165,8 +183,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
     "docs/reference/clusters.md": {
         "Operating a cluster": [OPERATORS],
-        "Start on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
-        "Add, replace or remove a server": [OPERATORS],
     },
     "docs/how-to/patroni.md": {
         "Setting it up": [
@@ -192,7 +208,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/how-to/state-machines.md": {
         "State machines": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
-        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/how-to/instances.md": {
@@ -215,7 +230,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "End a field": [VERSIONS],
     },
     "docs/how-to/recovery.md": {
-        "Choose a store": ["cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"],
         "Recover a running server": [SURVIVOR],
         "Recover a stopped server": [RECOVERY] * 2,
         "Undo a recovery": [RECOVERY],

@@ -100,10 +100,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/reference/state-machines.md": {
         "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"]
     },
-    "docs/reference/access.md": {
-        "The status page with a key": [
-            "cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"
-        ],
+    "docs/how-to/monitoring.md": {
+        "Monitor a cluster": [OPERATORS],
+        "The status page": ["cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"],
     },
     "docs/how-to/application-tests.md": {
         "Testing your application": [IN_MEMORY],
@@ -181,9 +180,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
     "docs/how-to/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
-    "docs/reference/clusters.md": {
-        "Operating a cluster": [OPERATORS],
-    },
     "docs/how-to/patroni.md": {
         "Setting it up": [
             COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",

@@ -28,6 +28,7 @@ from storage.kv.messages.index_entries import Definition
 from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
+from transport.util.interrupts import is_from_signal
 
 _KEPT_BYTES: Final = 256 << 10
 """A longer list loses its oldest shapes."""
@@ -90,6 +91,8 @@ class ShapeCheck:
                 return progress
             future = submit(client, partial(self._check, client, key, stores=has_written))
         except Exception as error:  # The call may have committed, so nothing here may make it fail.
+            if is_from_signal(error):
+                raise
             _log.debug("the shape of %s is not checked: %r", self._label, error)
             return Progress()
         progress.has_read = True

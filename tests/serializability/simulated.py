@@ -19,6 +19,7 @@ from quorate import Client, NoLeader, OutcomeUnknown
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls import runner
 from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
 from quorate.replicated.calls.lanes import LoopLane
 from quorate.replicated.calls.links import LoopLink
@@ -204,7 +205,8 @@ async def _join_directly(lane: Any, client: Any, call: calls.Call) -> None:
     call._clock, call._limit = calls.Clock(), call.deadline
     link, caches = _LockstepLink(client, call), vars(lane).setdefault("direct_caches", [])
     link.is_local, cache = True, caches.pop() if caches else Cache(lane._scope)
-    await _in_lockstep(link, Batch(link, cache, [call]).settle_direct)
+    settle = DirectQuery(link, cache, call).settle if call.is_query else Batch(link, cache, [call]).settle_direct
+    await _in_lockstep(link, settle)
     caches.append(cache)
 
 

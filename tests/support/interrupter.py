@@ -22,7 +22,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from random import Random
 from types import FrameType
@@ -30,6 +30,7 @@ from typing import Any
 from uuid import uuid4
 
 from quorate import Client, OutcomeUnknown, Replicated, SyncClient, Table, command, query
+from quorate.replicated.calls import lanes
 from transport.system.greenlets import original
 
 RUNNER = ("/quorate/replicated/",)
@@ -191,6 +192,19 @@ def interrupt_caller(client: SyncClient, line: int, rng: Random, *, is_first: bo
     return bool(trial.place)
 
 
+def interrupt_query(client: SyncClient, line: int, rng: Random) -> bool:
+    """A query of two fetches is interrupted, and the next one gets no row of it."""
+    trial = Trial(line, CLIENT, rng.choice(STRIKES))
+    ledger = Ledger.on(client, trial.instance)
+    with suppress(*INTERRUPTS):
+        with trial.armed():
+            ledger.audit()
+        assert not trial.place, f"an interrupt at {trial.place} was lost"
+    ledger.book("next")
+    assert ledger.audit() == {"next": 1}
+    return bool(trial.place)
+
+
 def interrupt_driver(client: SyncClient, line: int, rng: Random) -> bool:
     """A signal comes while the lane's own greenlet runs. Its exception is the main greenlet's."""
     trial, gevent = Trial(line, RUNNER, rng.choice(STRIKES[2:])), sys.modules["gevent"]
@@ -256,6 +270,10 @@ def main(kind: str, address: str, seed: int, stride: int) -> None:
         return
     with SyncClient(address, timeout_s=TIMEOUT_S) as client:
         client.kv.put("connected", str(os.getpid()))
+        sweep(lambda line: interrupt_caller(client, line, rng, is_first=True), rng, stride)
+        if kind == "threads":
+            sweep(lambda line: interrupt_query(client, line, rng), rng, stride)
+        lanes.DIRECT_CALLS_MAX = 0  # From here on all calls queue.
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=True), rng, stride)
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=False), rng, max(1, stride // 4))
         if kind == "greenlets":

@@ -34,7 +34,7 @@ from storage.kv.messages.commit_protocol import (
 from storage.kv.messages.protocol import encode
 from storage.kv.tables.reservations import RESERVATIONS_KEY, Reservations, joined, overlaps
 from transport.client.errors import ClientError
-from transport.protocol import ForStore
+from transport.protocol import LINEARIZABLE, ForStore
 
 _LOSSES: Final = 8
 """A call gives up once it has lost so often and its time is over."""
@@ -210,7 +210,8 @@ class Contention:
         questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
         queues = [self._contender.reservations_key, *self._other_keys[:_WATCHED]]
         query = fetch_of([*queues, *questions[:_WATCHED]], None)
-        look = decoded(await self._link.read(ForStore(encode(query))), Fetched)
+        answer = await self._link.read_own(encode(query), LINEARIZABLE) if self._link.is_local else None
+        look = decoded(answer or await self._link.read(ForStore(encode(query))), Fetched)
         places = [self._contender.place(calls, stored or b"") for stored, _ in look.rows[: len(queues)]]
         rivals, queued, contested = zip(*places, strict=True)
         _note_contested(calls, joined(chain(*contested)))

@@ -26,6 +26,7 @@ from typing import Any, Final
 from quorate.internals import has_local_socket
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Call, Clock, Leave
+from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LocalLink, LoopLink, blocking_link
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
@@ -136,7 +137,10 @@ class ThreadLane(_Lane):
         except IndexError:
             cache = Cache(self._scope)
         calls = [call]
-        Batch(LocalLink(client, calls), cache, calls).settle_direct(self._meets_others)
+        if call.is_query:
+            DirectQuery(LocalLink(client, calls), cache, call).settle()
+        else:
+            Batch(LocalLink(client, calls), cache, calls).settle_direct(self._meets_others)
         self._direct_caches.append(cache)
 
     def _meets_others(self, call: Call) -> bool:

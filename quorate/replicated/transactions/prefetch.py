@@ -28,6 +28,7 @@ from quorate.replicated.transactions.snapshot import Question
 from quorate.replicated.transactions.transaction import Transaction, first_page, next_page
 from storage.kv.messages.commit_protocol import PageRequest, Range
 from storage.kv.messages.keys import KEY_BYTES_MAX
+from transport.util.interrupts import is_from_signal
 from transport.util.text import is_utf8
 
 _KEYS_MIN: Final = 256
@@ -298,7 +299,7 @@ class Prefetch:
         for key in _added(self._paged, self._paged_sorted):
             for prefix, (keys, codec) in self._scanned.items():
                 if key.startswith(prefix):
-                    with suppress(Exception):  # The method may never get to a row that cannot be read.
+                    with _IgnoreErrors():  # The method may never get to a row that cannot be read.
                         found[prefix, "key"].append(keys and keys.decode(key, len(prefix)))
                         found[prefix, "value"].append(codec.decode(self._paged[key], key))
         for key in _added(self._rows, self._rows_sorted):
@@ -309,7 +310,7 @@ class Prefetch:
                 self._sorted.add(ahead)
                 prefix, keys, codec, _ = ahead.origin
                 for key, raw in self._rows_ahead(ahead):
-                    with suppress(Exception):
+                    with _IgnoreErrors():
                         found[prefix, "ahead"].append((keys.decode(key, len(prefix)), codec.decode(raw, key)))
         self._paged_sorted, self._rows_sorted = len(self._paged), len(self._rows)
         for name, values in found.items():
@@ -337,6 +338,16 @@ class Prefetch:
             self._sort(parts[:_COLUMN_MAX], (name, part), depth + 1)
 
 
+class _IgnoreErrors:
+    """`suppress(Exception)`, except for what a signal's handler raises, such as a time limit."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, Exception) and not is_from_signal(error)
+
+
 def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | None) -> None:
     """Add the parts of a value to the lists in `inner`. argument: its position, if it is one."""
     kind: Any = type(value)
@@ -351,7 +362,7 @@ def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | No
             items += islice(value, _COLUMN_MAX)
     else:
         for name in field_names(kind) or ():
-            with suppress(Exception):
+            with _IgnoreErrors():
                 inner[argument, name].append(getattr(value, name))
 
 
@@ -363,7 +374,7 @@ def _added(rows: dict[str, Any], earlier: int) -> list[str]:
 def _spans(candidates: Iterable[Bounds], span_of: Callable[..., Range]) -> Iterator[Range]:
     """The ranges of those arguments that are valid."""
     for bounds in candidates:
-        with suppress(Exception):  # The program's own serializer may refuse a value in any way.
+        with _IgnoreErrors():  # The program's own serializer may refuse a value in any way.
             yield span_of(*bounds)
 
 

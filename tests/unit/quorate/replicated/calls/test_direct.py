@@ -80,6 +80,8 @@ def bump(self):
     ("kind", "work"),
     [
         ("read", walk),
+        ("read", lambda self: self.total),
+        ("read", lambda _: None),
         ("read", lambda self: len([*self.items.values()])),
         ("change", walk),
         ("change", lambda self: self.seats.update(a=walk(self))),
@@ -181,7 +183,8 @@ def test_waiting_for_rows_counts_towards_the_timeout(shop, monkeypatch):
     assert shop.read(lambda self: self.total) == 0
 
 
-def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(shop, monkeypatch):
+@pytest.mark.parametrize("kind", ["read", "change"])
+def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(kind, shop, monkeypatch):
     """Not even once the row has arrived."""
     learn = Snapshot.learn
 
@@ -197,8 +200,32 @@ def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(shop, monkeypatch):
 
     monkeypatch.setattr(Snapshot, "learn", interrupted)
     with pytest.raises(TimeoutError):
-        shop.change(careless)
+        getattr(shop, kind)(careless)
     assert shop.read(lambda self: self.total) == 0
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("limit", [1, 32, 100, 600])
+def test_a_querys_page_has_the_rows_of_a_commands(shop, limit, reverse):
+    """Each row is one object, and a change in place is refused."""
+
+    def page(self):
+        rows = [*self.items.range(3, 480, reverse=reverse, limit=limit)]
+        assert all(row is self.items[key] for key, row in rows)
+        return rows
+
+    assert shop.read(page) == shop.change(page)
+    with pytest.raises(TypeError, match="cannot change"):
+        shop.read(lambda self: setattr(page(self)[-1][1], "next", -1))
+
+
+@pytest.mark.parametrize(("key", "value"), [(f"{2:020}", "[]"), (f"{1:020}x", '{"next":1}')])
+def test_a_wrong_row_in_a_page_fails_only_a_query_that_gets_to_it(client, shop, key, value):
+    """The error names it."""
+    client.kv.put(f"{shop._quorate_backend.prefix}items/{key}", value)
+    assert shop.read(lambda self: next(self.items.range(limit=5))) == (0, Item(13))
+    with pytest.raises(TypeError, match=key):
+        shop.read(lambda self: [*self.items.range(limit=5)])
 
 
 def test_many_made_up_keys_take_few_fetches(shop):

@@ -1,7 +1,6 @@
 """Servers that back up into a folder by themselves, and the commands with such a folder."""
 
 import fcntl
-import shlex
 
 import pytest
 
@@ -10,7 +9,6 @@ from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from tests.support.backups import backed_up, failing
 from tests.support.guests import APP
-from tests.support.pages import commands
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -125,15 +123,6 @@ def test_a_programs_own_state_is_backed_up(cluster, folder):
     latest = backed_up(server)
     assert content(folder / latest) == guests
     assert backed_up(server) == latest
-
-
-@pytest.mark.slow
-def test_the_line_of_the_manual_backs_up(cluster, folder, monkeypatch):
-    """The first backup does not wait for the interval."""
-    (line,) = commands("docs/reference/backups.md", "Let the servers back up")
-    monkeypatch.chdir(folder.parent)
-    cluster.add(*shlex.split(line)[2:]).start()
-    wait_until("there is a backup", lambda: names(folder))
 
 
 @pytest.mark.slow

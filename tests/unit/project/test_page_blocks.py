@@ -37,6 +37,7 @@ RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
 README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_store"
 DOCKERFILE = "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
+SHIPPING = "cluster/test_shipping_pages.py::test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging"
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
 EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
 LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
@@ -112,12 +113,20 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/reference/backups.md": {
-        "Let the servers back up": ["cluster/test_backup_to.py::test_the_line_of_the_manual_backs_up"],
-        "Go back to a time": ["cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"],
         "Back up and restore": [OPERATORS],
         "Back up without a quorum": [SURVIVOR],
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
+    "docs/how-to/back-up.md": {"Back up": [SHIPPING], "Check the backups": [SHIPPING]},
+    "docs/how-to/restore.md": {
+        "Restore the store to an earlier time": [
+            "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
+        ]
+    },
+    "docs/how-to/back-from-zero.md": {"Come back after losing all disks": [SHIPPING]},
+    "docs/how-to/deploy-release.md": {"Deploy a release, and roll it back": [SHIPPING]},
+    "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
+    "docs/how-to/staging.md": {"Set up staging": [SHIPPING], "Copy production's data": [SHIPPING]},
     "docs/how-to/deploy-servers.md": {
         "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
         "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
@@ -236,7 +245,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/fast-methods.md": {"Writing fast methods": [FAST], "Count requests in a test": [FAST]},
     "docs/how-to/deploy-application.md": {
         # make replicas runs the Dockerfile's lines.
-        "Deploying an application": [DOCKERFILE],
+        "Deploy an application": [DOCKERFILE],
     },
     "docs/how-to/queues.md": {
         "A job service": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],

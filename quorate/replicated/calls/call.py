@@ -274,7 +274,7 @@ class Call:
     def should_compare_runs(self) -> bool:
         """Whether the running method seems to make up many keys. True at most once for a method.
 
-        Only a run that is stopped and repeated can prove that (guesses.py), and spare later calls a fetch for each key.
+        Only a run that is stopped and repeated can prove that, and spare later calls a fetch for each key.
         """
         method = self.method
         if not isinstance(method, Invocation) or not method.habits.trusts or method.habits.was_compared:

@@ -49,7 +49,8 @@ def test_the_transaction_commits_and_the_watch_sees_its_change(server: Server, t
 @pytest.mark.slow
 def test_the_lock_gives_a_token_and_the_lease_ends_with_the_program(server: Server, tmp_path: Path) -> None:
     """What is written under a lock names its token; a lease is gone with the program."""
-    lock, lease = (program.replace("7946", str(server.port)) for program in programs("docs/how-to/locks.md"))
+    both = programs("docs/how-to/locks.md") + programs("docs/reference/locks.md")
+    lock, lease = (program.replace("7946", str(server.port)) for program in both)
 
     assert said(lock, tmp_path) == "token 1 written\n"
     assert said(lease, tmp_path) == "1\n"
@@ -66,7 +67,7 @@ async def test_the_programs_about_replicated_classes_see_bookings_and_poll(serve
             ("reference/replicated", "Replicated classes"),
             ("how-to/watching", "Watching a query"),
             ("how-to/watching", "Stale answers"),
-            ("how-to/singleton", "Work for one replica"),
+            ("how-to/singleton", "Run work on one replica"),
         )
     )
     exec(f"{desk}\n{poller}\nasync def watch():\n{indent(watch, '    ')}", page)

@@ -15,7 +15,6 @@ from tests.support.command import ROOT, environment
 from tests.support.pages import changed
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PROGRAMS = "docs/how-to/frameworks.md"
 COMMAND_TIMEOUT_S = 120
 
 
@@ -91,8 +90,8 @@ class Recipe(Shell):
     instead of what it has under the same name.
     """
 
-    def __init__(self, heading: str, folder: Path, changes: Mapping[str, str], page: str = PROGRAMS) -> None:
-        text = re.split(r"\n##+ ", (ROOT / page).read_text("utf-8").partition(f"## {heading}\n")[2])[0]
+    def __init__(self, heading: str, folder: Path, changes: Mapping[str, str], page: str) -> None:
+        text = re.split(r"\n##+ ", (ROOT / page).read_text("utf-8").partition(f"# {heading}\n")[2])[0]
         if example := re.search(r"\.\./examples/(\w+\.py)", text):
             text += f"\n```python\n# {example[1]}\n{(ROOT / 'examples' / example[1]).read_text('utf-8')}```\n"
         for old in changes:

@@ -1,4 +1,4 @@
-"""Django's connections around a job are treated as around a request (docs/how-to/queues.md)."""
+"""Django's connections around a job are treated as around a request (docs/reference/queues.md)."""
 
 import subprocess
 import sys

@@ -100,9 +100,8 @@ class Views(Both, SimpleTestCase):
 )
 def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, start_method: str) -> None:
     """A server would make its data directory."""
-    page = dict(
-        re.findall(r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/application-tests.md").read_text(), re.DOTALL)
-    )
+    pages = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("application-tests", "django"))
+    page = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", pages, re.DOTALL))
     for name, text in (FILES | {name: page[name] for name in ("shop.py", "store.py", "tests.py")}).items():
         (tmp_path / name).write_text(text)
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {

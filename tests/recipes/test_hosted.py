@@ -1,4 +1,4 @@
-"""The programs of docs/how-to/frameworks.md under uvicorn, gunicorn and Django: one server lasts as long as they do."""
+"""The manual's web programs under uvicorn, gunicorn and Django: one server lasts as long as they do."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STARTED = "Application startup complete"
 def host(tmp_path: Path) -> Host:
     """A host with the programs of the page, and the rest of a Django project."""
     host = Host(tmp_path / "host")
-    page = (ROOT / "docs/how-to/frameworks.md").read_text()
+    page = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("fastapi", "flask", "django"))
     for name, program in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (host.folder / name).write_text(program)
     (host.folder / "settings.py").write_text("DEBUG = True\nSECRET_KEY = 'test'\nROOT_URLCONF = 'urls'\n")

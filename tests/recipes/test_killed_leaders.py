@@ -30,8 +30,10 @@ def test_ten_thousand_keys_are_written_once_while_leaders_are_killed(cluster: Cl
     one, two = cluster.form(3).servers[:2]
     port = free_ports(1)
     ports = {'7956")': f'{two.port}", timeout_s=60)', "7946": str(one.port)}
-    flask = Recipe("Flask with a cluster elsewhere", tmp_path / "flask", {**ports, "8000": str(port)})
-    celery = Recipe("Celery", tmp_path / "celery", ports)
+    flask = Recipe(
+        "Flask with a cluster elsewhere", tmp_path / "flask", {**ports, "8000": str(port)}, "docs/how-to/flask.md"
+    )
+    celery = Recipe("Call Quorate from Celery", tmp_path / "celery", ports, "docs/how-to/celery.md")
     (serve, _), visit = flask.lines
     (prepare, _), (work, _), _ = celery.lines
     celery.said(prepare)

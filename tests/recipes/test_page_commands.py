@@ -112,11 +112,11 @@ def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
     assert int(terminal.type(lock)) < int(terminal.type(lock))
     assert terminal.type(elect) == terminal.type('printf %s "$HOSTNAME"')
 
-    terminal.type(*commands("docs/how-to/locks.md", "Locks with a limited key file"))
+    terminal.type(*commands("docs/reference/locks.md", "Locks with a limited key file"))
     terminal.type("quorate lock shop-report --key shop.key -- true")
     terminal.type("quorate lock report --key shop.key -- true", code=1)
 
-    assert "revision" in json.loads(terminal.type(*commands("docs/how-to/locks.md", "Leases")))
+    assert "revision" in json.loads(terminal.type(*commands("docs/reference/locks.md", "Leases")))
     terminal.type('quorate lease revoke "$lease"')
     assert server.get("workers/host-7") is None
 
@@ -183,7 +183,7 @@ def test_the_example_of_a_transaction(terminal, cluster):
 def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
     """The page's Flask program is ready on each, and all write to one store."""
     (program,), (variables,) = (
-        blocks("docs/how-to/frameworks.md", "Flask"),
+        blocks("docs/how-to/flask.md", "Serve with Flask"),
         blocks("docs/reference/hosted.md", "Settings"),
     )
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]

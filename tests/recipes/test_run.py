@@ -1,4 +1,4 @@
-"""The programs of docs/how-to/frameworks.md under `quorate run`, with gunicorn and uvicorn."""
+"""The manual's web programs under `quorate run`, with gunicorn and uvicorn."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.recipes
 def host(tmp_path: Path) -> Host:
     """A host with the programs of the page."""
     host = Host(tmp_path / "host")
-    page = (ROOT / "docs/how-to/frameworks.md").read_text()
+    page = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("fastapi", "flask", "django"))
     for name, program in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (host.folder / name).write_text(program)
     folder = str(host.folder)

@@ -106,10 +106,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "The status page": ["cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"],
     },
     "docs/how-to/application-tests.md": {
-        "Testing your application": [IN_MEMORY],
+        "Test your application": [IN_MEMORY],
         "Move the clock": [IN_MEMORY],
         "Wait for consumers": [IN_MEMORY],
-        "Django": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"] * 2,
         "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/reference/backups.md": {
@@ -137,7 +136,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/how-to/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
     "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
-    "docs/how-to/sql.md": {"Ask by SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
+    "docs/how-to/sql.md": {"Query with SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
     "docs/how-to/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
     "docs/how-to/events.md": {
         "Send and watch events": [EVENTS],
@@ -165,7 +164,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
     },
     "docs/how-to/expiry.md": {
-        "Rows that expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
+        "Let rows expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
         "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
         "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
     },
@@ -177,15 +176,19 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Backup and restore": [KUBERNETES],
     },
     "docs/how-to/locks.md": {
-        "Locks, elections and leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
+        "Take a lock or elect a leader": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
-        "Locks with a limited key file": [LOCKS],
+    },
+    "docs/how-to/schedulers.md": {
         "Celery beat": ["recipes/test_schedulers.py::test_no_tick_is_lost_or_runs_twice_while_leaders_die"],
         "APScheduler": ["recipes/test_schedulers.py::test_jobs_go_on_at_another_machine"],
         "A systemd timer, or cron": [
             TOOLS + "test_a_timer_on_two_machines_runs_its_job_once",
             TOOLS + "test_systemd_understands_the_units",
         ],
+    },
+    "docs/reference/locks.md": {
+        "Locks with a limited key file": [LOCKS],
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
     "docs/how-to/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
@@ -200,16 +203,23 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
         "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
     },
-    "docs/how-to/frameworks.md": {
-        "FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
-        "Flask": [GUNICORN],
-        "Django": [GUNICORN],
-        "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
-        "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
+    "docs/how-to/fastapi.md": {
+        "Serve with FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
         "FastAPI with a server in its event loop": [
             *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,
             RECIPES + "test_workers_share_the_prices_of_a_cluster",
         ],
+    },
+    "docs/how-to/django.md": {
+        "Serve with Django": [GUNICORN],
+        "Test it": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"] * 2,
+    },
+    "docs/how-to/flask.md": {
+        "Serve with Flask": [GUNICORN],
+        "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
+    },
+    "docs/how-to/celery.md": {
+        "Call Quorate from Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
     },
     "docs/how-to/state-machines.md": {
         "State machines": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
@@ -222,14 +232,16 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
     },
-    "docs/how-to/many-rows.md": {"Changing many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
+    "docs/how-to/many-rows.md": {"Change many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
     "docs/how-to/singleton.md": {
-        "Work for one replica": [REPLICATED],
+        "Run work on one replica": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
     },
     "docs/how-to/change-a-class.md": {
-        "Changing a class between versions": [VERSIONS],
+        "Change a class": [VERSIONS],
         "Rename a table": [VERSIONS],
+    },
+    "docs/how-to/migrate.md": {
         "Split a field": [VERSIONS],
         "Add an enum's member and roll back": [VERSIONS] * 2,
         "End a field": [VERSIONS],
@@ -241,17 +253,24 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
-    "docs/how-to/indexes.md": {"Indexes": [INDEXES], "Duplicates from other writers": [INDEXES]},
-    "docs/how-to/fast-methods.md": {"Writing fast methods": [FAST], "Count requests in a test": [FAST]},
+    "docs/how-to/indexes.md": {"Find rows by an attribute": [INDEXES]},
+    "docs/reference/indexes.md": {"Duplicates from other writers": [INDEXES]},
+    "docs/how-to/fast-methods.md": {"Make a method fast": [FAST], "Count requests in a test": [FAST]},
     "docs/how-to/deploy-application.md": {
         # make replicas runs the Dockerfile's lines.
         "Deploy an application": [DOCKERFILE],
     },
     "docs/how-to/queues.md": {
-        "A job service": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],
-        "A durable timer": [
+        "Run background jobs": [
+            "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"
+        ],
+    },
+    "docs/how-to/timers.md": {
+        "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
+    },
+    "docs/reference/queues.md": {
         "Unreadable items": [
             "unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"
         ],

@@ -197,14 +197,14 @@ def test_a_stale_count_does_not_lose_an_expired_row_twice(before: bytes) -> None
 def of_manual(heading: str, name: str, client: MemoryClient) -> Any:
     page: dict[str, Any] = {"__name__": __name__}
     exec(
-        "\n".join(blocks("docs/how-to/expiry.md", one)[0].text for one in dict.fromkeys(["Rows that expire", heading])),
+        "\n".join(blocks("docs/how-to/expiry.md", one)[0].text for one in dict.fromkeys(["Let rows expire", heading])),
         page,
     )
     return page[name].on(client)
 
 
 def test_the_manuals_login_lasts_an_hour_from_its_renewal(client: MemoryClient) -> None:
-    logins = of_manual("Rows that expire", "Logins", client)
+    logins = of_manual("Let rows expire", "Logins", client)
     logins.log_in("idle", "ann")
     logins.log_in("busy", "bob")
     client.advance(3599)

@@ -646,7 +646,8 @@ def test_watches_and_stale_answers_use_indexes_on_a_cluster() -> None:
 def test_the_manuals_site_works() -> None:
     """Its blocks are one program."""
     page: dict[str, Any] = {"__name__": __name__}
-    exec(compile("\n".join(programs("docs/how-to/indexes.md")), "indexes.md", "exec", dont_inherit=True), page)
+    both = programs("docs/how-to/indexes.md") + programs("docs/reference/indexes.md")
+    exec(compile("\n".join(both), "indexes.md", "exec", dont_inherit=True), page)
     site = page["Checked"].in_memory()
 
     assert [site.sign_up(number, email, "red") for number, email in enumerate("aba")] == [True, True, False]

@@ -17,6 +17,7 @@ from tests.ports import free_ports
 from tests.support.pages import PAGES, README, one_with, programs
 from tests.unit.project.running import said
 from tests.unit.project.sources import ROOT, name
+from transport.keys import generate
 
 REFERENCES = {path for path, text in PAGES.items() if "<!-- made by make reference -->" in text}
 WRITTEN = [path for path in PAGES if path not in REFERENCES]
@@ -51,6 +52,8 @@ def test_a_command_line_is_understood(page: str, line: str, tmp_path: Path, monk
     """Every command exists, and takes the options and arguments that the page gives it."""
     monkeypatch.chdir(tmp_path)
     Path("store.backup").touch()  # `check` wants its file to exist
+    Path("backup.key").touch(0o600)
+    Path("backup.key").write_text(generate())
     command: click.Command = root
     context = root.make_context("cli.py", shlex.split(line.replace("$lease", "7"), comments=True))
     while isinstance(command, click.Group):

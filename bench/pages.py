@@ -8,6 +8,7 @@ each command that measures: between `<!-- made by make bench -->` and `<!-- end 
 
 from __future__ import annotations
 
+import re
 import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -17,7 +18,6 @@ from typing import TypeVar
 import msgspec
 
 from bench.harness.machine import Machine
-from bench.harness.sample import Measured
 from bench.reports.calls import CallsResult
 from bench.reports.calls import table as calls_table
 from bench.reports.compare import ETCD, QUORATE, Result, median_row, speed_tables
@@ -30,7 +30,7 @@ from bench.reports.failover import table as failover_table
 from bench.reports.growth import load
 from bench.reports.growth import table as growth_table
 from bench.reports.scale import ScaleResult, largest_sizes
-from bench.reports.serf import SERF, SerfResult
+from bench.reports.serf import SerfResult
 from bench.reports.serf import tables as serf_tables
 
 T = TypeVar("T")
@@ -50,14 +50,9 @@ BACKUPS = "backups.json"
 EXPORTS = "exports.json"
 BUCKET = "bucket.json"
 HEADLINE_CALLS: Sequence[tuple[str, float]] = (
-    ("a query of one row", 2),
     ("a booking", 2),
     ("a Flask application on all three hosts, 8 visitors, 90 % reads", 2),
-    ("a booking with five voters", 2),
-    ("a booking", 0),
     ("64 bookings in flight", 0),
-    ("jobs of 6 consumers, whose handler does nothing", 0),
-    ("jobs of 6 consumers, whose handler writes a row, exactly once", 0),
 )
 """The loads that the README shows beside PostgreSQL, as title and ms between hosts. The worst of all is added."""
 
@@ -142,9 +137,7 @@ def _beside_postgres(results: list[CallsResult]) -> str:
     heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "ratio"
     builds = " and ".join(dict.fromkeys(_build(result.machine) for result in results))
     notes = [
-        "A ratio is the median of those of each round, and one below 1 is a loss for Quorate. The worst is shown.",
-        "PostgreSQL waits for half of its standbys, and gets one prepared statement for each call. Its calls are",
-        "serializable, and it takes jobs by `SKIP LOCKED`.",
+        "A ratio is the median over the rounds; below 1, Quorate is slower. Each table includes Quorate's worst load.",
         f"Measured with {builds}.",
     ]
     return "\n".join([_table(heads, rows), "", *notes])
@@ -152,35 +145,25 @@ def _beside_postgres(results: list[CallsResult]) -> str:
 
 def _beside_etcd(folder: Path) -> str:
     native, api = read(folder / COMPARED, Result), read(folder / ETCD_API, EtcdApiResult)
-    failovers, membership = read(folder / FAILOVERS, FailoverResult), read(folder / MEMBERSHIP, SerfResult)
-
-    def rates(runs: Mapping[str, list[Measured]]) -> list[str]:
-        return [f"{median_row(system, runs[system]).rate:,.0f}/s" for system in (QUORATE, ETCD)]
-
-    def seconds(*runs: list[float]) -> list[str]:
-        return [f"{statistics.median(times):.2f} s" for times in runs]
-
-    lone = [f"{median_row(system, native.runs['put-1'][system]).p50_ms:.2f} ms" for system in (QUORATE, ETCD)]
-    silent = seconds(*(failovers.seconds["kill"][system] for system in (QUORATE, ETCD)))
-    known = seconds(*(membership.times[10][system]["kill"] for system in (QUORATE, SERF)))
-    rows = [
-        ("durable puts, 512 in flight", "`Client`", *rates(native.runs["put-512"])),
-        ("the same", "gRPC", *rates(api.runs["gRPC"]["put-512"])),
-        ("linearizable gets, 512 in flight", "`Client`", *rates(native.runs["get-512"])),
-        ("the same", "gRPC", *rates(api.runs["gRPC"]["get-512"])),
-        ("a lone durable put", "`Client`", *lone),
-        ("no writes after the leader is killed", "`Client`", *silent),
-        ("10 servers know that one was killed", "", known[0], f"Serf: {known[1]}"),
-    ]
-    others = {
-        "The rows by gRPC are": _build(api.machine),
-        "The failover is": _build(failovers.machine),
-        "The row beside Serf is": _build(membership.machine),
+    failovers = read(folder / FAILOVERS, FailoverResult)
+    rates = {
+        (load, way): [median_row(system, runs[system]).rate for system in (QUORATE, ETCD)]
+        for way, loads in (("`Client`", native.runs), ("gRPC", api.runs["gRPC"]))
+        for load, runs in loads.items()
+        if runs.get(QUORATE) and runs.get(ETCD)
     }
+    worst = min(rates, key=lambda row: rates[row][0] / rates[row][1])
+    rows = [
+        (re.sub(r"-(\d+)$", r", \1 in flight", load), way, *(f"{rate:,.0f}/s" for rate in rates[load, way]))
+        for load, way in dict.fromkeys([("put-512", "`Client`"), worst])
+    ]
+    silent = (f"{statistics.median(failovers.seconds['kill'][system]):.2f} s" for system in (QUORATE, ETCD))
+    rows.append(("no writes after the leader is killed", "`Client`", *silent))
+    others = {"Figures by gRPC are": _build(api.machine), "The failover is": _build(failovers.machine)}
     build = _build(native.machine)
     notes = [f"Measured with {build}.", *(f"{what} of {other}." for what, other in others.items() if other != build)]
     heads = "the store, median", "Quorate asked by", "Quorate", f"etcd {native.etcd}"
-    return "\n".join([_table(heads, rows), "", "etcd is always asked by gRPC, except for failovers.", *notes])
+    return "\n".join([_table(heads, rows), "", *notes])
 
 
 def _build(machine: Machine) -> str:

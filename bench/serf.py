@@ -5,7 +5,7 @@
 
 Both with their LAN profile and defaults otherwise, on loopback without a key.  They alternate, each started anew for
 each repeat, and nothing of the other runs meanwhile.  Prints tables; with --out it also writes membership.json and its
-picture, and puts the figures into docs/internals/performance.md and the README (pages.py).
+picture, and puts the figures into docs/internals/performance.md (pages.py).
 
 One size in two minutes, while working on it: python -m bench.serf --sizes 10 --repeats 1; with --idle-only what idle
 servers cost is measured alone, and with --out it replaces only that in the result that is there.

@@ -1,9 +1,8 @@
-"""A newcomer follows the README: replicated classes, three servers by hand, a killed leader and etcdctl."""
+"""A newcomer follows the README: replicated classes, three servers by hand, a killed leader and the console."""
 
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,7 +12,8 @@ import pytest
 
 from tests.ports import PortBlock, free_ports
 from tests.support.command import ROOT
-from tests.support.pages import blocks, commands
+from tests.support.console import Terminal
+from tests.support.pages import blocks
 from tests.support.shell import Shell
 from tests.unit.project.running import said
 
@@ -27,7 +27,7 @@ class Terminals(Shell):
     def __init__(self, folder: Path, first_port: int) -> None:
         own = [f"127.0.0.1:{first_port + offset}" for offset in (0, 10, 20, 5)]
         places = dict(zip(["127.0.0.1:7946", "127.0.0.1:7956", "127.0.0.1:7966", "127.0.0.1:2379"], own, strict=True))
-        super().__init__(folder, places)
+        super().__init__(folder, places | {"--monitor-port 7958": f"--monitor-port {first_port + 12}"})
         self.servers: list[subprocess.Popen[bytes]] = []
         (folder / "cli.py").symlink_to(ROOT / "cli.py")
 
@@ -59,7 +59,7 @@ def test_the_replicated_class(tmp_path: Path) -> None:
 
 def test_the_application_passes_its_test_and_refuses_a_duplicate(tmp_path: Path) -> None:
     """The program is whole, and its comment is true."""
-    (program,) = blocks("README.md", "What an application gets")
+    (program,) = blocks("docs/reference/overview.md", "What an application gets")
     more = """
 test_a_new_user_gets_a_mail_and_an_hour()
 site = Site.in_memory()
@@ -73,10 +73,18 @@ except Exception as error:
     assert said(program.text + more, tmp_path) == "Duplicate None\n"
 
 
-def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
+def test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says(tmp_path: Path) -> None:
+    (program,) = blocks("docs/how-to/from-pysyncobj.md")
+
+    assert said(program.text, tmp_path) == "3\n"
+
+
+def test_three_servers_survive_a_killed_leader_and_a_killed_actor(shell: Terminals) -> None:
     """Every line of both sections, in its order."""
     starts, (put, peers), (kill, get, members) = (one.commands for one in blocks("README.md", "Three servers"))
-    restart, etcdctl = commands("README.md", "The store and etcd's API")
+    attach, kill_actor = (
+        line.partition(" ")[2] for line in blocks("README.md", "Inside a server")[1].text.splitlines()
+    )
     for line in starts:
         shell.start(line)
     shell.until(put)
@@ -87,16 +95,19 @@ def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
     shell.until(get, "^hello$")
     shell.until(members, r"\bfailed\b")
 
-    shell.start(restart)
-    if not shutil.which("etcdctl"):
-        pytest.skip("the last line needs etcdctl (Debian: etcd-client)")
-    shell.until(etcdctl, "^greeting\nhello$")
+    shell.start(starts[0])
+    shell.until(get.replace(":7956", ":7946"), "^hello$")
+
+    with closing(Terminal(shell, attach)) as console:
+        console.answer(kill_actor)
+        console.until("actors", r"raft +2 +running")
+    shell.until(get, "^hello$")
 
 
 @pytest.mark.slow
 def test_the_diagram_shows_the_supervisors_of_a_real_server(shell: Terminals) -> None:
     """Each box has the actors that its supervisor has when all options are on."""
-    (diagram,) = blocks("README.md", "Inside a server")
+    diagram, _ = blocks("README.md", "Inside a server")
     shell.start(f"python cli.py start --etcd 127.0.0.1:2379 --compact-after 1h --monitor-port {free_ports(3)}")
     shell.until("python cli.py actors tree", r"etcd@1 +running")
 

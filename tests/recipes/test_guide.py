@@ -68,7 +68,7 @@ def test_one_host_books_sends_mail_and_restarts_with_version_2(tmp_path):
         assert request(reader.http, "PUT", f"/seats/{'A' * 3_000}?who=ann")[0] == 400
 
     desk = tmp_path / "laptop/desk.py"
-    desk.write_text(re.sub(r"@dataclass\n(.+\n)+", programs(GUIDE)[-1], desk.read_text()))
+    desk.write_text(desk.read_text().replace("    who: str\n", "    who: str\n    price: int | None = None\n"))
     with reader.running(serve):
         assert wait_until("an answer", lambda: reader.book("A7", "ann")) == booking | {"price": None}
 

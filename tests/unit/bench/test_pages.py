@@ -52,7 +52,7 @@ def test_the_readme_quotes_the_page() -> None:
     assert with_figures(text, HEADLINES, headlines(KEPT)) == text
 
 
-@pytest.mark.parametrize("file", [CALLS, pages.WORK, pages.COMPARED, pages.ETCD_API, FAILOVERS, pages.MEMBERSHIP])
+@pytest.mark.parametrize("file", [CALLS, pages.WORK, pages.COMPARED, pages.ETCD_API, FAILOVERS])
 def test_the_readme_names_the_python_that_made_its_figures(file: str) -> None:
     """A result of another build needs another sentence."""
     for path in KEPT.glob(file):
@@ -72,15 +72,15 @@ def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) ->
     """A loss is shown like a win, and either result may be missing."""
     folder = shutil.copytree(KEPT, tmp_path / "results", ignore=shutil.ignore_patterns(CALLS, pages.WORK))
     machine, store = read(KEPT / FAILOVERS, FailoverResult).machine, headlines(folder)
-    jobs = work.ROWS["jobs"].title
+    many = calls.ROWS["booking-64"].title
 
     def measure(file: str, load: str, delay_ms: float, ours: float, theirs: float) -> None:
         row = Comparison(load, delay_ms, calls.POSTGRES, [Run(ours)], [Run(theirs)], [])
         keep(CallsResult(machine, "15.1", "today", 1, [row]), folder / file)
 
     assert "PostgreSQL" not in store
-    measure(pages.WORK, jobs, 0, 3_000, 2_000)
-    won = f"| {jobs} | 0 ms | 3,000/s | 2,000/s | 1.50 |"
+    measure(pages.WORK, many, 0, 3_000, 2_000)
+    won = f"| {many} | 0 ms | 3,000/s | 2,000/s | 1.50 |"
     assert f"---|\n{won}\n\n" in headlines(folder).removesuffix(store)
     measure(CALLS, "a booking", 2, 100, 400)
     assert f"---|\n| a booking | 2 ms | 100/s | 400/s | 0.25 |\n{won}\n\n" in headlines(folder)
@@ -98,6 +98,17 @@ def test_the_headlines_have_the_worst_row_once(worst: str, tmp_path: Path) -> No
     keep(replace(read(KEPT / CALLS, CallsResult), comparisons=rows), folder / CALLS)
 
     assert headlines(folder).count("| 1/s | 100/s | 0.01 |") == 1
+
+
+@pytest.mark.parametrize("load", ["put-512", "get-64"])
+def test_the_headlines_have_the_worst_load_beside_etcd_once(load: str, tmp_path: Path) -> None:
+    folder = shutil.copytree(KEPT, tmp_path / "results")
+    result = json.loads((folder / pages.COMPARED).read_text("utf-8"))
+    for run in result["runs"][load]["Quorate"]:
+        run["sample"]["rate"] = 7
+    (folder / pages.COMPARED).write_text(json.dumps(result), "utf-8")
+
+    assert headlines(folder).count("in flight | `Client` | 7/s |") == 1
 
 
 def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ EXPORTS = "cluster/test_export.py::test_the_pages_undo_ask_and_erase"
 EXPIRY = "unit/quorate/replicated/test_expiry.py::"
 RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
-README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_store"
+README = "cluster/test_readme.py::test_three_servers_survive_a_killed_leader_and_a_killed_actor"
 DOCKERFILE = "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
 SHIPPING = "cluster/test_shipping_pages.py::test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging"
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
@@ -60,12 +60,19 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
             "cluster/test_readme.py::test_the_replicated_class",
         ],
+        "One command line for every replica": [DOCKERFILE],
+        "Three servers": [README] * 3,
+        "Inside a server": [README],
+    },
+    "docs/reference/overview.md": {
         "What an application gets": [
             "cluster/test_readme.py::test_the_application_passes_its_test_and_refuses_a_duplicate"
         ],
-        "One command line for every replica": [DOCKERFILE],
-        "Three servers": [README] * 3,
-        "The store and etcd's API": [README],
+    },
+    "docs/how-to/from-pysyncobj.md": {
+        "Move from PySyncObj": [
+            "cluster/test_readme.py::test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says"
+        ]
     },
     "CONTRIBUTING.md": {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
@@ -144,14 +151,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run a command on an event": [EVENTS],
     },
     "docs/tutorial/guide.md": {
-        "From a class to a platform": [INSTALL],
+        "From a class to three replicas": [INSTALL],
         "Write the state as a class": [ONE_HOST],
         "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
         "Serve it": [ONE_HOST] * 2,
         "Run three replicas": [GUIDE + "test_two_of_three_replicas_go_on"] * 3,
         "Come back from zero": [GUIDE + "test_the_replicas_come_back_from_zero"],
-        "Roll out version 2": [ONE_HOST],
-        "Run it on a platform": [NotRun("It needs a container engine, a name for the replicas, and a bucket.")],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
     "docs/tutorial/install.md": {"Installing": [INSTALL]},
@@ -284,6 +289,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
 
 WHOLE_PAGES = {
     "docs/how-to/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
+    "docs/how-to/local-cluster.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
+    "docs/reference/actors.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
     "docs/reference/python.md": "cluster/test_python_reference.py::test_every_example_runs",
 }
 """Pages whose test finds and runs a new block by itself."""

@@ -245,7 +245,10 @@ def _plan(stopped: Stopped, recovery: Recovery) -> str:
 def _revisions(level: int) -> str:
     if level >= EPOCHS_FROM_LEVEL:
         return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
-    return f"and lease ids may repeat at level {level}: stop the cluster's clients, and see docs/how-to/recovery.md"
+    return (
+        f"and lease ids may repeat at level {level}: stop the cluster's clients, and see "
+        "docs/reference/recovery.md#clusters-below-level-3"
+    )
 
 
 def _confirm(question: str, yes: bool) -> None:

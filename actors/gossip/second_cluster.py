@@ -213,7 +213,7 @@ class OtherClusters:
         line = (
             f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
             f"cluster {shared.cluster_id}: the two share no data. Before you stop either, see with `status` which has "
-            "a quorum, and with `kv list` which has your data (docs/how-to/recovery.md)"
+            "a quorum, and with `kv list` which has your data (docs/reference/recovery.md#two-clusters-have-met)"
         )
         servers = self._met.pop(cluster_id, {})
         if is_replaced:

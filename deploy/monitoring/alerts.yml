@@ -8,7 +8,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
-          description: Start the server, or replace it. If it runs, Prometheus' page /targets has the reason.
+          description: >-
+            Start the server, or replace it. If it runs, Prometheus' page /targets has the reason.
+            See docs/how-to/replace-a-server.md.
 
       - alert: QuorateNotScraped
         expr: absent(up{job=~".*quorate.*"})
@@ -58,7 +60,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} would not survive the failure of a voter"
-          description: Add a server. `quorate raft peers` says why a standby has no vote.
+          description: >-
+            Add a server. `quorate raft peers` says why a standby has no vote.
+            See docs/how-to/replace-a-server.md.
 
       - alert: QuorateNoFailureTolerance
         expr: >-
@@ -74,35 +78,45 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has met another cluster with its key"
-          description: The two share no data. `quorate health` names the other one. See docs/how-to/recovery.md.
+          description: >-
+            The two share no data. `quorate health` names the other one.
+            See docs/reference/recovery.md#two-clusters-have-met.
 
       - alert: QuorateDiverged
         expr: quorate_raft_diverged == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has writes that its cluster has lost"
-          description: An older copy of a data directory was put back. See docs/how-to/recovery.md.
+          description: >-
+            An older copy of a data directory was put back.
+            See docs/reference/recovery.md#an-older-copy-was-put-back.
 
       - alert: QuorateReplicasDiffer
         expr: max by (job) (quorate_replicas_differ) == 1
         labels: {severity: critical}
         annotations:
           summary: "The replicas of {{ $labels.job }} differ"
-          description: No refill will end it. `quorate replicas diff` shows the keys. See docs/how-to/recovery.md.
+          description: >-
+            No refill will end it. `quorate replicas diff` shows the keys.
+            See docs/how-to/choose-a-store.md.
 
       - alert: QuorateStoreInQuarantine
         expr: quorate_replica_quarantined == 1
         labels: {severity: critical}
         annotations:
           summary: "The store of {{ $labels.instance }} differs from the majority's"
-          description: It serves nothing until a leader has refilled it. See docs/how-to/recovery.md.
+          description: >-
+            It serves nothing until a leader has refilled it.
+            See docs/reference/recovery.md#quarantine-and-refill.
 
       - alert: QuorateStoreDiffered
         expr: quorate_replica_evidence > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has kept a store that differed"
-          description: Test the machine's memory, then remove the evidence. See docs/how-to/recovery.md.
+          description: >-
+            Test the machine's memory, then remove the evidence.
+            See docs/reference/recovery.md#quarantine-and-refill.
 
       - alert: QuorateFrequentElections
         expr: max by (job) (changes(quorate_raft_term[15m])) > 5
@@ -124,7 +138,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} takes no writes
-          description: Free some space, or find out why the disk hangs. The server goes on by itself.
+          description: >-
+            Free some space, or find out why the disk hangs. The server goes on by itself.
+            See docs/reference/clusters.md#the-disk-is-full.
 
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, rate(quorate_storage_commit_seconds_bucket{file="raft.db"}[5m])) > 0.25
@@ -139,7 +155,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has reached its quota, and refuses puts"
-          description: Delete keys, or raise --quota on every server.
+          description: >-
+            Delete keys, or raise --quota on every server.
+            See docs/reference/clusters.md#set-limits.
 
       - alert: QuorateStoreNearQuota
         expr: max by (job) (quorate_store_bytes / (quorate_store_quota_bytes > 0)) > 0.8
@@ -156,7 +174,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An item has waited for over 15 minutes in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
-          description: Start consumers, or more of them. The status page shows the fullest queues.
+          description: >-
+            Start consumers, or more of them. The status page shows the fullest queues.
+            See docs/how-to/workers.md.
 
       - alert: QuorateQueueItemsFailed
         expr: max by (job, class, queue) (quorate_queue_items{state="failed"}) > 0
@@ -164,7 +184,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Items have been set aside in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
-          description: The status page shows them with their errors. Resend or drop them.
+          description: >-
+            The status page shows them with their errors. Resend or drop them.
+            See docs/how-to/queues.md#failed-items.
 
       # A server forgets its backups when it restarts, so this looks back. Fit both times to your schedule.
       - alert: QuorateBackupMissing
@@ -173,7 +195,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has had no backup for 25 hours"
-          description: Give the servers --backup-to, or read the errors of `quorate backup --every`.
+          description: >-
+            Give the servers --backup-to, or read the errors of `quorate backup --every`.
+            See docs/how-to/back-up.md.
 
       - alert: QuorateBackupFailing
         expr: max by (job) (quorate_backup_failing) == 1
@@ -181,7 +205,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} cannot back up"
-          description: "`quorate health` says why. Writes go on, but may be lost with the servers' disks."
+          description: >-
+            `quorate health` says why. Writes go on, but may be lost with the servers' disks.
+            See docs/reference/backups.md#when-the-target-fails.
 
       # Keep the limit above --ship-every.
       - alert: QuorateWritesNotShipped
@@ -190,7 +216,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has not shipped the writes of the last {{ $value | humanizeDuration }}"
-          description: "`quorate health` says why. These writes would be lost with the servers' disks."
+          description: >-
+            `quorate health` says why. These writes would be lost with the servers' disks.
+            See docs/reference/backups.md#when-the-target-fails.
 
       - alert: QuorateRequestsSlow
         expr: histogram_quantile(0.99, rate(quorate_gateway_request_seconds_bucket[5m])) > 1
@@ -261,7 +289,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A certificate, CA or CRL of {{ $labels.instance }} is out of date, or its new files are refused
-          description: The server's log says why.
+          description: >-
+            The server's log says why.
+            See docs/how-to/tls.md.
 
       - alert: QuorateChangesDenied
         expr: increase(quorate_audit_changes_total{outcome="denied"}[15m]) > 0

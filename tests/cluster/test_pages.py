@@ -22,7 +22,7 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = cluster.form().servers
     start, *replace = commands("docs/how-to/replace-a-server.md", "Add, replace or remove a server")
 
-    terminal.type(*commands("docs/how-to/monitoring.md", "Monitor a cluster"))
+    terminal.type(*commands("docs/how-to/monitoring.md", "Monitor a cluster"), *commands("docs/how-to/repair.md"))
     with terminal.serving(start):
         terminal.type(*replace)
         assert second.wait_exit() == 0

@@ -72,7 +72,7 @@ def test_a_server_answers_to_the_name_of_its_proxy(terminal):
 
 def test_a_key_from_etcds_api_is_read_by_a_command(terminal):
     """Both APIs have one store."""
-    start, put, get = commands("docs/how-to/etcd.md", "etcd's API")
+    start, put, get = commands("docs/how-to/etcd.md", "Serve etcd's API")
     with terminal.serving(start):
         terminal.succeeds(put)
 
@@ -204,7 +204,7 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
 
 def test_the_fixture_and_the_check_of_a_state_machine(terminal):
     """The page's files, and a test of the reader's own that uses the fixture."""
-    for heading in ("State machines", "Check a state machine"):
+    for heading in ("Write a state machine", "Check a state machine"):
         program = blocks("docs/how-to/state-machines.md", heading)[0].text
         (terminal.folder / program.split()[1]).write_text(program)
     (terminal.folder / "conftest.py").write_text(blocks("docs/how-to/application-tests.md", "Real servers")[0].text)

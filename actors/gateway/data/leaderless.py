@@ -35,7 +35,7 @@ SHOWN_MAX: Final = 3
 _ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
 _ADVICE_BESIDE_ANOTHER: Final = (
     "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
-    "join it with an empty --data-dir; otherwise see docs/how-to/recovery.md"
+    "join it with an empty --data-dir; otherwise see docs/reference/recovery.md#two-clusters-have-met"
 )
 
 SEALED: Final = (

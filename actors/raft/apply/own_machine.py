@@ -20,7 +20,7 @@ from transport.util.text import text_of
 MARK_FILE: Final = "applying"
 WAY_OUT: Final = (
     "Every server applies that entry, also after a restart: change the class so that it answers the command, and "
-    "restart each server with it (docs/how-to/recovery.md)"
+    "restart each server with it (docs/reference/recovery.md#a-command-hangs-or-ends-the-process)"
 )
 _MARK: Final = b"%20d\n"
 

@@ -27,3 +27,20 @@ def test_alerts_and_panels_use_metrics_that_exist():
     """An alert on a misspelt one would never fire."""
     used = metrics_in((FILES / "alerts.yml").read_text() + dashboard())
     assert used - DEFINED - metrics_in(exposition({}).decode()) == set()
+
+
+def test_the_repairs_are_listed_by_words_that_the_product_says():
+    """A reader searches that page for the text of a message or the name of an alert."""
+    page = (ROOT / "docs/how-to/repair.md").read_text("utf-8")
+    packages = ("actors", "commands", "quorate", "storage", "transport")
+    code = "".join(path.read_text("utf-8") for package in packages for path in (ROOT / package).rglob("*.py"))
+    alerts = re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text())
+
+    assert [words for words in re.findall(r'"(.+?)"', page) if words not in code] == []
+    assert set(re.findall(r"`(Quorate\w+)`", page)) - set(alerts) == set()
+
+
+def test_the_links_of_alerts_lead_to_a_page_and_its_heading():
+    for page, anchor in re.findall(r"(docs/\S+\.md)#?([\w-]*)", (FILES / "alerts.yml").read_text()):
+        headings = re.findall(r"(?m)^#+ (.+)", (ROOT / page).read_text("utf-8"))
+        assert not anchor or anchor in [heading.lower().replace(" ", "-") for heading in headings], page

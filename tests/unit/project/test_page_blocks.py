@@ -144,7 +144,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
     "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
     "docs/how-to/sql.md": {"Query with SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
-    "docs/how-to/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
+    "docs/how-to/etcd.md": {"Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
     "docs/how-to/events.md": {
         "Send and watch events": [EVENTS],
         "Send a query": [EVENTS],
@@ -196,7 +196,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Locks with a limited key file": [LOCKS],
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
-    "docs/how-to/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
+    "docs/how-to/moving.md": {"Move from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
     "docs/how-to/patroni.md": {
         "Setting it up": [
             COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",
@@ -227,7 +227,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Call Quorate from Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
     },
     "docs/how-to/state-machines.md": {
-        "State machines": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
+        "Write a state machine": [
+            "unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"
+        ],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/how-to/instances.md": {
@@ -251,6 +253,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Add an enum's member and roll back": [VERSIONS] * 2,
         "End a field": [VERSIONS],
     },
+    "docs/how-to/repair.md": {"Find the repair": [OPERATORS]},
     "docs/how-to/recovery.md": {
         "Recover a running server": [SURVIVOR],
         "Recover a stopped server": [RECOVERY] * 2,

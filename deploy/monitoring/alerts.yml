@@ -186,7 +186,7 @@ groups:
           summary: "Items have been set aside in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
           description: >-
             The status page shows them with their errors. Resend or drop them.
-            See docs/how-to/queues.md#failed-items.
+            See docs/reference/queues.md#failed-items.
 
       # A server forgets its backups when it restarts, so this looks back. Fit both times to your schedule.
       - alert: QuorateBackupMissing

@@ -17,7 +17,7 @@ def lines(page):
 
 def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, tmp_path):
     production, worker, staging = (Terminal(tmp_path, cluster) for _ in range(3))
-    sources = one_with("docs/tutorial/guide.md", "# desk.py"), *programs("docs/how-to/workers.md")
+    sources = one_with("docs/tutorial/guide.md", "class Desk("), *programs("docs/how-to/workers.md")
     for name, source in zip(("desk.py", "worker.py", "task.py"), sources, strict=True):
         (tmp_path / name).write_text(source)
     make_key, start, check = lines("back-up")

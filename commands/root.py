@@ -27,48 +27,67 @@ from transport.util.text import escaped_lines
 
 CHECKOUT_SCRIPT = "cli.py"
 
-COMMANDS: Final = {
-    "start": "start",
-    "run": "run.command",
-    "status": "status",
-    "health": "status",
-    "verify": "verify",
-    "replicas": "replicas",
-    "members": "members",
-    "rtt": "status",
-    "tags": "tags",
-    "join": "join_leave",
-    "leave": "join_leave",
-    "force-leave": "join_leave",
-    "info": "status",
-    "event": "events",
-    "query": "events",
-    "reachability": "events",
-    "monitor": "monitor",
-    "top": "top",
-    "page": "page",
-    "raft": "raft",
-    "kv": "kv",
-    "lock": "locks",
-    "elect": "locks",
-    "lease": "locks",
-    "actors": "actors",
-    "keys": "keys",
-    "tokens": "tokens",
-    "cluster": "cluster",
-    "install-service": "install_service",
-    "console": "console",
-    "backup": "backups.backup",
-    "restore": "backups.restore",
-    "export": "exports.command",
-    "import": "exports.command",
-    "move": "move.command",
-    "check": "check",
-    "recover": "recover",
-    "debug": "debug",
-    "completion": "version",
-    "version": "version",
+SECTIONS: Final = {
+    "Run": {
+        "run": "run.command",
+        "start": "start",
+        "cluster": "cluster",
+        "install-service": "install_service",
+    },
+    "Inspect": {
+        "status": "status",
+        "health": "status",
+        "members": "members",
+        "page": "page",
+        "top": "top",
+        "monitor": "monitor",
+        "info": "status",
+    },
+    "Use the store": {
+        "kv": "kv",
+        "lock": "locks",
+        "elect": "locks",
+        "lease": "locks",
+    },
+    "Back up and move data": {
+        "backup": "backups.backup",
+        "restore": "backups.restore",
+        "export": "exports.command",
+        "import": "exports.command",
+        "move": "move.command",
+    },
+    "Manage the cluster": {
+        "join": "join_leave",
+        "leave": "join_leave",
+        "force-leave": "join_leave",
+        "tags": "tags",
+        "raft": "raft",
+        "event": "events",
+        "query": "events",
+    },
+    "Control access": {
+        "keys": "keys",
+        "tokens": "tokens",
+    },
+    "Diagnose and repair": {
+        "verify": "verify",
+        "replicas": "replicas",
+        "check": "check",
+        "recover": "recover",
+        "debug": "debug",
+        "console": "console",
+        "actors": "actors",
+        "rtt": "status",
+        "reachability": "events",
+    },
+    "Other": {
+        "completion": "version",
+        "version": "version",
+    },
 }
+"""The headings of the help, each with its commands and their modules."""
+
+COMMANDS: Final = {name: module for section in SECTIONS.values() for name, module in section.items()}
 """The module of each command, in the order of the help."""
 
 SERVER_COMMANDS: Final = frozenset({"start", "run", "cluster", "install-service", "check", "recover"})
@@ -95,6 +114,18 @@ class CommandTree(Group):
         module = import_module(f".{COMMANDS[cmd_name]}", __package__)
         command: click.Command = getattr(module, cmd_name.replace("-", "_") + "_" * iskeyword(cmd_name))
         return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands under their headings, each with its whole first sentence."""
+        width = max(map(len, COMMANDS))
+        for heading, names in SECTIONS.items():
+            rows = [
+                (name.ljust(width), command.get_short_help_str(limit=sys.maxsize))
+                for name in names
+                if (command := self.get_command(ctx, name))
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
     def invoke(self, ctx: click.Context) -> object:
         """Run a command.  An error becomes one line on stderr and the exit code."""
@@ -178,9 +209,11 @@ root = CommandTree(
             help="Print the version; 'version' also has those of the main libraries.",
         )
     ],
-    help="""Quorate, a highly available key-value server.
+    help="""Quorate makes your own Python server highly available.  Write its state as a class, and run the program on
+    three machines: they keep every acknowledged change when one dies.
 
-    'start' runs a server, 'members' and 'status' show the cluster, and 'kv' reads and writes keys.
+    'run' starts a server with your application, and 'start' a server alone.  'health' checks the cluster.  Every
+    command has its own --help.
 
     Commands that talk to a server take --address, --key, --timeout and --format.  You can also set QUORATE_ADDRESS,
     QUORATE_KEY and so on, or give --config FILE with a table [client].

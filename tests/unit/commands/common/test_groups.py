@@ -1,9 +1,12 @@
-"""An unknown command gets a suggestion."""
+"""The help lists commands in groups, and an unknown command gets a suggestion."""
+
+import re
 
 import click
 import pytest
 
 from commands.common.groups import Group
+from commands.root import root
 
 
 @pytest.mark.parametrize(
@@ -14,3 +17,15 @@ def test_the_suggestion_is_a_command_that_the_group_has(typed, hint):
     group = Group("quorate", [click.Command("start"), click.Command("kv")])
     with pytest.raises(click.UsageError, match=hint):
         group.resolve_command(click.Context(group), [typed])
+
+
+def test_the_help_opens_with_the_purpose_and_has_every_command_in_one_group():
+    context = click.Context(root, info_name="quorate")
+    introduction, _, rest = root.get_help(context).partition("\nOptions:\n")
+    groups = dict(re.findall(r"^(\w.*):\n((?: .*\n?)+)", rest, re.MULTILINE))
+    listed = re.findall(r"^  ([a-z-]+)  +\w", "".join(groups.values()), re.MULTILINE)
+
+    assert introduction.splitlines()[2].startswith("  Quorate makes your own Python server highly available.")
+    assert groups["Run"].startswith("  run ")
+    assert sorted(listed) == sorted({*root.list_commands(context), *root.commands})
+    assert "..." not in rest

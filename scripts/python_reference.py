@@ -70,6 +70,7 @@ INTERNAL: Final = {
     *("Client.forked", "SyncClient.forked", "QuorateError.is_final"),
     *("Node.forked", "Node.faults", "Node.survivor", "Node.link_stats", "Node.client_host"),
     "Node.container_warnings",
+    "Node.memory_report",
     *("NodeConfig.handlers", "NodeConfig.raft_timing", "NodeConfig.all_tags", "NodeConfig.knows_only_itself"),
     *("ClusterKey.server_public", "ClusterKey.client", "ClusterKey.server", "ClusterKey.grant", "ClusterKey.limited"),
 }

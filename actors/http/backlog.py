@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from heapq import nlargest
 from math import inf
@@ -29,6 +30,7 @@ _PAUSE: Final = 2
 """After a step, counting pauses for this many times as long."""
 _SCOPES_MAX: Final = 32
 _SIGHTINGS_MAX: Final = 2_048
+_RECENT_SIGHTINGS: Final = 120
 _NAME_CHARS_MAX: Final = 100
 _UNNAMED: Final = "", ""
 
@@ -54,6 +56,7 @@ class Census:
     """The result of a count. sums: over all instances, by the prefix of the class and the name of the field."""
 
     total: int = 0
+    retried: int = 0
     fullest: list[Queue] = field(factory=list)
     sums: dict[tuple[str, str], Queue] = field(factory=lambda: {_UNNAMED: Queue("")})
     begun_at: float = field(factory=monotonic)
@@ -67,6 +70,7 @@ class Census:
             if group.prefix not in self._open:
                 self._open[group.prefix] = Queue(group.prefix)
             self._open[group.prefix].add([(group.kind, group.count)], group.first)
+            self.retried += group.retried
         self._keep_fullest()
 
     def close_instance(self) -> None:
@@ -79,6 +83,13 @@ class Census:
         self.total += len(self._open)
         self.fullest += self._open.values()
         self._open = {}
+
+    def overall(self) -> Queue:
+        """The sum of all queues, also of those that are not among the fullest."""
+        overall = Queue(ROOT)
+        for queue in self.sums.values():
+            overall.add(queue.counts.items(), queue.oldest)
+        return overall
 
     def _keep_fullest(self) -> None:
         self.fullest = nlargest(FULLEST, self.fullest, key=lambda one: (one.counts["failed"], sum(one.counts.values())))
@@ -97,9 +108,13 @@ class Ages:
 
     def __init__(self) -> None:
         self._seen: list[tuple[int, float]] = []
+        self._recent: deque[tuple[int, float]] = deque(maxlen=_RECENT_SIGHTINGS)
+        """At most one sighting a second, also of a revision that was seen before."""
 
     def note(self, revision: int, now: float) -> None:
         """The store is at this revision."""
+        if not self._recent or now - self._recent[-1][1] >= 1:
+            self._recent.append((revision, now))
         # Answers may overtake each other, which must not reset the ages of older items.
         while self._seen and revision < self._seen[-1][0]:
             self._seen.pop()
@@ -116,6 +131,13 @@ class Ages:
         """The seconds for which a row has been there at least; 0 for none."""
         at = bisect_left(self._seen, (row.revision,)) if row else len(self._seen)
         return round(max(0.0, now - self._seen[at][1]), 3) if at < len(self._seen) else 0.0
+
+    def at_most(self, row: Row | None, now: float) -> float | None:
+        """The seconds since the store was last seen without a row; 0 for none, and None if that is not known."""
+        if row is None:
+            return 0.0
+        before = [at for revision, at in self._recent if revision < row.revision]
+        return round(max(0.0, now - before[-1]), 3) if before else None
 
 
 class Backlog:

@@ -213,6 +213,18 @@ SCHEMAS: Final[Json] = {
             "total": _COUNT | {"description": "The number of queues that have items."},
             "age_s": _SECONDS | {"description": "The age of the count; null while the first one runs."},
         },
+        {"overall": _ref("AllQueues")},
+        is_open=True,
+    ),
+    "AllQueues": _object(
+        {
+            **_all(_COUNT, "ready", "delayed", "claimed", "failed"),
+            "retried": _COUNT | {"description": "At least so many items have failed and are being retried."},
+            "oldest_s": _SECONDS | {"description": "The oldest ready item has waited at least so long."},
+            "oldest_max_s": _SECONDS | {"description": "It has waited at most so long; null if unknown."},
+            "oldest_in": {"type": ["object", "null"], "description": "Its queue's `class`, `instance` and `name`."},
+            "is_partial": _BOOLEAN | {"description": "Whether the caller's rights may hide items."},
+        },
         is_open=True,
     ),
     "Rows": _page(_ref("Row"), total=_COUNT, before=_COUNT | {"description": "The rows before this page."}),

@@ -18,7 +18,7 @@ from aiohttp import web
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.operations.metrics import QUEUE_STATES
 from actors.http.api import flag, json_response, prefix_of
-from actors.http.backlog import Backlog, Queue
+from actors.http.backlog import Backlog, Census, Queue
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
@@ -94,13 +94,25 @@ class ReplicatedApi:
         return json_response({"items": items, "total": page.total, "before": page.before, **_around(page)})
 
     async def queues(self, request: web.Request) -> web.Response:
-        """Answer with the fullest queues of all classes, or of one."""
-        census = await self._backlog.census(*_scope(request, depths=(1, 2)))
+        """Answer with the fullest queues of all classes, or of one, and with the sum of them all."""
+        prefix, within = _scope(request, depths=(1, 2))
+        census = await self._backlog.census(prefix, within)
         if census is None:
             return json_response({"items": [], "total": 0, "age_s": None})
         items = [_queue(request, queue, self._backlog.waited_s(census, queue)) for queue in census.fullest]
         age_s = round(time.monotonic() - census.begun_at, 3)
-        return json_response({"items": items, "total": census.total, "age_s": age_s})
+        overall = self._overall(census) | {"is_partial": prefix not in within}
+        return json_response({"items": items, "total": census.total, "age_s": age_s, "overall": overall})
+
+    def _overall(self, census: Census) -> Json:
+        overall = census.overall()
+        return {
+            **overall.counts,
+            "retried": census.retried,
+            "oldest_s": self._backlog.waited_s(census, overall),
+            "oldest_max_s": self._backlog.ages.at_most(overall.oldest, census.begun_at),
+            "oldest_in": _names(overall.oldest.key) if overall.oldest else None,
+        }
 
 
 def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str]]:
@@ -143,9 +155,14 @@ def _around(page: Catalog) -> Json:
     return {"previous": page.previous or None, "next": page.next or None, "revision": page.revision}
 
 
+def _names(key: str) -> Json:
+    """The names in a queue's prefix, or in the key of a ready item."""
+    _, kind, instance, name, _ = key.split("/", 4)
+    return {"class": unquote(kind), "instance": unquote(instance), "name": name}
+
+
 def _queue(request: web.Request, queue: Queue, oldest_s: float) -> Json:
-    _, kind, instance, name, _ = queue.prefix.split("/")
-    report = {"class": unquote(kind), "instance": unquote(instance), "name": name, "prefix": queue.prefix}
+    report = _names(queue.prefix) | {"prefix": queue.prefix}
     states: Json = {}
     for state in QUEUE_STATES:
         prefix = queue.prefix if state == "ready" else state_prefix(queue.prefix, state)

@@ -28,6 +28,8 @@ class ContainerWatch:
         read_shell: Callable[[], str] = shell_that_drops_sigterm,
         read_memory: Callable[[], MemoryUse | None] = memory_use,
     ) -> None:
+        self.memory: MemoryUse | None = None
+        """At the latest look; None without a limit."""
         self._read_shell = read_shell
         self._read_memory = read_memory
         self._of_shell = self._of_memory = ""
@@ -52,7 +54,8 @@ class ContainerWatch:
     def look(self) -> None:
         """Read both anew: a script may set its trap, or call exec, after it has started the server."""
         self._note_shell(self._read_shell())
-        self._note_memory(self._read_memory())
+        self.memory = self._read_memory()
+        self._note_memory(self.memory)
 
     def _note_shell(self, shell: str) -> None:
         self._of_shell = shell and (

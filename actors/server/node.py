@@ -58,6 +58,7 @@ from transport.system import require_posix
 from transport.system.clock import boot_time
 from transport.system.forked_loop import drop_tasks, part
 from transport.system.forks import tell_forks
+from transport.system.memory import resident_bytes
 from transport.telemetry.logs import logger
 from transport.util.public import public
 
@@ -517,6 +518,11 @@ class Node:
     def uptime_s(self) -> float:
         """Seconds since this object was made."""
         return boot_time() - self._started_at
+
+    def memory_report(self) -> dict[str, int]:
+        """The bytes that its container holds and may hold.  Without a limit they are those of this process, and 0."""
+        used, limit = self._container.memory or (resident_bytes(), 0)
+        return {"used_bytes": used, "limit_bytes": limit}
 
     def container_warnings(self) -> list[str]:
         """What may make its container kill this server."""

@@ -44,7 +44,14 @@ _SEEN: Final = """
     const shown = (element) => element.offsetParent !== null;
     const text = (element) => shown(element) ? element.innerText.trim() : "";
     const rows = (id) => [...document.getElementById(id).tBodies[0].rows].map((row) => [...row.cells].map(text));
+    const answer = (id) => {
+        const card = document.getElementById(id);
+        return [card.dataset.level, text(card.querySelector("strong")), text(card.querySelector("p"))];
+    };
     return {
+        bucket: answer("bucket"),
+        memory: answer("memory"),
+        jobs: answer("jobs"),
         state: document.body.dataset.state,
         level: document.getElementById("notice").dataset.level,
         title: text(document.getElementById("verdict-title")),

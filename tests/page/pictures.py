@@ -21,7 +21,7 @@ from tests.support.waiting import pass_time
 from transport.errors import QuorateError
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "page"
-OVERVIEW_HEIGHT = 800
+OVERVIEW_HEIGHT = 945
 """From the verdict to the curves: what the README shows."""
 
 MINUTE_S = 62.0
@@ -88,8 +88,10 @@ def picture_of_classes(browser: Browser, folder: Path, server: Server) -> None:
 
 def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
     """All pictures, one state after the other."""
+    target = cluster.folder.parent / "backups"
+    target.mkdir()
     for index, zone in enumerate("abc"):
-        cluster.add("--tag", f"zone={zone}", index=index).start()
+        cluster.add("--tag", f"zone={zone}", "--backup-to", str(target), "--quota", "200MiB", index=index).start()
     cluster.agree()
     leader = cluster.leader()
     one, two = cluster.followers()
@@ -115,7 +117,7 @@ def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
 def main(folder: Path) -> None:
     """Make a cluster and a browser, and take the pictures."""
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="quorate-pictures-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="shop-") as scratch:
         browser = Browser(Path(scratch) / "chromium")
         cluster = Cluster(Path(scratch) / "cluster")
         try:

@@ -289,18 +289,3 @@ def test_the_page_can_be_held_still(browser: Browser, shared: Cluster) -> None:
     assert browser.run("return performance.getEntriesByType('resource').length") <= asked + 10
     browser.run("document.getElementById('pause').click()")
     browser.wait("that it goes on", lambda _: browser.run(uptime) != still)
-
-
-def test_the_page_shows_the_oldest_unshipped_write(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
-    (tmp_path / "backups").mkdir()
-    server = cluster.add("--backup-to", str(tmp_path / "backups"))
-    server.start()
-    browser.open(server)
-    shown = "return document.querySelector('#shipping:not([hidden]) dd')?.innerText ?? ''"
-    browser.wait("that all is shipped", lambda _: browser.run(shown) == "none")
-    server.put("seat", "Ann")
-    (tmp_path / "backups").rename(tmp_path / "away")
-    server.put("seat", "Bob")
-    browser.wait("the age", lambda _: browser.run(shown).endswith(" old"))
-    (tmp_path / "away").rename(tmp_path / "backups")
-    browser.wait("that all is shipped again", lambda _: browser.run(shown) == "none")

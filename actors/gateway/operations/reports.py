@@ -81,6 +81,8 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "http": server.config.http_address,
         "http_tokens_fault": server.tokens.error if server.tokens else "",
         "tls": _tls(server),
+        "memory": server.memory_report(),
+        "unshipped_max_s": server.config.ship_every + UNSHIPPED_GRACE_S if server.config.backup_to else None,
         "starting": server.is_starting,
         "is_replaced": bool(identity.replaced),
         "recovering": server.survivor.is_recovering,

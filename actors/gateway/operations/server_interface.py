@@ -112,6 +112,9 @@ class Server(Protocol):
     def uptime_s(self) -> float:
         """Seconds since the start of this process."""
 
+    def memory_report(self) -> dict[str, int]:
+        """The bytes that its container holds and may hold.  Without a limit they are those of this process, and 0."""
+
     def container_warnings(self) -> list[str]:
         """What may make its container kill this server."""
 

@@ -6,6 +6,7 @@ import { reloadClasses, startClasses } from "./classes.js";
 import { byId, clock, count, counted, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
 import { add as addEvent, fetchEvents } from "./events.js";
 import { reloadKeys, startKeys } from "./keys.js";
+import { forgetJobs, showNoOverview, showOverview } from "./overview.js";
 import { sample, sampleNothing } from "./rates.js";
 import { ailing, livingVoters, refreshStories, showMembers, showPeers } from "./servers.js";
 
@@ -52,6 +53,7 @@ async function look() {
     part(fetchEvents()),
     part(refreshStories()),
   ]);
+  showOverview(status);
   showHealth(health);
   if (status) showStatus(status, requests);
   if (status && requests) sample(status, requests);
@@ -103,6 +105,7 @@ const spare = (number) =>
   number > 0 ? `${counted(number, "more voter")} can fail without harm.` : "If one more voter fails, writes stop.";
 
 function showGone() {
+  showNoOverview("The server does not answer.");
   sampleNothing();
   if (!gone) {
     gone = answeredAt;
@@ -128,6 +131,7 @@ function showBack() {
 
 /** The server refuses to answer: it wants a token, or has an error. */
 function showRefusal(error) {
+  showNoOverview("The server refuses to answer.");
   sampleNothing();
   answeredAt = new Date();
   const forToken = wantsToken(error);
@@ -139,6 +143,7 @@ function showRefusal(error) {
 /** An error in this page itself. */
 function showPageError(error) {
   console.error(error);
+  showNoOverview("This page has an error.");
   notice("bad", "This page has an error", `${error.message}.`);
 }
 
@@ -171,9 +176,7 @@ function showStatus(status, requests) {
     uptime: duration(status.uptime_s),
     version: status.version,
     cluster: status.cluster_id || "none yet",
-    unshipped: status.backups?.unshipped_s ? `${duration(Math.max(status.backups.unshipped_s, 1))} old` : "none",
   };
-  byId("shipping").hidden = !status.backups?.ships;
   for (const [name, text] of Object.entries(facts)) say(document.querySelector(`[data-of="${name}"]`), text);
 }
 
@@ -208,6 +211,7 @@ byId("token-form").addEventListener("submit", (event) => {
   event.preventDefault();
   useToken(byId("token").value);
   byId("token").value = "";
+  forgetJobs();
   wake();
   reloadKeys();
   reloadClasses();
@@ -220,6 +224,7 @@ document.addEventListener("visibilitychange", () => {
 // A new link to an open page does not load it again.
 addEventListener("hashchange", () => {
   if (!useTokenOfLink()) return;
+  forgetJobs();
   wake();
   reloadKeys();
   reloadClasses();

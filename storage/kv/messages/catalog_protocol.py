@@ -49,6 +49,8 @@ class Group(Struct, array_like=True, frozen=True):
     kind: Kind
     count: int
     first: Row | None = None
+    retried: int = 0
+    """At least so many of these items have failed before. Only the first ones are looked at."""
 
 
 class Catalog(Struct, tag="catalog", array_like=True):

@@ -104,6 +104,10 @@ class _View:
         self.searches += len(spans)
         return sum(map(self.keys.count, spans))
 
+    def at_hand(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+        """The part of a range that the walk has fetched already."""
+        return self._window[bisect_left(self._window, (start,)) : bisect_left(self._window, (end,))]
+
     def _search(self, span: Span, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         self.searches += 1
         return self.keys.pairs(span, reverse=reverse)
@@ -163,7 +167,10 @@ def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool
             kind = "ready" if _ITEM.search(parts[4]) else None if only_queues else "table"
         if kind:
             first = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
-            answer.groups.append(Group(key_text(prefix), kind, view.count(*prefix_span(own)), first))
+            span = prefix_span(own)
+            items = view.at_hand(*span) if only_queues and kind != "failed" else ()
+            retried = sum(item.find(b"~failures=", len(own)) >= 0 for item, _ in items)
+            answer.groups.append(Group(key_text(prefix), kind, view.count(*span), first, retried))
         view.skip(own)
 
 

@@ -307,6 +307,9 @@ class Server:
         """Never."""
         return False
 
+    def memory_report(self) -> dict[str, int]:
+        return {"used_bytes": 0, "limit_bytes": 0}
+
     def container_warnings(self) -> list[str]:
         return []
 

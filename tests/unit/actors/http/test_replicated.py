@@ -263,3 +263,11 @@ def test_an_answer_visits_few_keys_however_many_there_are(monkeypatch: pytest.Mo
             visited.clear()
             assert isinstance(browse(keys, Browse(of, prefix, [ROOT], "", reverse)), Catalog)
             assert 0 < len(visited) < 2_000
+
+
+def test_a_wait_has_an_upper_bound_only_if_the_store_was_seen_without_the_item():
+    ages = backlog.Ages()
+    for revision, now in ((5, 0), (5, 1000), (6, 1005)):
+        ages.note(revision, now)
+    old, new = (Row("item", b"", 0, revision, 0, None) for revision in (5, 6))
+    assert [ages.at_most(row, 1010) for row in (old, new, None)] == [None, 10, 0]

@@ -39,7 +39,7 @@ def _lists(contents: str) -> dict[str, list[str]]:
         elif line.startswith("### "):
             caption = f"{part}: {line.removeprefix('### ')}"
         elif link := re.match(r"- \[(.+?)\]\((.+?)\.md\)", line):
-            title, page = link[1].replace("`", ""), posixpath.normpath(f"docs/{link[2]}")
+            title, page = link[1], posixpath.normpath(f"docs/{link[2]}")
             lists.setdefault(caption, []).append(f"{title} <{page}>\n")
     return lists
 

@@ -287,7 +287,7 @@ class Gateway(Actor):
             if self._continues:
                 # A timer, so that sockets are read first.
                 self.context.after(0.0, Continue())
-        is_busy = self._core.open or self._watches.count
+        is_busy = self._core.is_busy or self._watches.count
         if is_busy and not self._ticking:
             self._ticking = True
             self.context.after(self._limits.tick_s, Tick())

@@ -1,15 +1,17 @@
-"""Steps that stories of real servers share: founding a cluster, making a key, asking over HTTP."""
+"""Steps that stories of real servers share: founding and recovering a cluster, making a key, asking over HTTP."""
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 
 from tests.support.cluster import Cluster
-from tests.support.command import typed
+from tests.support.command import Outcome, run, typed
 from tests.support.server import Server
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 120.0
 
@@ -43,3 +45,18 @@ def get(server: Server, path: str) -> tuple[int, str]:
     """The status and the text of an answer over HTTP."""
     with asked(server, path) as answer:
         return answer.status, answer.read().decode()
+
+
+def lose(*servers: Server) -> None:
+    """Kill servers, and delete their disks."""
+    for server in servers:
+        server.kill()
+    for server in servers:
+        shutil.rmtree(server.data_dir)
+
+
+def recover(address: str, *options: str) -> Outcome:
+    """Recover a server, once it has noticed that the others are gone."""
+    line = "recover", "--address", address, *options
+    wait_until("it would recover", lambda: "confirm with --yes" in run(*line).err)
+    return run(*line, "--yes")

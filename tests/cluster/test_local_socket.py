@@ -17,8 +17,7 @@ import pytest
 from quorate import Client, ClientError, NodeConfig, OutcomeUnknown, SyncClient, hosted
 from quorate.internals import async_client, has_local_socket, propose_own, propose_own_blocking, read_own_blocking
 from storage.kv.messages.protocol import decode_result, get, put
-from tests.cluster.harness import generate
-from tests.cluster.test_recover_running import lose, recover
+from tests.cluster.harness import generate, lose, recover
 from tests.laptops import harness as laptops
 from tests.support.patient import PATIENT
 from tests.support.server import HOST

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -18,8 +17,9 @@ from storage.disk.quarantine import QUARANTINE_FILE
 from storage.disk.serf_db import SerfDb, SerfWrite
 from storage.errors import WriteError
 from storage.kv.messages.protocol import get, put
+from tests.cluster.harness import lose, recover
 from tests.support.cluster import Cluster
-from tests.support.command import Outcome, run
+from tests.support.command import run
 from tests.support.guests import APP, Guests
 from tests.support.pages import commands
 from tests.support.server import HOST, Server
@@ -38,14 +38,6 @@ def keyed(tmp_path: Path) -> Iterator[Cluster]:
     cluster.close()
 
 
-def lose(*servers: Server) -> None:
-    """Kill servers, and delete their disks."""
-    for server in servers:
-        server.kill()
-    for server in servers:
-        shutil.rmtree(server.data_dir)
-
-
 def is_leaderless(status: Mapping[str, Any]) -> bool:
     """A survivor that has led goes on leading for a moment, and would still add a server."""
     return not status["quorum"] and status["role"] != "leader"
@@ -60,13 +52,6 @@ def refusal(server: Server, words: str) -> None:
         return words in outcome.err
 
     wait_until(f"{server} refuses, since {words}", refuses)
-
-
-def recover(address: str, *options: str) -> Outcome:
-    """Recover a server, once it has noticed that the others are gone."""
-    line = "recover", "--address", address, *options
-    wait_until("it would recover", lambda: "confirm with --yes" in run(*line).err)
-    return run(*line, "--yes")
 
 
 def wait_empty(server: Server) -> None:

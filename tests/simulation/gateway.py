@@ -88,6 +88,6 @@ class SimGateway:
                     effect.message, Forward
                 ):
                     self._core.refused(now, [key for key, _ in effect.message.batch], NOT_LEADER)
-        if self._core.open and not self._is_ticking:
+        if self._core.is_busy and not self._is_ticking:
             self._is_ticking = True
             self._process.later(_LIMITS.tick_s, self._tick)

@@ -35,6 +35,8 @@ class Forward(Struct, frozen=True, array_like=True):
     timeout_ms: int
     traces: tuple[tuple[int, tuple[str, ...]], ...] = ()
     """The first key of each traced request, and its traceparents."""
+    may_wait: bool = False
+    """The sender expects the results from its own Raft first.  Releases before 0.5.0 ignore this."""
 
 
 @message("gateway.forwarded", retry=False)

@@ -13,7 +13,8 @@
 5. Few large writes are on their way at a time (write_window.py).  A write keeps its room when it is sent again.
 6. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
 7. A forwarded command of a client's session is answered by the leader, or by this server's Raft if that applies it
-   first.  A follower that commits by itself does, one round trip sooner.
+   first.  A follower that commits by itself does, one round trip sooner.  While it is first, the leader sends its
+   results only with the next tick, which saves both servers a message for each command.
 """
 
 from __future__ import annotations
@@ -414,6 +415,7 @@ class PeerCall:
     def __init__(self, sender: Sender, msg: Forward, now: float, limits: GatewayLimits) -> None:
         self.sender = sender
         self.epoch = msg.epoch
+        self.may_wait = msg.may_wait
         self.keys = [key for key, _ in msg.batch]
         """The other gateway's keys; ours count up from `base` in the same order."""
         self.sent = [command for _, command in msg.batch]
@@ -487,7 +489,9 @@ class GatewayCore:
         self._next_key = first_key
         self._by_key: dict[int, ClientCall | PeerCall] = {}
         self.open: dict[ClientCall | PeerCall, bytes | str] = {}
-        """Requests without an answer, and their clients.  While there are any, `tick` is needed."""
+        """Requests without an answer, and their clients."""
+        self._is_first = False
+        """Whether this server's Raft has answered the latest forwarded request before the leader."""
         self._answered_here: set[int] = set()
         """Keys for which the leader's answer is still to come, and will not be late."""
         self._ready: list[ClientCall] = []
@@ -506,6 +510,8 @@ class GatewayCore:
         """Answers and forwards for the next flush."""
         self._peer_results: dict[tuple[str, int], list[_Result]] = {}
         """Results for other gateways, by address and epoch."""
+        self._held_results: list[tuple[PeerCall, _Result]] = []
+        """Those that wait for the next tick (rule 7)."""
         self._watermark = (0, 0)
         self._settling_s = 2 * limits.tick_s
         """How long to wait for answers of a server or an actor that is gone: some may be in the mailbox already."""
@@ -517,6 +523,11 @@ class GatewayCore:
     def pending(self) -> int:
         """The number of commands and queries without an answer."""
         return self._pending.used
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an answer is still to be sent, so that `tick` is needed."""
+        return bool(self.open or self._held_results)
 
     # --- events -----------------------------------------------------------------------------------------------------
 
@@ -577,7 +588,11 @@ class GatewayCore:
                 self.stats.late_answers += code != APPLIED_HERE and key not in self._answered_here
                 self._answered_here.discard(key)
             elif isinstance(call, PeerCall):
-                self._results_for(call).append((call.keys[key - call.base], code, result))
+                answer = call.keys[key - call.base], code, result
+                if call.may_wait and code == OK and len(result) <= SMALL_ANSWER_BYTES:
+                    self._held_results.append((call, answer))
+                else:
+                    self._results_for(call).append(answer)
                 call.outstanding -= 1
                 if not call.outstanding:
                     self._close(call)
@@ -585,12 +600,15 @@ class GatewayCore:
                 if code == APPLIED_HERE:
                     self._note_answered_here(key)
                     code = OK
+                elif call.phase is Phase.FORWARDED:
+                    self._is_first = False
                 call.record(key, code, result)
                 if not call.outstanding:
                     self._end_attempt(now, call)
 
     def _note_answered_here(self, key: int) -> None:
         self.stats.follower_answers += 1
+        self._is_first = True
         if len(self._answered_here) >= self._limits.pending_max:
             self._answered_here.clear()  # The leader's answers were lost.
         self._answered_here.add(key)
@@ -634,6 +652,9 @@ class GatewayCore:
 
     def tick(self, now: float) -> None:
         """End the requests that have reached their deadline, and retry those whose pause is over."""
+        for asker, answer in self._held_results:
+            self._results_for(asker).append(answer)
+        self._held_results.clear()
         # It looks at every open request, so it calls no function for them.
         over = (
             call
@@ -739,9 +760,12 @@ class GatewayCore:
                 batches[-1].append((key, command))
                 room -= len(command) + _BYTES_PER_COMMAND
         timeout_ms = max(1, int((max(call.deadline for call in calls) - now) * 1000))
-        self._effects += [ToGateway(address, Forward(self._epoch, reads, batch, timeout_ms)) for batch in batches]
         # Not for etcd's API: its clients come in crowds, and early commits cost the leader a message for each entry.
-        if expected := [_expected(call) for call in calls if call.kind is Kind.SESSION and call.sender.routing_id]:
+        expected = [_expected(call) for call in calls if call.kind is Kind.SESSION and call.sender.routing_id]
+        may_wait = self._is_first and len(expected) == len(calls)
+        for batch in batches:
+            self._effects.append(ToGateway(address, Forward(self._epoch, reads, batch, timeout_ms, may_wait=may_wait)))
+        if expected:
             self._effects.append(ToRaft(Expect(expected)))
 
     def _with_keys(self, call: ClientCall | PeerCall) -> Iterator[tuple[int, bytes]]:

@@ -63,6 +63,34 @@ def test_a_follower_gives_the_first_of_its_own_answer_and_the_leaders(is_applied
     assert (bench.core.stats.follower_answers, bench.core.stats.late_answers) == (is_applied_first, 0)
 
 
+def test_a_follower_lets_the_leader_wait_only_while_its_own_answers_come_first() -> None:
+    """A follower that has fallen behind delays one command."""
+    bench, may_wait = Bench(), []
+    bench.follow()
+    for answer, code in [(bench.results, APPLIED_HERE), (bench.forwarded, "ok"), (bench.forwarded, "ok")]:
+        propose(bench)
+        forward = bench.forward()
+        may_wait.append(forward.may_wait)
+        answer((forward.batch[0][0], code, DONE))
+        bench.answers.clear()
+
+    assert may_wait == [False, True, False]
+
+
+def test_the_leader_holds_an_expected_result_until_its_tick_but_no_failure() -> None:
+    """The follower finds no failure in the log."""
+    bench = Bench()
+    bench.lead()
+    batch = [(70, b"a"), (71, b"b")]
+    bench.core.forward(bench.now, PEER, Forward(3, reads=False, batch=batch, timeout_ms=1_000, may_wait=True))
+    (a, _), (b, _) = bench.proposals()
+
+    bench.results((a, "ok", DONE), (b, "not_leader", b""))
+    assert (bench.back_to_peer(), bench.core.is_busy) == ([(71, "not_leader", b"")], True)
+    bench.core.tick(bench.now)
+    assert (bench.back_to_peer(), bench.core.is_busy) == ([(70, "ok", DONE)], False)
+
+
 def test_a_session_is_opened_like_a_command_is_applied() -> None:
     """The id is the state machine's to give."""
     bench = Bench()

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from PIL import Image
 
-from quorate import Client
+from quorate import Client, SyncClient
 from tests.page.browser import WIDE, Browser
-from tests.page.example import fill
+from tests.page.example import Site, fill
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import pass_time
@@ -95,6 +95,8 @@ def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
     cluster.agree()
     leader = cluster.leader()
     one, two = cluster.followers()
+    with SyncClient(leader.address) as client:
+        Site.on(client, "main").send(*["a reminder"] * 12, delay_s=3600)
     load = Load(leader)
     load.start()
     browser.open(leader)

@@ -29,24 +29,26 @@ def judged(browser, function, *reports):
 
 
 def test_a_follower_shows_a_failing_target_and_nothing_green_without_a_leader(browser, cluster, tmp_path):
-    target = tmp_path / "backups"
+    target = tmp_path / ("backups" * 10)
     target.mkdir()
     for _ in range(3):
         cluster.add("--backup-to", str(target), "--quota", "1MiB").start()
     cluster.agree()
     leader, (watched, other) = cluster.leader(), cluster.followers()
-    browser.open(watched)
+    browser.open(watched, size=NARROW)
     leader.put("seat", "Ann")
-    shows(browser, "bucket", "ok", "Yes", f"All writes are in {target}.")
+    shows(browser, "bucket", "ok", "Yes", f"a few seconds are in {target}.")
     shows(browser, "jobs", "ok", "None is waiting")
 
     target.rename(tmp_path / "away")
     leader.put("plan", "x" * 900_000)
     shows(browser, "memory", "warn", "85% of the quota", "879 KiB of its quota of 1 MiB")
     shows(browser, "bucket", "bad", "Failing", "The writes of the last")
+    browser.wait("the target in the banner", lambda seen: target.name in seen["verdict"])
+    assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
     (tmp_path / "away").rename(target)
     leader.delete("plan")
-    shows(browser, "bucket", "ok", "Yes", "All writes are in")
+    shows(browser, "bucket", "ok", "Yes", "a few seconds are in")
 
     leader.kill()
     other.kill()

@@ -6,6 +6,7 @@ import { byId, count, counted, duration, sayOrEmpty, set } from "./dom.js";
 
 const NEAR_SHARE = 0.8; // As in the server's own warnings.
 const GRAVE_SHARE = 0.95;
+const STATUS_LAG_S = 3; // The status of the backups may not know of writes as new as this.
 const LATE_S = 60;
 const COUNT_EVERY_MS = 5000;
 const DENIED_EVERY_MS = 60_000;
@@ -78,7 +79,7 @@ export function aboutBackups(status) {
     const time = new Date(backups.current_at * 1000).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
     return answer("none", "Up to the last backup", `The writes until ${time} are in ${backups.target}. Later ones wait for the next backup.`);
   }
-  const shipped = `All writes${backups.unshipped_s ? ` but those of the last ${age}` : ""} are in ${backups.target}.`;
+  const shipped = `All writes older than ${backups.unshipped_s > STATUS_LAG_S ? `about ${age}` : "a few seconds"} are in ${backups.target}.`;
   const warning = backups.upkeep_error || backups.key_warnings[0];
   return warning ? answer("warn", "Check the target", `Writes are shipped, but ${warning}.`) : answer("ok", "Yes", shipped);
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -70,6 +71,9 @@ def visit(browser: Browser, port: int) -> None:
     """The status page under the site's name, once nginx listens."""
 
     def is_there() -> bool:
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)):
+                return False
         browser.visit(f"http://{SITE}:{port}/")
         return bool(browser.run("return document.getElementById('servers-table') !== null"))
 

@@ -25,7 +25,7 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
     accept: the findings to let pass, as the error names them.  Each stands for one change, and not for later ones.
     """
     __tracebackhide__ = True
-    if not (isinstance(cls, type) and issubclass(cls, Replicated)):
+    if Replicated not in getattr(cls, "__mro__", ()):
         raise TypeError(f"check_shape takes a class that derives from Replicated, not {cls!r:.80}")
     if isinstance(accept, str):
         raise TypeError(f"accept takes a list, as in [{accept!r:.80}]")

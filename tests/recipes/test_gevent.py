@@ -80,3 +80,29 @@ def test_calls_of_greenlets_survive_an_interrupt_at_any_line(stride: int, quorat
     command = [sys.executable, "-m", "tests.support.interrupter", *arguments]
     run = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=850, check=False)
     assert run.returncode == 0, run.stderr
+
+
+IMPATIENT_GREENLET = """
+import gevent.monkey; gevent.monkey.patch_all()
+import os, time
+from transport.client.local_route import Pool
+from transport.local_socket import Ticket
+from transport.system.unix_sockets import UnixSocket, new_name, remove_name
+
+silent, name, own = UnixSocket(), new_name(), TimeoutError("the program's own")
+silent.bind(name)
+silent.listen()
+try:
+    with gevent.Timeout(0.01, own):
+        Pool(Ticket(name, os.geteuid(), 1, b"", b"")).ask(b"", time.monotonic() + 600)
+except TimeoutError as error:
+    print(error is own)
+finally:
+    remove_name(name)
+"""
+
+
+def test_a_greenlets_own_timeout_is_not_taken_for_an_error_of_the_socket():
+    """A TimeoutError is an OSError."""
+    command = [sys.executable, "-c", IMPATIENT_GREENLET]
+    assert subprocess.check_output(command, env=environment(), timeout=90).strip() == b"True"

@@ -15,6 +15,7 @@ import os
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from errno import EACCES, ECONNRESET, ETIMEDOUT
 from math import inf
 from socket import SHUT_RDWR
 from time import monotonic
@@ -91,7 +92,8 @@ class Pool:
         except BaseException as error:
             if socket is not None:
                 self._discard(socket)
-            if not isinstance(error, OSError) or is_from_signal(error):
+            # An OSError without a number is the program's, as from `gevent.Timeout(1, TimeoutError)`.
+            if not isinstance(error, OSError) or error.errno is None or is_from_signal(error):
                 raise
             if is_sent:
                 return _NO_ANSWER
@@ -123,11 +125,11 @@ class Pool:
         socket.connect(ticket.name)
         # The proof alone would let another user relay the handshake into a container.
         if socket.listening_user(ticket.name) != ticket.user:
-            raise PermissionError
+            raise _socket_error(EACCES)
         nonces = _receive(socket, until) + nonce
         _send(socket, nonce + proof(ticket.secret, b"client", nonces) + ticket.holder, until)
         if not hmac.compare_digest(_receive(socket, until), proof(ticket.secret, b"server", nonces)):
-            raise PermissionError
+            raise _socket_error(EACCES)
 
     def close(self) -> None:
         """End all connections.  A thread that waits on one wakes up, and closes it."""
@@ -148,20 +150,24 @@ class Pool:
         return [socket for one in self._open.copy() if (socket := one())]
 
 
+def _socket_error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
 def _send(socket: UnixSocket, body: bytes, until: float) -> None:
     frame = framed(body)
     while frame := frame[socket.send(frame, NO_SIGPIPE) :]:
         if not socket.wait(until - monotonic(), to_send=True):
-            raise TimeoutError
+            raise _socket_error(ETIMEDOUT)
 
 
 def _receive(socket: UnixSocket, until: float) -> bytes:
     data = bytearray()
     while len(data) < LENGTH.size or len(data) < LENGTH.size + LENGTH.unpack_from(data)[0]:
         if not socket.wait(until - monotonic()):
-            raise TimeoutError
+            raise _socket_error(ETIMEDOUT)
         if not (part := socket.recv(READ_BYTES)):
-            raise ConnectionResetError
+            raise _socket_error(ECONNRESET)
         data += part
     return bytes(data[LENGTH.size :])
 

@@ -7,6 +7,7 @@ holder whose prefixes allow every key.  The store itself judges requests about l
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from os.path import commonprefix
 from typing import Final
 
 from actors.app import STORE
@@ -43,7 +44,7 @@ from transport.keys import Role
 from transport.operations import operation
 from transport.protocol import Request, decode_commands
 from transport.util.decoding import UNDECODABLE, decoder
-from transport.util.text import is_utf8, shortened
+from transport.util.text import SHOWN_CHARS_MAX, is_utf8, shortened
 
 EVERY_KEY: Final = ""
 """The prefix of every key."""
@@ -70,8 +71,10 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
             continue
         # As bytes, since that is how the store matches a prefix.
         if not is_utf8(key) or not key_bytes(key).startswith(tuple(map(key_bytes, allowed))):
-            known = ", ".join(map(shortened, prefixes))
-            asked = shortened(key) if key else "all keys, as events and backups need"
+            # Each text is cut only after the place where they differ.
+            limit = SHOWN_CHARS_MAX + max((len(commonprefix([key, one])) for one in allowed), default=0)  # noqa: RUF071
+            known = ", ".join(shortened(one, limit) for one in allowed)
+            asked = shortened(key, limit) if key else "all keys, as events and backups need"
             return f"is for keys that begin with {known}, not for {asked}"
     return ""
 

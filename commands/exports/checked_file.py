@@ -70,15 +70,18 @@ class CheckedFile:
     def unblock(self, most: int) -> Iterator[list[Row]]:
         """Take the blocked rows out for another try, each with the chain of blocked rows that hold its value."""
         self._round += 1
-        query = "SELECT key, value, deadline, holder FROM blocked JOIN rows USING (key) WHERE round < ? AND key "
+        query = "SELECT key, holder FROM blocked WHERE round < ? AND key "
+        row_query = "SELECT key, value, deadline FROM rows WHERE key = ?"
         last = ""
         while found := self._run(query + "> ? ORDER BY key LIMIT 1", (self._round, last)).fetchone():
-            last, chain = found[0], list[Row]()
-            while found and len(chain) < most:
-                chain.append(Row(*found[:3]))
+            last, chain = found[0], list[str]()
+            while found:
+                chain.append(found[0])
                 self._run("DELETE FROM blocked WHERE key = ?", found[:1])
-                found = self._run(query + "= ?", (self._round, found[3])).fetchone()
-            yield chain
+                found = self._run(query + "= ?", (self._round, found[1])).fetchone()
+            while chain:  # Its end goes first, since that frees the values for the rest.
+                yield [Row(*self._run(row_query, (key,)).fetchone()) for key in chain[-most:]]
+                del chain[-most:]
 
     # --- indexes as they would be, for a dry run ----------------------------------------------------------------------
 

@@ -186,6 +186,7 @@ def _blocked(
             has = holders[value]
             staying = [key for key in has if len(has) > 1 or key in blocked or (value.unique, key) not in leaving]
             rivals = staying[:1] + [key for key in keys if key not in blocked]
-            blocked |= dict.fromkeys(rivals[1:], (rivals[0], value.unique.why))
+            if rivals:  # All may be blocked by another index.
+                blocked |= dict.fromkeys(rivals[1:], (rivals[0], value.unique.why))
         if len(blocked) == count:
             return blocked

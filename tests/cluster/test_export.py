@@ -188,6 +188,31 @@ def test_values_are_swapped_back_across_batches_as_the_dry_run_says(server, shop
     assert shop.emails() == emails | {2_000: "twin"}
 
 
+def test_a_row_is_skipped_if_one_of_its_two_unique_values_is_taken(server, client, file):
+    class Club(Shop, name="club"):
+        users: Table[int, User] = Table(unique=["email", "team"])
+
+    club = Club.on(client)
+    club.change(lambda it: it.users.update({1: User("ann", "red"), 2: User("bob", "blue")}))
+    counts(server, "export", file)
+    club.change(lambda it: (it.users.clear(), it.users.update({9: User("ann", "green")})))
+    for how in (["--dry-run"], []):
+        assert counts(server, "import", file, *how) == {"added": 1, "taken": 1}
+    assert club.change(lambda it: [*it.users]) == [2, 9]
+
+
+def test_shifted_unique_values_are_put_back_in_two_passes(server, shop, file, monkeypatch):
+    set_emails(shop, emails := {n: f"u{n}" for n in range(200)})
+    counts(server, "export", file)
+    set_emails(shop, {n: f"u{n - 1}" for n in emails})
+    asked, deadlines = [], Store.deadlines
+    monkeypatch.setattr("commands.exports.importer._BATCH_ROWS", 10)
+    monkeypatch.setattr(Store, "deadlines", lambda store, keys: asked.extend(keys) or deadlines(store, keys))
+    assert counts(server, "import", file, "--overwrite") == {"overwritten": 200}
+    assert shop.emails() == emails
+    assert len(asked) < 3 * len(emails)
+
+
 def test_the_shape_tells_unique_from_plain_also_in_a_deleted_instance(server, shop, file):
     delete_instance(shop)
     for number, email, fate in [(1, b"ann", "added"), (2, b"bob", "added"), (3, b"ann", "taken")]:
@@ -263,6 +288,9 @@ def test_limited_keys_are_obeyed(cluster, file, tmp_path):
         delete_instance(shop)
         set_emails(shop, {9: "ann"})
         assert "not for 'secret'" in attempt(server, "import", file, key=writer).error
+        own, other = (f"replicated/shop/{'tenant' * 20}/{field}/" for field in ("users", "notes"))
+        refusal = attempt(server, "export", file, "--prefix", other, key=limited(cluster, "read", own)).error
+        assert f"begin with '{own}', not for '{other}'" in refusal
         line = "import", file, "--prefix", SHOP
         assert "may read, not write" in attempt(server, *line, key=reader).error
         assert "cannot see the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error

@@ -95,6 +95,8 @@ def test_servers_and_commands_share_a_bucket(cluster, place):
     assert server.cli("backup", f"{place}/by hand", "--keep", "1").code == 0
     server.kill()
     assert SECRET_KEY not in server.log_text()
+    for source, seat in ([place], "Bob"), ([place, "--at", f"@{with_ann}"], "Ann"), ([f"{place}/ann.backup"], "Ann"):
+        assert run("export", "-", "--from", *source).json == {"key": "seat", "text": seat}
     cluster.servers.clear()
     new = cluster.add(index=1)
     new.start()

@@ -164,15 +164,6 @@ assert os.wait()[1] == 0
 check("ann")
 assert async_client(client)._local._pool._idle == [socket]
 """
-GREENLETS = f"""import gevent.monkey; gevent.monkey.patch_all(){PROGRAM}
-os.kill(int(sys.argv[2]), signal.SIGSTOP)
-with gevent.Timeout(0.05, False):
-    while True:
-        check("ann")
-gevent.spawn_later(0.05, os.kill, int(sys.argv[2]), signal.SIGCONT)
-check("bob")
-gevent.joinall([gevent.spawn(check, name) for name in ["ann", "bob"] * 20], raise_error=True)
-"""
 TRACES = f"""
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider, export
@@ -214,14 +205,8 @@ host.__exit__(None, None, None)
     wait_until("its file is removed", lambda: not os.path.exists(name))
 
 
-@pytest.mark.parametrize("program", [FORKS, GREENLETS], ids=["forks", "greenlets"])
-def test_children_and_greenlets_get_their_own_answers(shared, program):
-    """A child leaves its parent's connection open, and a greenlet that waits lets the others run."""
-    own = shared.followers()[0]
-    try:
-        subprocess.run([sys.executable, "-c", program, own.address, str(own.pid)], check=True, timeout=DEADLINE_S)
-    finally:
-        own.resume()
+def test_a_child_gets_its_own_answers_and_leaves_its_parents_connection_open(shared):
+    subprocess.run([sys.executable, "-c", FORKS, shared.followers()[0].address], check=True, timeout=DEADLINE_S)
 
 
 def test_a_command_is_applied_once_whatever_becomes_of_the_hosts_server(cluster, monkeypatch):

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from quorate.testing import Servers, quorate_servers
+from tests.cluster.test_local_socket import PROGRAM as LOCAL_READER
 from tests.support.command import environment
 
 __all__ = ["quorate_servers"]
@@ -106,3 +107,23 @@ def test_a_greenlets_own_timeout_is_not_taken_for_an_error_of_the_socket():
     """A TimeoutError is an OSError."""
     command = [sys.executable, "-c", IMPATIENT_GREENLET]
     assert subprocess.check_output(command, env=environment(), timeout=90).strip() == b"True"
+
+
+GREENLETS = f"""import gevent.monkey; gevent.monkey.patch_all(){LOCAL_READER}
+os.kill(int(sys.argv[2]), signal.SIGSTOP)
+with gevent.Timeout(0.05, False):
+    while True:
+        check("ann")
+gevent.spawn_later(0.05, os.kill, int(sys.argv[2]), signal.SIGCONT)
+check("bob")
+gevent.joinall([gevent.spawn(check, name) for name in ["ann", "bob"] * 20], raise_error=True)
+"""
+
+
+def test_greenlets_get_their_own_answers_by_the_local_socket(cluster):
+    """A greenlet that waits lets the others run."""
+    own = cluster.form().followers()[0]
+    try:
+        subprocess.run([sys.executable, "-c", GREENLETS, own.address, str(own.pid)], check=True, timeout=90)
+    finally:
+        own.resume()

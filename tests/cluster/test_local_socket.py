@@ -19,6 +19,7 @@ from quorate.internals import async_client, has_local_socket, propose_own, propo
 from storage.kv.messages.protocol import decode_result, get, put
 from tests.cluster.harness import generate, lose, recover
 from tests.laptops import harness as laptops
+from tests.support.local_reader import LOCAL_READER
 from tests.support.patient import PATIENT
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -135,25 +136,7 @@ def test_closing_the_client_leaves_a_sent_command_in_doubt(shared, monkeypatch):
     assert shared.leader().get("closed") == b"applied"
 
 
-PROGRAM = """
-import os, signal, sys, time
-from quorate import SyncClient
-from quorate.internals import *
-from storage.kv.messages.protocol import get
-from transport.client import own_server
-
-own_server.PATIENCE_S = 60
-client = SyncClient(sys.argv[1], timeout_s=240)
-client.kv.put_many({"ann": "for ann", "bob": "for bob"})
-
-def check(name):
-    while not (has_local_socket(client) and (answer := read_own_blocking(client, get(name)[:], "linearizable"))):
-        time.sleep(0.01)
-    assert f"for {name}".encode() in answer
-
-check("ann")
-"""
-FORKS = f"""{PROGRAM}
+FORKS = f"""{LOCAL_READER}
 (socket,) = async_client(client)._local._pool._idle
 if not os.fork():
     assert socket.fileno() == -1
@@ -171,7 +154,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 spans, provider = InMemorySpanExporter(), TracerProvider()
 provider.add_span_processor(export.SimpleSpanProcessor(spans))
 trace.set_tracer_provider(provider)
-{PROGRAM}
+{LOCAL_READER}
 from storage.kv.messages.protocol import put
 pool, sent = async_client(client)._local._pool, []
 pool.ask = lambda body, until, ask=pool.ask: sent.append(body) or ask(body, until)
@@ -194,7 +177,7 @@ def test_a_hosted_program_has_the_socket_on_macos_and_under_a_long_path(cluster)
 import sys, quorate
 host = quorate.hosted(quorate.NodeConfig(sys.argv[2], bind=sys.argv[1]), timeout_s=60)
 host.start()
-{PROGRAM}
+{LOCAL_READER}
 print(async_client(client)._local._pool._ticket.name.decode())
 client.close()
 host.__exit__(None, None, None)

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from quorate.testing import Servers, quorate_servers
-from tests.cluster.test_local_socket import PROGRAM as LOCAL_READER
 from tests.support.command import environment
+from tests.support.local_reader import LOCAL_READER
 
 __all__ = ["quorate_servers"]
 

@@ -19,6 +19,8 @@ NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
 """A flag of `send`: a program may have restored the default of SIGPIPE, which ends it."""
 
 _ABSTRACT: Final = b"\0"
+_PEER_CREDENTIALS: Final[int] = getattr(_socket, "SO_PEERCRED", 0)
+"""Only Linux has it, as it alone has abstract names."""
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
@@ -54,7 +56,7 @@ class UnixSocket(_socket.socket):
         """The user of the socket with this name, to which this one is connected."""
         if not name.startswith(_ABSTRACT):
             return os.stat(name).st_uid
-        credentials = self.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _CREDENTIALS.size)
+        credentials = self.getsockopt(_socket.SOL_SOCKET, _PEER_CREDENTIALS, _CREDENTIALS.size)
         return int(_CREDENTIALS.unpack(credentials)[1])
 
 

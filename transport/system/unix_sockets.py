@@ -18,6 +18,11 @@ HAS_UNIX_SOCKETS: Final = hasattr(os, "getuid") and hasattr(_socket, "AF_UNIX")
 NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
 """A flag of `send`: a program may have restored the default of SIGPIPE, which ends it."""
 
+# Clients on Windows import this module too.
+_AF_UNIX: Final[int] = getattr(_socket, "AF_UNIX", 0)
+_POLLIN: Final[int] = getattr(select, "POLLIN", 0)
+_POLLOUT: Final[int] = getattr(select, "POLLOUT", 0)
+
 _ABSTRACT: Final = b"\0"
 _PEER_CREDENTIALS: Final[int] = getattr(_socket, "SO_PEERCRED", 0)
 """Only Linux has it, as it alone has abstract names."""
@@ -31,7 +36,7 @@ class UnixSocket(_socket.socket):
     __del__ = _socket.socket.close
 
     def __init__(self, fileno: int | None = None) -> None:
-        super().__init__(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno)
+        super().__init__(_AF_UNIX, _socket.SOCK_STREAM, 0, fileno)
         self.setblocking(False)
         self._poll: Any = original("select", "poll")()
 
@@ -49,7 +54,7 @@ class UnixSocket(_socket.socket):
                 wait(self.fileno(), timeout_s, _TimeIsOverError)
                 return True
             timeout_s = 0  # Another greenlet may have used up the time.
-        self._poll.register(self, select.POLLOUT if to_send else select.POLLIN)
+        self._poll.register(self, _POLLOUT if to_send else _POLLIN)
         return bool(self._poll.poll(1000 * timeout_s))
 
     def listening_user(self, name: bytes) -> int:

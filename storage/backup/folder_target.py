@@ -42,19 +42,27 @@ class FolderTarget(Target):
         return FolderTarget(self._folder / folder, self._top)
 
     def _read(self, name: str, bytes_max: int) -> Stored | None:
+        if (file := self._open(name)) is None:
+            return None
+        with file:
+            data = file.read(min(bytes_max, os.fstat(file.fileno()).st_size) + 1)
+        if len(data) > bytes_max:
+            raise OSError("it is too large to be Quorate's")
+        return Stored(data, _version(data))
+
+    def _open(self, name: str, retries: int = 3) -> BinaryIO | None:
+        """None only if the folder does not list the name: a dangling link is no missing file."""
         # Opening the folder also makes NFS check what it has cached of absent names.
         if not self._is_made():
             return None
         try:
-            with (self._folder / name).open("rb") as file:
-                data = file.read(min(bytes_max, os.fstat(file.fileno()).st_size) + 1)
+            return (self._folder / name).open("rb")
         except FileNotFoundError:
-            if name in os.listdir(self._folder):
+            if name not in os.listdir(self._folder):
+                return None
+            if not retries:
                 raise
-            return None
-        if len(data) > bytes_max:
-            raise OSError("it is too large to be Quorate's")
-        return Stored(data, _version(data))
+        return self._open(name, retries - 1)  # another process may have written it just now
 
     def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
         with self._draft([data]) as draft, self._locked(call):

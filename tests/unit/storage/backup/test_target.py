@@ -51,6 +51,27 @@ async def test_a_folder_that_may_be_unmounted_never_counts_as_empty(target, plac
     assert sorted(os.listdir(tmp_path)) == ["file", "link"]
 
 
+async def test_a_file_that_appears_during_a_read_is_read(target, place, monkeypatch):
+    """Founders read the mark while the first of them writes it."""
+    listdir = os.listdir
+
+    def write_and_list(folder):
+        Path(place, "mark").write_bytes(b"1")
+        return listdir(folder)
+
+    monkeypatch.setattr(os, "listdir", write_and_list)
+
+    assert (await target.read("mark")).data == b"1"
+
+
+async def test_a_dangling_link_is_no_missing_file(target, place):
+    """Its volume may be unmounted."""
+    Path(place, "mark").symlink_to("nowhere")
+
+    with pytest.raises(TargetError, match="cannot read mark"):
+        await target.read("mark")
+
+
 async def test_a_failed_upload_leaves_nothing_and_a_killed_one_is_cleared_away(target, place):
     """Only once it is old: another server may be writing it."""
 

@@ -35,7 +35,6 @@ from storage.disk.recovery import (
     Stopped,
     UnsoundError,
     recovered_server,
-    stamp_now,
     stopped_server,
 )
 from storage.disk.serf_db import KnownMember
@@ -165,7 +164,7 @@ def _recover(data_dir: Path, survivors: dict[str, str], yes: bool) -> None:
         recovery = plan_recovery(stopped.raft, stopped.serf.id, survivors)
         say_lines(_plan(stopped, recovery))
         _confirm("Recover?", yes)
-        copy = stopped.back_up(stamp_now())
+        copy = stopped.back_up()
         others = [
             KnownMember(server.id, server.name, server.address, Status.FAILED, incarnation=0)
             for server in recovery.configuration.servers
@@ -179,7 +178,7 @@ def _undo(data_dir: Path, yes: bool) -> None:
     with recovered_server(data_dir) as recovered:
         say_lines(_undo_plan(recovered))
         _confirm("Undo the recovery?", yes)
-        kept = recovered.undo(stamp_now())
+        kept = recovered.undo()
     say_lines(
         f"done; the data of the recovered cluster is in {kept}\n"
         "Undo the recovery on every other server of that cluster, before any of them is started."

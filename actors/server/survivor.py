@@ -29,7 +29,7 @@ from actors.gossip.member import Status
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
 from actors.runtime.actor import AskError
 from storage.disk.data_dir import begin_anew
-from storage.disk.recovery import move_empty_server, read_sound, stamp_now
+from storage.disk.recovery import move_empty_server, read_sound
 from storage.disk.serf_db import KnownMember
 from transport.address import parse_address
 from transport.client.errors import ClientError
@@ -282,7 +282,7 @@ def _empty(own: Standing, path: Path) -> None:
     if raft.anchor_index + len(raft.entries) > own.last_index or raft.hard_state.term > own.term:
         raise RecoveryError("its cluster has gone on meanwhile; nothing was changed")
     if own.has_data:
-        _log.warning("the log that this server was sent is kept in %s", stopped.back_up(stamp_now()))
+        _log.warning("the log that this server was sent is kept in %s", stopped.back_up())
     begin_anew(path)
 
 

@@ -8,10 +8,10 @@ Undoing replaces one file after the other and removes the copy last, so that it 
 from __future__ import annotations
 
 import shutil
+import time
+from calendar import timegm
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from datetime import UTC, datetime
-from errno import EEXIST
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from attrs import frozen
@@ -46,9 +46,9 @@ class Stopped:
     raft: RaftLoaded
     serf: SerfState
 
-    def back_up(self, stamp: str) -> Path:
+    def back_up(self) -> Path:
         """Copy both files into a folder beside them; returns it. Raises StorageError."""
-        return _copy_files(self.path, self.path / f"{BACKUP_PREFIX}{stamp}")
+        return _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX))
 
     def write(self, cluster_id: str, term: int, entry: bytes, others: list[KnownMember]) -> None:
         """Write the recovery. others: the servers that stay, beside this one; all further members are forgotten."""
@@ -62,7 +62,7 @@ class Stopped:
 
     def write_or_undo(self, cluster_id: str, term: int, entry: bytes) -> Path:
         """Back up, and write the recovery of this server alone; returns the copy.  A failed write is undone."""
-        copy = self.back_up(stamp_now())
+        copy = self.back_up()
         try:
             self.write(cluster_id, term, entry, [])
         except StorageError:
@@ -79,9 +79,9 @@ class Recovered:
     copy: Path
     before: RaftLoaded
 
-    def undo(self, stamp: str) -> Path:
+    def undo(self) -> Path:
         """Put the copy back; returns a folder with the files that it replaces. Raises StorageError."""
-        kept = _copy_files(self.path, self.path / f"{UNDO_PREFIX}{stamp}")
+        kept = _copy_files(self.path, _next_copy(self.path, UNDO_PREFIX))
         self.put_back()
         return kept
 
@@ -104,9 +104,13 @@ class Recovered:
             ) from error
 
 
-def stamp_now() -> str:
-    """The time, for the name of a copy."""
-    return datetime.now(UTC).strftime("%Y%m%d-%H%M%S")
+def _next_copy(path: Path, prefix: str) -> Path:
+    """A name with the time.  It sorts last even if the clock was set back, since an undo takes the last copy."""
+    form, moment = f"{prefix}%Y%m%d-%H%M%S", time.time()
+    for earlier in path.glob(f"{prefix}*"):
+        with suppress(ValueError):
+            moment = max(moment, timegm(time.strptime(earlier.stem, form)) + 1)
+    return path / time.strftime(form, time.gmtime(moment))
 
 
 @contextmanager
@@ -138,8 +142,6 @@ def _copy_files(path: Path, folder: Path) -> Path:
     """Copy both databases, as far as they exist, and the files beside them into a new folder."""
     draft = path / f"{folder.name}.new"
     try:
-        if folder.exists():
-            raise FileExistsError(EEXIST, "it is there already")
         draft.mkdir(mode=0o700)
         for file in filter(Path.exists, (path / name for name in _FILES)):
             for part in (file, *companions(file)):

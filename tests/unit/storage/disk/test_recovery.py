@@ -38,7 +38,7 @@ def folder(tmp_path: Path) -> Path:
 def recover(folder: Path, *others: KnownMember) -> Path:
     """Do it; returns where the copy is."""
     with stopped_server(folder) as stopped:
-        copy = stopped.back_up("now")
+        copy = stopped.back_up()
         stopped.write("c2", TERM, ENTRY, list(others))
     return copy
 
@@ -67,10 +67,10 @@ def test_members_that_stay_are_found_where_they_are_now(folder: Path) -> None:
     assert stopped.serf.cluster_id == "c2"
 
 
-def undo(folder: Path, stamp: str = "later") -> Path:
+def undo(folder: Path) -> Path:
     """Undo the last one; returns where the copy of what was there until now is."""
     with recovered_server(folder) as recovered:
-        return recovered.undo(stamp)
+        return recovered.undo()
 
 
 class TestUndoing:
@@ -93,14 +93,14 @@ class TestUndoing:
 
         assert check_data_dir(killed).findings == []
         assert stored(killed) == before
-        assert sorted(path.name for path in killed.iterdir()) == ["before-undo-later", "lock", "raft.db", "serf.db"]
+        assert sorted(path.name for path in killed.iterdir()) == [kept.name, "lock", "raft.db", "serf.db"]
         assert stored(kept) == replace(since, commit=35)
 
     def test_after_a_recovery_that_was_interrupted(self, folder: Path) -> None:
         """One file had been written and the other had not: no server starts with that, and no recovery either."""
         before = stored(folder)
         with stopped_server(folder) as stopped:
-            stopped.back_up("now")
+            stopped.back_up()
         raft = RaftDb(folder / "raft.db")
         raft.recover("c2", TERM, ENTRY)
         raft.close()
@@ -113,16 +113,18 @@ class TestUndoing:
         assert check_data_dir(folder).findings == []
         assert stored(folder) == before
 
-    def test_of_two_recoveries_one_after_the_other(self, folder: Path) -> None:
-        """The last one first; then there is none left."""
+    @pytest.mark.parametrize("apart_s", [60, 0, -3600])
+    def test_of_two_recoveries_one_after_the_other(self, folder: Path, monkeypatch, apart_s) -> None:
+        """The last one first, whatever the clock said; then there is none left."""
         states = []
         for number in "12":
+            monkeypatch.setattr("time.time", lambda: 1_800_000_000 + apart_s * len(states))
             states.append(stored(folder))
             with stopped_server(folder) as stopped:
-                stopped.back_up(number)
+                stopped.back_up()
                 stopped.write(f"c{number}", TERM * int(number), ENTRY, [])
-        for number in "21":
-            undo(folder, number)
+        while states:
+            undo(folder)
             assert stored(folder) == states.pop()
 
         with pytest.raises(DataDirError, match="no recovery to undo"):
@@ -143,7 +145,7 @@ class TestUndoing:
 
             monkeypatch.setattr(Path, "replace", fail)
             with pytest.raises(StorageError, match="No space left on device; do it again"):
-                undo(folder, str(number))
+                undo(folder)
         monkeypatch.setattr(Path, "replace", whole)
 
         undo(folder)
@@ -154,7 +156,7 @@ class TestUndoing:
         recovered = stored(folder)
         (copy / "serf.db").write_bytes(b"")
 
-        with pytest.raises(UnsoundError, match="before-recovery-now is damaged"):
+        with pytest.raises(UnsoundError, match=f"{copy.name} is damaged"):
             undo(folder)
         assert stored(folder) == recovered
 

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gossip.cluster_name import covers, present, ways_out
 from actors.gossip.member import NAME_CHARS_MAX
-from actors.raft.origin import descends
+from actors.origin import descends
 from storage.backup.catalog import Backup, next_number
 from transport.address import parse_address
 from transport.util.text import escaped, shortened

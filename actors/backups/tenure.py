@@ -18,7 +18,7 @@ from typing import Final
 from actors.backups.mark import NAME, Claimant, Mark, is_heir
 from actors.backups.mark_messages import News
 from actors.gossip.cluster_name import covers
-from actors.raft.origin import descends, have_one_origin
+from actors.origin import descends, have_one_origin
 from transport.util.text import counted, escaped
 
 PATIENCE_S: Final = 3.5

@@ -63,6 +63,8 @@ class Wanted(Struct, frozen=True):
     """Whether the cluster may be about to end for good.  A new server would then wait in it for ever."""
     is_replaced: Callable[[], bool] = bool
     """Whether the cluster has a successor.  Its calls would then hold back the founders of the next one."""
+    is_empty: Callable[[], bool] = bool
+    """Whether this server has no log, and has heard no leader."""
     cluster_name: str = ""
 
 
@@ -178,6 +180,7 @@ class Shared:
         self.cluster_name = ClusterName()
         self.may_end: Callable[[], bool] = bool
         self.is_replaced: Callable[[], bool] = bool
+        self.is_empty: Callable[[], bool] = bool
         """See `Wanted`."""
         self.has_met = False
         """Whether this server has been among others of its cluster in this run."""

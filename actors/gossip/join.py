@@ -392,7 +392,7 @@ class JoinHandshake:
             if code == ID_TAKEN:
                 self._local.id_conflicts.challenge(now, source.address)
             elif code == OTHER_CLUSTER:
-                self._other_clusters.met(now, join.cluster_id, source, is_replaced=join.is_replaced)
+                self._other_clusters.met(now, source, join)
             return
         self._shared.has_met = True
         self._shared.cluster_name.learn(join.cluster_name)
@@ -532,6 +532,7 @@ class JoinHandshake:
                 reason,
                 knows_neighbours=True,
                 is_replaced=self._shared.is_replaced(),
+                is_empty=self._shared.is_empty(),
             ),
         )
 

@@ -313,6 +313,7 @@ class Join(Struct, frozen=True):
     leads: None from a server without a cluster, and from releases before 0.5.0, which ignore the following too.
     expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
     is_replaced: its cluster has yielded to a successor, so no founder needs to wait for it.
+    is_empty: it has no log, and has heard no leader.
     """
 
     nonce: int
@@ -326,6 +327,7 @@ class Join(Struct, frozen=True):
     expects: tuple[str, ...] = ()
     is_asked: bool = False
     is_replaced: bool = False
+    is_empty: bool = False
 
 
 @message("gossip.joined", urgent=True)
@@ -354,7 +356,8 @@ class JoinRefused(Struct, frozen=True):
     knows_neighbours: bool = False
     """False from releases before 0.5.0, which say OTHER_CLUSTER to a neighbour too."""
     is_replaced: bool = False
-    """As in Join."""
+    is_empty: bool = False
+    """Both as in Join."""
 
 
 @message("gossip.muster", urgent=True)

@@ -16,6 +16,7 @@ from actors.gossip.cluster_name import dispute
 from actors.gossip.context import ERROR
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Intent, Status
 from actors.gossip.messages import Join, Leads, LookElsewhere
+from actors.origin import have_one_origin
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
@@ -164,6 +165,7 @@ class FounderCalls:
             expects,
             is_asked,
             shared.is_replaced(),
+            shared.is_empty(),
         )
 
     def _leads(self, now: float) -> Leads:
@@ -203,20 +205,22 @@ class OtherClusters:
         holder = self._shared.roster.last_holders().get(source.address)
         is_reused = holder is not None and holder.id != source.id and not self.kinship.leads_to(source.address)
         if refusal.knows_neighbours or not is_reused:
-            self.met(now, refusal.cluster_id, source, is_replaced=refusal.is_replaced)
+            self.met(now, source, refusal)
 
-    def met(self, now: float, cluster_id: str, source: Source, *, is_replaced: bool) -> None:
+    def met(self, now: float, source: Source, said: Join | JoinRefused) -> None:
         """Record that a server belongs to another cluster."""
-        shared, config = self._shared, self._shared.config
+        shared, config, cluster_id = self._shared, self._shared.config, said.cluster_id
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
             return
+        if said.is_empty and have_one_origin(cluster_id, shared.cluster_id):
+            return  # an empty server follows a recovery by itself
         line = (
             f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
             f"cluster {shared.cluster_id}: the two share no data. Before you stop either, see with `status` which has "
             "a quorum, and with `kv list` which has your data (docs/reference/recovery.md#two-clusters-have-met)"
         )
         servers = self._met.pop(cluster_id, {})
-        if is_replaced:
+        if said.is_replaced:
             return
         if all(until <= now for until, _ in servers.values()):
             shared.note(ERROR, f"two clusters have met: {line}")

@@ -6,7 +6,6 @@
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns
 - recovery.py: when a majority is lost for good
-- origin.py: what a cluster's id and term tell of its recoveries
 - restoring.py: refusing clients until founders have restored their backup
 - status.py: what people see
 - apply/: from committed entries to the state machine

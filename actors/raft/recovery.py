@@ -28,6 +28,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from actors.origin import TERMS, with_origin
 from actors.raft.core.configuration import (
     EPOCHS_FROM_LEVEL,
     ChangeRefusedError,
@@ -38,7 +39,6 @@ from actors.raft.core.configuration import (
 )
 from actors.raft.core.entries import encode_configuration
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
-from actors.raft.origin import TERMS, with_origin
 from storage.disk.raft_messages import RaftLoaded
 from transport.errors import QuorateError
 

@@ -179,6 +179,7 @@ class Wiring:
                 has_key=config.key_file is not None,
                 may_end=self._may_end,
                 is_replaced=lambda: bool(identity.replaced),
+                is_empty=lambda: not identity.level,
                 cluster_name=config.cluster_name,
             ),
         )

@@ -10,13 +10,19 @@ from storage.backup.target import Target
 from tests.simulation.life import faults
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.run import LifeRun
-from tests.simulation.life.service import Habits, cluster_of, leads, until
+from tests.simulation.life.service import Habits, cluster_of, has_data, leads, until
 from tests.simulation.runner import run_seed
 from tests.simulation.trace import Trace
 
 
 def live(first, second, *, step=0, seed=1, **habits):
     LifeRun(seed, Trace(print), faults=(first, second), step=step, habits=Habits(**habits)).run()
+
+
+async def only_a_follower_is_left(life):
+    for host in sorted(life.app.replicas, key=leads)[1:]:
+        life.app.destroy(host)
+    life.app.fill()
 
 
 @pytest.mark.parametrize(
@@ -154,12 +160,22 @@ def test_an_empty_server_lets_no_other_into_a_cluster_that_may_have_ended():
         await faults.the_leader_is_lost(life)
         assert not await until(lambda: cluster_of(life.app.replicas[-1]), 8.0)
 
-    async def only_a_follower_is_left(life):
-        for host in sorted(life.app.replicas, key=leads)[1:]:
-            life.app.destroy(host)
-        life.app.fill()
-
     live(only_a_follower_is_left, the_survivor_is_lost_too)
+
+
+@pytest.mark.slow
+def test_a_recovered_survivor_takes_its_empty_replacements_for_no_second_cluster():
+    """Else `health` would not name `recover` if it lost its majority again."""
+
+    async def the_survivor_is_watched(life):
+        (survivor,) = filter(has_data, life.app.replicas)
+        assert await until(lambda: all(map(cluster_of, life.app.replicas)), 10.0)
+        lost = cluster_of(survivor)
+        while lost in map(cluster_of, life.app.replicas):
+            assert not (await survivor.process.ask("health") or {}).get("other_clusters")
+            await asyncio.sleep(0.1)
+
+    live(only_a_follower_is_left, the_survivor_is_watched)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from itertools import count
 from attrs import frozen
 
 from actors.backups import mark
-from actors.raft.origin import TERMS
+from actors.origin import TERMS
 from actors.server.survivor import ASK_TIMEOUT_S
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.replay import replayed

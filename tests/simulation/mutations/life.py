@@ -169,3 +169,9 @@ def a_new_leader_asks_no_voter() -> Patch:
 def old_disks_take_in_newcomers() -> Patch:
     """a cluster that may have been replaced gives its log to empty servers"""
     return patch("actors.raft.actor.RaftActor._keeps_newcomers_out", return_value=False)
+
+
+@_fails("a_recovered_survivor_takes_its_empty_replacements_for_no_second_cluster")
+def empty_replacements_are_a_second_cluster() -> Patch:
+    """a recovered server reports the empty servers that it has left behind"""
+    return patch("actors.gossip.second_cluster.have_one_origin", return_value=False)

@@ -1,6 +1,6 @@
 """What a cluster's id and term tell of its recoveries.
 
-Clients read the mark, which needs this.  So it imports nothing of a server, unlike recovery.py.
+Gossip needs this, and so do clients that read the mark.  So it imports nothing, unlike raft/recovery.py.
 """
 
 from typing import Final

@@ -21,23 +21,31 @@ so a test compares with the word of the old release, not with what today's code 
 - counter.backup, from 0.3.0 on: a program's own state.
 - club/, club.target, from 0.4.0 on: one server with indexes, deadlines and a failed item (club.py), sealed by its stop,
   and its backup target with the mark and the final backup.
+- depot/, depot.target, backup.key, from 0.5.0 on: one killed server of a named cluster (depot.py), and its encrypted
+  target with a log behind the base.  Both have a stored shape, the indexes and claims of level 5, and the bookmark of
+  an interrupted `change_rows`.
+- depot.jsonl, depot.shape.json, from 0.5.0 on: what `export` and `check_shape` have written.
 """
 
 from __future__ import annotations
 
 import json
+import multiprocessing
+import os
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
 from base64 import b64encode
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from runpy import run_path
 from typing import Any
 
-from quorate import SyncClient, consume
+from quorate import SyncClient, change_rows, consume
+from quorate.testing import check_shape
 from storage.kv.messages.protocol import (
     VALUE_BYTES_MAX,
     Compare,
@@ -54,9 +62,11 @@ from storage.kv.messages.protocol import (
     txn,
 )
 from tests.etcd.servers import call, endpoint, form
+from tests.releases.depot import Depot, raise_fee
 from tests.support.cluster import Cluster
 from tests.support.command import run
-from tests.support.waiting import wait_until
+from tests.support.server import Server
+from tests.support.waiting import DEADLINE_S, pass_time, wait_until
 from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, SessionCommands
 
 KEYS = (
@@ -79,6 +89,8 @@ KEYS = (
 TAGGED = ("--tag", "zone=a")
 """How the first server is started, now and by the test that opens its data."""
 LEASE_MS = 3_600_000
+CLAIM_S = 3600
+MERGED_SEGMENTS = 64
 SOON_S, LATE_S = 20, 10 * 365 * 86_400
 TOKENS = (("--name", "reader"), ("--name", "shop", "--role", "write", "--prefix", "shop/"))
 
@@ -290,6 +302,91 @@ def make_club(folder: Path) -> dict[str, Any]:
         cluster.close()
 
 
+def die_in_a_job(address: str, ttl_s: float) -> None:
+    """A worker whose first job ends its process."""
+    with SyncClient(address) as client, consume(Depot.on(client).jobs, lambda _: os._exit(9), attempts=1, ttl_s=ttl_s):
+        pass_time(DEADLINE_S)
+
+
+def leave_a_claim(server: Server, ttl_s: float) -> None:
+    """The next job stays claimed for so long."""
+    worker = multiprocessing.get_context("spawn").Process(target=die_in_a_job, args=(server.address, ttl_s))
+    worker.start()
+    worker.join()
+    assert worker.exitcode == 9
+
+
+def make_depot(folder: Path) -> dict[str, Any]:
+    """Half of it is in a snapshot and in the base; the rest is only in the server's log and in the target's."""
+    target, key = folder.with_suffix(".target"), folder.with_name("backup.key")
+    target.mkdir()
+    assert run("keys", "generate", str(key)).code == 0
+    check_shape(Depot, folder.with_suffix(".shape.json"))
+    cluster = Cluster(folder)
+    try:
+        server = cluster.add("--cluster-name", "production")
+        server.start()
+        cluster.agree()
+        with SyncClient(server.address) as client:
+            depot = Depot.on(client)
+            depot.store(range(20))
+            depot.order("runs alone")
+            leave_a_claim(server, 2)
+            leave_a_claim(server, CLAIM_S)
+        server.ask("raft.snapshot")
+        server.stop()
+        server.options += ("--backup-to", str(target), "--backup-key", str(key), "--ship-every", "0.1")
+        server.start()
+        # Its name ends with the segment that follows it. A base from before the log's start may come first.
+        bases = wait_until("the log has its base", lambda: sorted(target.glob("*00000000000?.backup")))
+        expected = fill_depot(server, target)
+        assert server.cli("export", str(folder.with_suffix(".jsonl"))).code == 0
+        server.kill()
+        assert max(target.glob("*.backup")) == bases[-1]
+        return expected
+    finally:
+        cluster.close()
+
+
+def fill_depot(server: Server, target: Path) -> dict[str, Any]:
+    """Changes in merged segments and in single ones; returns when all are shipped."""
+
+    def ship() -> None:
+        revision = server.put("tick", str(time.time()))
+        server.wait_status("it is shipped", lambda status: (status["backups"]["shipped_revision"] or 0) >= revision)
+
+    def interrupt(done: int, total: int) -> None:
+        assert 0 < done < total
+        raise InterruptedError
+
+    with SyncClient(server.address) as client:
+        depot = Depot.on(client)
+        depot.store(range(20, 40))
+        ship()
+        # A change is dated up to a second late.
+        pass_time(2)
+        earlier = {"at": time.time(), "content": depot.content()}
+        pass_time(2)
+        for _ in range(MERGED_SEGMENTS):
+            ship()
+        with suppress(InterruptedError):
+            change_rows(depot, Depot.parcels, raise_fee, name="fees of 2030", progress=interrupt)
+        for job, ttl_s in (("claimed", CLAIM_S), ("lost", 2)):
+            depot.order(job)
+            leave_a_claim(server, ttl_s)
+        wait_until("the short claim has run out", lambda: depot.content()["ready"] == ["lost"])
+        content = depot.content()
+    ship()
+    wait_until("segments are merged", lambda: any(target.glob("log/*.from-*")))
+    return {
+        "cluster_name": server.status()["cluster_name"],
+        "state": {key: value.decode() for key, (value, _) in server.state().items()},
+        "content": content,
+        "earlier": earlier,
+        "jobs": ["runs alone", "claimed", "lost"],
+    }
+
+
 def pack(folder: Path, out: Path) -> None:
     """Everything but logs and locks, as of nobody and no time."""
 
@@ -316,6 +413,7 @@ def main(out: Path) -> None:
             "etcd": make_etcd(folder / "etcd"),
             "shop": make_shop(folder / "shop"),
             "club": make_club(folder / "club"),
+            "depot": make_depot(folder / "depot"),
         }
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)

@@ -209,10 +209,13 @@ def needs_listing(me: Claimant, found: Mark | None) -> bool:
     return found is None or found.cluster_id != me.cluster_id or found.restoring or me.is_empty
 
 
-def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: str, *, is_stale: bool) -> Mark:
+def claim(
+    me: Claimant, found: Mark | None, backups: Sequence[Backup], place: str, *, is_stale: bool, stale_s: float
+) -> Mark:
     """The mark to write in place of the one that was found.  Raises MarkRefusedError.
 
     backups: listed after the mark was read.  place: the target, for people.
+    stale_s: after how long an unchanged mark is stale.  Messages do not count down, since each new text is logged.
     """
     is_own = found is not None and found.cluster_id == me.cluster_id
     if me.restored is not None and not (is_own and me.restored == (backups[-1].name if backups else "")):
@@ -220,11 +223,13 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         raise MustWaitError(f"{place} has changed during the restore, which begins again")
     if found is None:
         if me.is_empty and backups and not is_stale:
-            raise MustWaitError(f"{place} has backups but no {NAME}: waiting to see if a living cluster writes it")
+            raise MustWaitError(
+                f"{place} has backups but no {NAME}: waiting {stale_s:g} s to see if a living cluster writes it"
+            )
     elif is_own:
         _check_own(me, found, backups, place)
     elif me.is_empty:
-        _check_vacated(me, found, place, is_stale=is_stale)
+        _check_vacated(me, found, place, is_stale=is_stale, stale_s=stale_s)
     else:
         _check_inherited(me, found, backups, place, is_stale=is_stale)
     if me.is_empty:
@@ -327,7 +332,7 @@ def _check_name(me: Claimant, found: Mark, place: str) -> None:
         )
 
 
-def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> None:
+def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool, stale_s: float) -> None:
     _check_name(me, found, place)
     if (found.keys or me.keys) and not {*found.keys} & {*me.keys, *me.retired_keys}:
         raise MarkRefusedError(
@@ -348,7 +353,7 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> 
         joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
         raise MustWaitError(
             f"cluster {_shown(found.cluster_id)} holds the mark at {place}: waiting until it has stopped renewing "
-            f"that; if it lives, {joining}, or use another --backup-to"
+            f"that for {stale_s:g} s; if it lives, {joining}, or use another --backup-to"
         )
 
 

@@ -182,7 +182,7 @@ class MarkActor(Actor):
             found = decode(stored.data, place) if stored else None
             backups = backups_in(await self._target.entries())
             self._target.check_key()
-            former = claim(me, found, backups, place, is_stale=True).served
+            former = claim(me, found, backups, place, is_stale=True, stale_s=self._stale_s).served
             raft = await self._raft_status()
         except (TargetError, AskError):
             return Outlook()
@@ -617,7 +617,7 @@ class MarkActor(Actor):
         backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
         if me.is_empty:
             self._target.check_key()
-        mark = claim(me, found, backups, place, is_stale=is_stale)
+        mark = claim(me, found, backups, place, is_stale=is_stale, stale_s=self._stale_s)
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
             raise MarkRefusedError(why)
         mark = change(mark, backups) if change else mark

@@ -42,12 +42,12 @@ def backup(number, cluster_id=OLD.cluster_id, **marks):
 
 FIRST, SECOND = backup(1), backup(2)
 BOTH = [FIRST, SECOND]
-HELD = recorded(claim(OLD, None, [], "there", is_stale=False), SECOND)
+HELD = recorded(claim(OLD, None, [], "there", is_stale=False, stale_s=STALE_S), SECOND)
 
 
 def take(me, found=HELD, backups=BOTH, *, is_stale=True):
     """A claim, of the old cluster's stale mark unless said otherwise."""
-    return claim(me, found, backups, "there", is_stale=is_stale)
+    return claim(me, found, backups, "there", is_stale=is_stale, stale_s=STALE_S)
 
 
 def test_only_the_cluster_that_served_last_takes_the_mark_back_although_it_has_no_backup_of_its_own():
@@ -61,7 +61,7 @@ def test_only_the_cluster_that_served_last_takes_the_mark_back_although_it_has_n
 
 def test_founders_wait_until_the_mark_is_released_or_stale():
     """The mark that they write keeps naming the latest backup."""
-    with pytest.raises(MustWaitError):
+    with pytest.raises(MustWaitError, match="stopped renewing that for 30 s;"):
         take(FOUNDERS, is_stale=False)
     for mark in take(FOUNDERS), take(FOUNDERS, replace(HELD, released=True), is_stale=False):
         assert (mark.cluster_id, mark.restoring, mark.released, mark.latest) == ("bbbbbbbb", True, False, SECOND.name)
@@ -70,7 +70,7 @@ def test_founders_wait_until_the_mark_is_released_or_stale():
 def test_founders_wait_for_a_missing_mark_only_beside_backups():
     """A living cluster would write it again."""
     assert take(FOUNDERS, None, [], is_stale=False).restoring
-    with pytest.raises(MustWaitError):
+    with pytest.raises(MustWaitError, match="waiting 30 s to see"):
         take(FOUNDERS, None, is_stale=False)
     assert take(FOUNDERS, None).latest == SECOND.name
 
@@ -234,7 +234,7 @@ class World:
         is_stale = watch.is_stale(data and data.decode(), asked_at + offset, self.now + offset)
         found = decode(data, "there") if data else None
         backups = self.listing() if change or needs_listing(me, found) else []
-        mark = claim(me, found, backups, "there", is_stale=is_stale)
+        mark = claim(me, found, backups, "there", is_stale=is_stale, stale_s=STALE_S)
         mark = change(mark, backups) if change else mark
         yield
         if self.data != data:

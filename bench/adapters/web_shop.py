@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
-import pickle
 import re
 import sys
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
+from pkgutil import resolve_name
 from random import choice
 from typing import Any, Final, NamedTuple
 
@@ -24,18 +24,19 @@ WORKERS: Final = 2
 THREADS: Final = 4
 _REQUESTS_PER_CONNECTION: Final = 50
 """A connection stays with one worker. New ones even out the workers' shares."""
-_SHOP_FILE: Final = "shop.pickle"
+_SHOP_FILE: Final = "shop.json"
 _LENGTH: Final = re.compile(rb"(?i)content-length: (\d+)")
 _ANSWER: Final = msgspec.json.Decoder(Item | list[Item])
 
 
-def application(folder: str) -> Any:
-    """What each worker of gunicorn runs. The folder says which shop it calls."""
+def application(folder: str, door_class: str) -> Any:
+    """What each worker of gunicorn runs. The folder has the door to its shop."""
     from flask import Flask  # Other rows do without it.
 
     stack = ExitStack()
     atexit.register(stack.close)
-    call = pickle.loads(Path(folder, _SHOP_FILE).read_bytes()).connect_threads(stack)  # noqa: S301 - written by serve
+    door = msgspec.json.decode(Path(folder, _SHOP_FILE).read_bytes(), type=resolve_name(door_class))
+    call = door.connect_threads(stack)
     app = Flask(__name__)
     app.add_url_rule("/article/<int:key>", "article", lambda key: vars(call("article", key)))
     app.add_url_rule("/shelf/<int:key>", "shelf", lambda key: [*map(vars, call("shelf", key))])
@@ -46,10 +47,11 @@ def application(folder: str) -> Any:
 
 def serve(stack: ExitStack, folder: Path, door: Door, port: int) -> None:
     """Run the application on one host until the stack ends. Returns when all workers are ready."""
-    (folder / _SHOP_FILE).write_bytes(pickle.dumps(door))
+    (folder / _SHOP_FILE).write_bytes(msgspec.json.encode(door, enc_hook=os.fspath))
+    arguments = str(folder), f"{type(door).__module__}:{type(door).__name__}"
     command = [
         *(sys.executable, "-m", "gunicorn", f"--bind={HOST}:{port}", f"--workers={WORKERS}", f"--threads={THREADS}"),
-        *("--graceful-timeout=2", "--keep-alive=30", "--no-control-socket", f"{__name__}:application({str(folder)!r})"),
+        *("--graceful-timeout=2", "--keep-alive=30", "--no-control-socket", f"{__name__}:application{arguments!r}"),
     ]
     fleet = Fleet(folder, [command])
     stack.callback(fleet.stop)

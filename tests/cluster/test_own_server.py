@@ -15,11 +15,12 @@ import pytest
 from quorate import Client, Replicated, SyncClient, Table, command, query
 from quorate.internals import async_client, has_local_socket, has_own_server
 from quorate.replicated.calls import lanes
+from quorate.replicated.following import local_copy
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
-from transport.client import own_server, quorum_reads
+from transport.client import own_server, quorum_reads, stale_reads
 from transport.client.connection import ClientLink
 from transport.client.local_route import LocalRoute
 from transport.client.requests import SESSION_COMMANDS, Call
@@ -199,6 +200,29 @@ def test_stale_reads_stay_on_the_host_unless_its_server_is_cut_off(
 
     cluster.heal()
     wait_until("they are back", stay_here)
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_stale_query_does_not_go_back_when_its_server_is_behind_the_copy(
+    cluster: Cluster, client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The copy follows the leader for a while. Then the own server passes for young, though it lacks a booking."""
+    shop, key, address = Shop.on(client), "replicated/shop/note", async_client(client)._own_reads.address
+    monkeypatch.setattr(local_copy, "FIRST_ROWS", 1)
+    assert shop.owner.stale("A1").answer is None
+    applied_everywhere(cluster)
+    with SyncClient(cluster.leader().address, key=cluster.key, timeout_s=80) as other:
+        cluster.isolate(next(server for server in cluster.servers if server.address == address))
+        other.kv.put(key, "new")
+        Shop.on(other).book("A2")
+        Shop.on(other).book("A1")
+    wait_until("the copy has the later booking", lambda: shop.owner.stale("A1").answer)
+
+    for module in (stale_reads, local_copy):
+        monkeypatch.setattr(module, "OLD_S", 1_000)
+    wait_until("the own server answers again", lambda: client.kv.get_stale(key).answer is None)
+
+    assert shop.owner.stale("A2").answer == "ann"
 
 
 def wait_used(client: SyncClient, address: str) -> None:

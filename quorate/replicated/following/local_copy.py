@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from itertools import chain
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from quorate.client import Client
-from quorate.internals import copies_of, spawn
+from quorate.internals import copies_of, spawn, timeout_of
 from quorate.key_value import exception_of
 from quorate.replicated.following.excerpt import Excerpt
 from quorate.watch import is_transient
@@ -25,9 +28,12 @@ from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, enco
 from storage.kv.state.history import CHANGE_BYTES, KeyChanges
 from transport.client.errors import ClientError
 from transport.client.requests import TIMEOUT_MAX_S, WATCH
-from transport.protocol import ForStore
+from transport.client.stale_reads import OLD_S
+from transport.protocol import ForStore, Stale
 from transport.system.clock import boot_time
 from transport.util.decoding import Decode, decoder
+
+T = TypeVar("T")
 
 COPIES_MAX: Final = 256
 COPIES_BYTES_MAX: Final = 32 << 20
@@ -165,7 +171,7 @@ class LocalCopy:
 
     async def _begin_anew(self) -> None:
         """Load the copy again when changes are missing, as after a compaction or a restore."""
-        view = await load(self._client, self._prefix, FIRST_ROWS)
+        view = await load(self._client, self._prefix, FIRST_ROWS, self.view.excerpt.revision)
         self._recent.clear()
         self._recent_bytes, self._recent_after = 0, view.excerpt.revision
         self._publish(*view)
@@ -180,16 +186,30 @@ async def open_view(client: Client, prefix: str) -> View:
     return copies_of(client)[prefix].view if prefix in copies_of(client) else view
 
 
-async def load(client: Client, prefix: str, limit: int) -> View:
-    """The first rows with a prefix, as one server has them now."""
+async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> View:
+    """The first rows with a prefix, as one server has them now.  seen: a revision that queries have read."""
     asked_at = boot_time()
     stale = await client.kv.list_stale(prefix, limit=limit)
+    if stale.answer.revision < seen:
+        stale = await ask_quorum_instead(client, stale, partial(client.kv.list, prefix, limit=limit))
     page, (start, end) = stale.answer, prefix_span(key_bytes(prefix))
     excerpt = Excerpt(page.revision)
     excerpt.set_span((start, key_bytes(page.next) or end))
     for row in page.items:
         excerpt.set_row(key_bytes(row.key), row.value)
     return View(excerpt, _fresh_at(asked_at, stale.age_s))
+
+
+async def ask_quorum_instead(client: Client, behind: Stale[T], read: Callable[..., Awaitable[T]]) -> Stale[T]:
+    """Replace the answer of a server that is behind the copy by a linearizable one, if that comes soon.
+
+    A stale read at the leader would not do: a follower that commits by itself is ahead of it.  An old answer means that
+    the client reaches no leader, so it stands without a wait.
+    """
+    if behind.age_s is not None and behind.age_s <= OLD_S:
+        with suppress(ClientError):
+            return Stale(await read(timeout_s=min(OLD_S, timeout_of(client) / 2)), 0.0)
+    return behind
 
 
 def _fresh_at(asked_at: float, age_s: float | None) -> float:

@@ -20,7 +20,7 @@ from quorate.key_value import check_key, result_of
 from quorate.replicated.calls.client_loop import submit, wait_for
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.following.excerpt import Excerpt, Miss
-from quorate.replicated.following.local_copy import View, load, open_view
+from quorate.replicated.following.local_copy import View, ask_quorum_instead, load, open_view
 from quorate.replicated.transactions.guesses import Guesses
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
@@ -28,14 +28,17 @@ from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from storage.kv.messages.commit_protocol import CountFetch, Fetch, Fetched, PageRequest, Range, Rows
 from storage.kv.messages.index_entries import index_of
 from storage.kv.messages.keys import key_bytes
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import Failed, encode
 from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
 from transport.protocol import ForStore, Stale
 from transport.system.clock import boot_time
+from transport.util.decoding import decoder
 
 R = TypeVar("R")
 
 _RESTARTS: Final = 2
+
+_decode_failed = decoder(Failed)
 
 
 def read_stale(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
@@ -72,9 +75,9 @@ def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R
         except _FetchFailed as failure:
             if restarts == _RESTARTS or not isinstance(failure.error, Compacted | BadRequest):
                 raise failure.error from None
-        # The server has dropped this revision, or has not reached it.  Its own state has to do.
+        # The server has dropped this revision, or has not reached it and has no quorum.  Its own state has to do.
         restarts += 1
-        view = wait_for(submit(client, partial(load, client, prefix, 1)))
+        view = wait_for(submit(client, partial(load, client, prefix, 1, view.excerpt.revision)))
 
 
 def _with_age(answer: R, fresh_at: float) -> Stale[R]:
@@ -172,10 +175,8 @@ class _FetchingSource:
         return fetched and (fetched.pages or fetched.counts)[0]
 
     def _ask(self, index: StoredIndex, request: Fetch) -> Fetched | None:
-        query = ForStore(encode(request))
         try:
-            stale = wait_for(submit(self._client, partial(self._client.read_stale, query)))
-            answer: Fetched = decoded(stale.answer, Fetched)
+            answer: Fetched = decoded(wait_for(submit(self._client, partial(self._read, request))), Fetched)
         except IndexUnready as unready:
             # A query must leave no key in an instance that is misspelt, or has been deleted.
             if unready.answer.state == "missing" and self.count(index.table, prefix_end(index.table)):
@@ -186,7 +187,7 @@ class _FetchingSource:
             return None
         except ClientError as error:
             if isinstance(error, BadRequest) and isinstance(request, CountFetch):
-                return None  # The cluster is below level 5.
+                return None  # The cluster is below level 5, or the server is behind.
             raise _FetchFailed(error) from None
         return answer
 
@@ -197,13 +198,29 @@ class _FetchingSource:
             raise _FetchFailed(error) from None
 
     async def _fetch_and_keep(self, request: Fetch) -> Fetched:
-        fetched = result_of((await self._client.read_stale(ForStore(encode(request)))).answer, Fetched)
+        fetched = result_of(await self._read(request), Fetched)
         self._last = excerpt_of(request, fetched)
         # The copy follows the changes of its own instance alone, so another one's rows would stay as they are.
         starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
         if (copy := copies_of(self._client).get(self._prefix)) and all(key.startswith(self._prefix) for key in starts):
             copy.learn(self._last)
         return fetched
+
+    async def _read(self, request: Fetch) -> bytes:
+        query = ForStore(encode(request))
+        stale = await self._client.read_stale(query)
+        # Below level 5 every CountFetch is a bad request. The query then counts by pages.
+        if not isinstance(request, CountFetch) and _may_be_behind(stale.answer):
+            stale = await ask_quorum_instead(self._client, stale, partial(self._client.read, query))
+        return stale.answer
+
+
+def _may_be_behind(answer: bytes) -> bool:
+    """Whether this is how a server refuses a revision that it has not reached."""
+    try:
+        return _decode_failed(answer).code == "bad_request"
+    except ValueError:
+        return False
 
 
 def excerpt_of(request: Fetch, fetched: Fetched) -> Excerpt:

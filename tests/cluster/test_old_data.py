@@ -65,7 +65,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     """Two were killed and have a WAL.  Keys, values and revisions, members and tags, the lease and the session: all."""
     expected = left.expected["store"]
     directories = [path.parent for path in left.folder.glob("*/*/raft.db")]
-    assert len(directories) == 6 + len(left.expected.keys() & {"etcd", "shop", "club"})
+    assert len(directories) == 6 + len(left.expected.keys() & {"etcd", "shop", "club", "depot"})
     for directory in directories:
         checked = run("check", str(directory))
         assert (checked.code, checked.err) == (0, ""), checked

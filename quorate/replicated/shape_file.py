@@ -11,7 +11,7 @@ from secrets import token_hex
 import msgspec
 
 from quorate.replicated.classes import Replicated, shape_of
-from quorate.replicated.encoding.shape_changes import compare
+from quorate.replicated.encoding.shape_changes import compare, misspelled_drops
 from quorate.replicated.encoding.shapes import Shape
 
 
@@ -31,33 +31,40 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
         raise TypeError(f"accept takes a list, as in [{accept!r:.80}]")
     file, shape, accepted = Path(path).resolve(), shape_of(cls), set(accept)
     saved = file.read_bytes() if file.exists() else None
+    removed: list[str] = []
     if saved is not None:
-        if (old := _decoded(saved, file)) == shape:
+        old, removed = _decoded(saved, file)
+        if old == shape:
             return
-        if findings := [one for one in compare(old, shape) if one.id not in accepted]:
+        changes = [*misspelled_drops(old, shape, removed), *compare(old, shape)]
+        removed = sorted({*removed, *old.dropped, *(one.path for one in changes if one.is_removal)} - {*shape.dropped})
+        if findings := [one for one in changes if one.id not in accepted]:
             lines = "".join(f'- {one} (or pass accept=["{one.id}"])\n' for one in findings)
             raise AssertionError(f"{cls.__name__} differs from {file}:\n{lines}".rstrip())
     if os.environ.get("CI", "").strip().lower() not in ("", "0", "false", "no", "off"):
         state = "is missing" if saved is None else f"lacks the latest changes of {cls.__name__}"
         raise AssertionError(f"{file} {state}; run this test without the variable CI, and commit the file")
-    _write(file, shape, newline="\r\n" if b"\r" in (saved or b"") else "\n")
+    tree = msgspec.to_builtins(shape) | ({"removed": removed} if removed else {})
+    _write(file, tree, newline="\r\n" if b"\r" in (saved or b"") else "\n")
 
 
-def _decoded(saved: bytes, file: Path) -> Shape:
+def _decoded(saved: bytes, file: Path) -> tuple[Shape, list[str]]:
+    """The shape, and the paths of the fields that are gone and not dropped."""
     try:
         # Unlike msgspec, `json` takes a byte order mark and UTF-16.
-        return msgspec.convert(json.loads(saved), Shape)
+        tree = json.loads(saved)
+        return msgspec.convert(tree, Shape), msgspec.convert(tree.get("removed", []), list[str])
     except (ValueError, msgspec.ValidationError) as error:
         advice = "restore it from version control; after a merge conflict, take the side that has shipped"
         raise AssertionError(f"{file} holds no shape ({error}); {advice}") from None
 
 
-def _write(file: Path, shape: Shape, newline: str) -> None:
+def _write(file: Path, tree: object, newline: str) -> None:
     """Replace the file whole, since tests may run side by side."""
     file.parent.mkdir(parents=True, exist_ok=True)
     draft = file.with_name(f".{file.name}.{token_hex(4)}")
     try:
-        draft.write_text(_formatted(msgspec.to_builtins(shape)) + "\n", encoding="utf-8", newline=newline)
+        draft.write_text(_formatted(tree) + "\n", encoding="utf-8", newline=newline)
         draft.replace(file)
     finally:
         draft.unlink(missing_ok=True)

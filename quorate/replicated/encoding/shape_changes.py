@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from difflib import get_close_matches
 from enum import StrEnum
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -30,6 +31,7 @@ class Harm(StrEnum):
     HIDES = "hides data"
     UNREADABLE = "cannot read old rows"
     ROLLBACK = "breaks a rollback"
+    MISSPELLED = "drops nothing"
 
 
 class Finding(NamedTuple):
@@ -66,6 +68,24 @@ def compare(old: Shape, new: Shape) -> list[Finding]:
     for name in sorted(new.fields.keys() & old.dropped):
         found.append(Finding(name, Harm.UNREADABLE, "a dropped field may have left rows here", "choose another name"))
     return [*dict.fromkeys(found)]
+
+
+def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Finding]:
+    """The newly dropped names that no field has had, but that resemble one.  removed: the paths of earlier fields.
+
+    A name that resembles none passes, since its field may have gone before the first shape was saved.
+    """
+    for path in sorted({*new.dropped} - {*old.dropped}):
+        outer, dot, name = path.rpartition(".")
+        holders = old.holders(path)
+        known = {field for one in holders for field in old.records[one].fields} if outer else {*old.fields}
+        for other in (*removed, *old.dropped):
+            if other.rpartition(".")[0] == outer or {*holders} & {*old.holders(other)}:
+                known.add(other.rpartition(".")[2])
+        candidates = [one for one in known if outer + dot + one not in new.dropped]
+        if name not in known and (close := get_close_matches(name, candidates, 1, cutoff=0.75)):
+            advice = f'did you mean "{outer}{dot}{close[0]}"?'
+            yield Finding(path, Harm.MISSPELLED, "the file has never had this field", advice)
 
 
 def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[Finding]:

@@ -130,6 +130,30 @@ def test_a_dropped_field_passes_and_its_name_is_not_used_again(file):
     assert findings(file, dropping, release()) == {(PHONE, BACK), ("cap", OLD)}
 
 
+@pytest.mark.parametrize(
+    ("edit", "path", "typo"), [(NO_PHONE, PHONE, "accounts.phnoe"), ({"    cap: int = 0\n": ""}, "cap", "caps")]
+)
+def test_a_misspelled_drop_is_reported_also_releases_after_its_field_has_gone(file, edit, path, typo):
+    """Its values would stay stored."""
+    wrong = options(f'dropped=["{typo}"]')
+    assert findings(file, release(), release(wrong)) == {(typo, "drops nothing")}
+    with pytest.raises(AssertionError) as caught:
+        check_shape(release(edit).Bank, file)
+    check_shape(release(edit).Bank, file, accept=re.findall(r'accept=\["(.+)"\]', str(caught.value)))
+    later = ADDED | edit
+    check_shape(release(later).Bank, file)
+    with pytest.raises(AssertionError, match=f'did you mean "{path}"'):
+        check_shape(release(later | wrong).Bank, file)
+    check_shape(release(later | options(f'dropped=["{path}"]')).Bank, file)
+
+
+def test_a_drop_passes_beside_a_similar_name_or_if_its_field_is_older_than_the_file(file):
+    """Neither is a typo."""
+    dropping = release({"phone:": "phones:"} | options('dropped=["accounts.phone", "accounts.fax", "loans"]'))
+    assert not findings(file, release(), dropping)
+    assert not findings(file, release({"phone:": "phones:"}), dropping)
+
+
 def test_accepting_a_finding_accepts_no_later_change_of_its_field(file):
     """The file then has the change, and needs `accept` no more."""
     check_shape(release().Bank, file)

@@ -27,7 +27,7 @@ from commands.exports.checked_file import CheckedFile
 from commands.exports.database import Database
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import LineError, line_of, rows_in
-from commands.exports.rows import Row, Shapes, check_server, is_passing, is_schema, shape_keys
+from commands.exports.rows import Row, Shapes, check_server, counts_as_row, is_passing, shape_keys
 from commands.exports.source import PrefixSource
 from commands.exports.store import Store
 from quorate.internals import sync_client_to
@@ -201,7 +201,7 @@ class _State:
                         self.leased += 1
                         self.empty.note(key)
                     elif not 0 < deadline <= self.head.made_at * 1000 or moves(key_bytes(key)):
-                        if not is_schema(key):
+                        if counts_as_row(key):
                             self.count += 1
                             self.empty.note(key)
                         yield Row(key, value, 0 if deadline and is_claim(key_bytes(key)) else deadline)
@@ -280,7 +280,7 @@ def _read(name: str, prefixes: tuple[str, ...], checked: CheckedFile) -> Shapes:
                 if row.key.startswith(prefixes or ""):
                     checked.add(line, row)
                     empty.note(row.key)
-                    count, size = count + 1, size + len(row.key) + len(row.value)
+                    count, size = count + counts_as_row(row.key), size + len(row.key) + len(row.value)
                 progress.show(count, size)
     except OSError as error:
         raise QuorateError(f"cannot read {shown}: {error.strerror or error}") from None

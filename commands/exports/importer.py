@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from commands.backups.backup_source import Progress
 from commands.exports.checked_file import CheckedFile
-from commands.exports.rows import Place, Row, Shapes, is_passing, is_schema, place_of, shape_keys
+from commands.exports.rows import Place, Row, Shapes, counts_as_row, is_passing, is_schema, place_of, shape_keys
 from commands.exports.store import Store
 from commands.exports.unique import UniqueValues
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
@@ -95,7 +95,7 @@ class Importer:
         with closing(Progress("compared" if self._options.dry_run else "imported")) as progress:
             for rows in _batches([row] for row in self._wanted()):
                 self._write(rows)
-                done, size = done + len(rows), size + _size_of(rows)
+                done, size = done + sum(counts_as_row(row.key) for row in rows), size + _size_of(rows)
                 progress.show(done, size)
         # A later batch may have freed a value, or rows may have to swap theirs.
         while before := counts.taken:
@@ -164,7 +164,7 @@ class Importer:
             self._file.block(key, *why)
             fates[key] = "taken"
         for key, fate in fates.items():
-            if not is_schema(key):
+            if counts_as_row(key):
                 setattr(self.counts, fate, getattr(self.counts, fate) + 1)
         return True
 

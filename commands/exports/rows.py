@@ -23,6 +23,7 @@ _FIELD: Final = re.compile(_INSTANCE + "([^/~][^/]*)(?:/(.*))?", re.DOTALL).full
 _WAITING: Final = re.compile(_INSTANCE + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
 _PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~queue/[^/]+/errors/alone-)").match
 _INDEX: Final = re.compile(_INSTANCE + "~index/").match
+_BOOKMARK: Final = re.compile(_INSTANCE + "~changes/").match
 _SHAPES: Final = re.compile(r"replicated/(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
 _ITEM: Final = re.compile(r"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z").search
 
@@ -80,8 +81,13 @@ def is_passing(key: str) -> bool:
 
 
 def is_schema(key: str) -> bool:
-    """Whether a key holds shapes or defines an index. It travels with the rows, but does not count as one."""
+    """Whether a key holds shapes or defines an index."""
     return "/~" in key and bool(_INDEX(key) or _SHAPES(key))
+
+
+def counts_as_row(key: str) -> bool:
+    """False for the schema and the bookmarks of `change_rows`, which only travel with the rows."""
+    return "/~" not in key or not (is_schema(key) or _BOOKMARK(key))
 
 
 def check_server(status: dict[str, Any]) -> None:

@@ -11,7 +11,18 @@ from commands.backups.backup_source import Progress
 from commands.exports.lines import line_of, rows_in
 from commands.exports.rows import Row
 from commands.exports.store import Store
-from quorate import Compacted, Duplicate, Queue, Replicated, SyncClient, Table, command, delete_instance, query
+from quorate import (
+    Compacted,
+    Duplicate,
+    Queue,
+    Replicated,
+    SyncClient,
+    Table,
+    change_rows,
+    command,
+    delete_instance,
+    query,
+)
 from storage.backup.chain import moment_text
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
@@ -386,3 +397,13 @@ def test_an_import_names_a_prefix_without_rows_and_adds_the_others(server, file)
     done = attempt(server, "import", file, f"--prefix={SHOP}notes/", f"--prefix={SHOP}members/")
     [warning] = [line for line in done.err.splitlines() if "no rows" in line]
     assert (done.json["added"], f"'{SHOP}members/'" in warning) == (1, True)
+
+
+def test_the_bookmark_of_a_change_travels_with_the_rows_and_counts_as_none(server, client, file):
+    shop = Shop.on(client)
+    set_emails(shop, {1: "a", 2: "b"})
+    change_rows(shop, Shop.users, name="once")
+    assert counts(server, "export", file)["rows"] == 2
+    client.kv.delete(SHOP + "~changes/users/once")
+    assert counts(server, "import", file) == {"unchanged": 2}
+    assert change_rows(shop, Shop.users, lambda *_: 1 / 0, name="once") == 2

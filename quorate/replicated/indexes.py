@@ -46,50 +46,35 @@ def _warn_once(index: str, trouble: str) -> None:
 class _Changes:
     """Finds the rows whose indexed attributes may have changed, among many that a run holds.
 
-    Nothing reports a change in place, so each lookup compares the rows that the method may still refer to. The others
-    are left out until it reads them again, which keeps a loop linear.
+    Nothing reports a change in place, so each lookup has to compare them all. This runs no Python code for each row.
     """
 
     def __init__(self, rows: Rows, table: str, layout: IndexLayout) -> None:
-        self._rows, self._table, self._layout = rows, table, layout
+        self._rows, self._table, self._has_time = rows, table, layout.has_time
         self._records: dict[str, Any] = {}
         self._columns = [(getter, dict[str, Any]()) for getter in layout.getters]
         """Each attribute as it was last seen, in the order of `_records`."""
-        if rows.touched is None:
-            rows.touched = []
-        self._touched = rows.touched
-        self._rows_seen = self._touched_seen = 0
-        rows.compared += (self._records,)
-        self._until_sweep = _FEW_ROWS
+        if rows.reassigned is None:
+            rows.reassigned = []
+        self._reassigned = rows.reassigned
+        self._rows_seen = self._reassigned_seen = 0
 
     def take(self) -> list[str]:
-        """The keys of the rows that have come, gone or may have changed since the last time."""
+        """The keys of the rows that have come, gone or changed since the last time."""
         keys = self._rows.keys_after(self._rows_seen)
         self._rows_seen += len(keys)
-        keys = [key for key in keys + self._touched[self._touched_seen :] if key.startswith(self._table)]
-        self._touched_seen = len(self._touched)
+        keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
+        self._reassigned_seen = len(self._reassigned)
         try:
             for getter, column in self._columns:
                 now = [*map(getter, self._records.values())]
-                if self._layout.has_time or now != [*column.values()]:
+                if self._has_time or now != [*column.values()]:
                     keys += compress(column, map(is_not, now, column.values()))
         except AttributeError:  # The method may yet complete a record.
             keys += self._records
-        keys = [*dict.fromkeys(keys)]
         for key in keys:
             self._remember(key, self._rows.value(key))
-        self._until_sweep -= 1 + len(keys)
-        if self._until_sweep < 0:
-            self._sweep()
         return keys
-
-    def _sweep(self) -> None:
-        """Stop comparing the rows that cannot change. The more remain, the later the next sweep comes."""
-        # A property may read an object that the method still has.
-        if not any(map(self._layout.is_computed_by, {*map(type, self._records.values())})):
-            for key in [*filter(self._rows.is_out_of_reach, self._records)]:
-                self._remember(key, ABSENT)
-        self._until_sweep = _FEW_ROWS + len(self._records) // 2
 
     def _remember(self, key: str, record: Any) -> None:
         if record is ABSENT:
@@ -148,11 +133,10 @@ class RunIndex:
         if rows.is_command:
             self._follow_changes()
         ranks, held, run = self._ranks, len(self._ranks), rows.reader()
-        places = self._own.between(*span, reverse=reverse)
-        own = ((place, key, b"") for place, key in places)
+        own = [(place, key, b"") for place, key in self._own.between(*span, reverse=reverse)]
         stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
         others = (row for row in stored if ranks.get(row[1], held) >= held)
-        for _, key, raw in merge(others, own, reverse=reverse) if places else others:
+        for _, key, raw in merge(others, own, reverse=reverse) if own else others:
             if rows.is_command and (rows.holds(key) or key in run.writes):
                 place = self.stored.place(key, self._entry(self._value(key)))
                 if place is None or not span[0] <= place < span[1]:

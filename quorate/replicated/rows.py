@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from itertools import islice, repeat
-from sys import getrefcount
 from types import CodeType, FrameType, MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
-from weakref import getweakrefcount
 
 from msgspec import Struct
 
@@ -59,14 +57,6 @@ class _Row(Struct, eq=False):
     was_deleted: bool = False
 
 
-def _other_references(row: _Row) -> int:
-    """How many references besides `row.value` lead to a record or to its `__dict__`."""
-    probe = _Row(row.codec, object())
-    alone = getrefcount(probe.value)  # What the call itself adds is up to the interpreter.
-    to_dict = getrefcount(row.value.__dict__) - alone if hasattr(row.value, "__dict__") else 0
-    return getrefcount(row.value) - alone + getweakrefcount(row.value) + to_dict
-
-
 class Rows:
     """What one run has read and changed, in all instances.  `query` is the name of the query that is running, if any.
 
@@ -77,10 +67,8 @@ class Rows:
     """The classes through which the run has reached each instance, once it has called through a handle."""
     indexes: Mapping[tuple[str, ValueCodec], dict[tuple[str, ...], RunIndex]] = MappingProxyType({})
     """The indexes of each table that the run has used, by their attributes."""
-    touched: list[str] | None = None
-    """The keys whose objects were handed out, replaced or deleted, since an index has asked for them."""
-    compared: tuple[dict[str, Any], ...] = ()
-    """For each index, the objects that its lookups compare, by their keys."""
+    reassigned: list[str] | None = None
+    """The keys whose objects were replaced or deleted, from the time at which an index has asked for them."""
     _loops: dict[tuple[CodeType, int, str], Loop] | None = None
     _mended_bytes = 0
 
@@ -166,8 +154,6 @@ class Rows:
         transaction, row = self._transaction if self.is_open else self.reader(), self._rows.get(key)
         if row is not None:
             value = row.value
-            if self.touched is not None:
-                self.touched.append(key)
         else:
             raw = transaction.get(key)
             if raw is None:
@@ -203,8 +189,6 @@ class Rows:
             # The key comes first: a row with a foreign key cannot be repaired by an assignment.
             decoded = keys.decode(key, skip) if keys else key
             value = self._load(key, codec, raw) if row is None else row.value
-            if self.touched is not None:
-                self.touched.append(key)
             if self.on_read:
                 self.on_read(value)
             yield decoded, value
@@ -225,8 +209,6 @@ class Rows:
     def found(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
         """The value of a row that a lookup has brought."""
         value = self._rows[key].value if key in self._rows else self._load(key, codec, raw)
-        if self.touched is not None:
-            self.touched.append(key)
         if self.on_read:
             self.on_read(value)
         return value
@@ -244,17 +226,6 @@ class Rows:
         """The run's object for a row; ABSENT if the run has deleted the row or does not hold it."""
         row = self._rows.get(key)
         return ABSENT if row is None else row.value
-
-    def is_out_of_reach(self, key: str) -> bool:
-        """Whether the method has no reference to a row's object, and so must read the row again to change it.
-
-        A reference that is not listed here is taken to be the method's, which costs only time.
-        """
-        row = self._rows[key]
-        own = sum(records.get(key) is row.value for records in self.compared)
-        own += sum(one is row.value for one in (row.displaced or [])[-8:])  # One row may be assigned in every pass.
-        own += bool(row.objects and row.objects[0] is row.value) + bool(row.before and row.before.value is row.value)
-        return _other_references(row) == own
 
     def keys_after(self, first: int) -> list[str]:
         """The keys of the run's rows in the order of their first use, skipping the first `first`."""
@@ -286,8 +257,8 @@ class Rows:
             row.before, row.was_deleted = old.before, old.was_deleted or old.value is ABSENT
             row.displaced = old.displaced or []
             row.displaced.append(old.value)
-            if self.touched is not None:
-                self.touched.append(key)
+            if self.reassigned is not None:
+                self.reassigned.append(key)
         elif type(value) not in SCALARS and not self._transaction.has_found_absent(key):
             self._unread.add(key)
         self._rows[key] = self._assigned[key] = row
@@ -298,8 +269,8 @@ class Rows:
         """Delete a row, with its unknown fields."""
         self.writer(codec.label).delete(key)
         self._rows[key] = _Row(codec, ABSENT)
-        if self.touched is not None:
-            self.touched.append(key)
+        if self.reassigned is not None:
+            self.reassigned.append(key)
         self._assigned.pop(key, None)
         self._unread.discard(key)
 

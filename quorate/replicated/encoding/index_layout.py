@@ -120,10 +120,6 @@ class IndexLayout:
             self.getters = [methodcaller("get", name) for name in names]
             self.values_of = lambda row: row.get(names[0]) if len(names) == 1 else tuple(map(row.get, names))
 
-    def is_computed_by(self, record: type) -> bool:
-        """Whether a class, which may be a subclass of the declared one, computes an indexed attribute."""
-        return any(_is_computed(record, name) for name in self.names)
-
     def counts_as_unique(self, value: Any) -> bool:
         """Whether only one row may have this value. As in SQL, any number may have None."""
         if len(self.names) == 1:

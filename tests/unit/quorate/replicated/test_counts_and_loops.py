@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-import weakref
 from dataclasses import dataclass
 from heapq import merge
 from itertools import count
@@ -11,12 +10,10 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, SyncClient, Table
-from quorate.replicated import indexes
 from quorate.replicated.calls import costs
 from quorate.testing import MemoryClient, Servers, count_requests
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch
-from tests.unit.quorate.replicated.releases import KINDS, release
 from tests.unit.quorate.replicated.sites import Local, OldSite, Plan, Runs, Site, User, fill, people, put, site_of
 
 
@@ -218,56 +215,6 @@ def test_reads_after_writes_take_a_linear_number_of_steps():
         return next(calls)
 
     assert steps(200) < 4.5 * steps(50)
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_lookup_compares_few_rows_however_many_the_loop_has_written(kind, monkeypatch):
-    code = release({"Account]": 'Account] = Table(unique=["cents"], index=["state"])'}, kind)
-    take, compared = indexes._Changes.take, []
-
-    def noting(changes):
-        compared.append(len(changes._records))
-        return take(changes)
-
-    def write(state):
-        for key in range(200):
-            state.accounts[key] = state.accounts.get(key) or code.Account(cents=key, state=code.State.OPEN)
-            assert state.accounts.by("cents").find(key)
-            assert state.accounts.by("state").count(code.State.OPEN) > key
-
-    monkeypatch.setattr(indexes._Changes, "take", noting)
-    bank = code.Bank.in_memory()
-    bank.do(write)
-    bank.do(write)
-    assert max(compared) < 40
-
-
-REACHES = {
-    "variable": (lambda posts: posts["a"], lambda _, kept: vars(kept)),
-    "its dict": (lambda posts: vars(posts["a"]), lambda _, kept: kept),
-    "weak reference": (lambda posts: weakref.ref(posts["a"]), lambda _, kept: vars(kept())),
-    "second key": (lambda posts: posts.update(b=posts["a"]), lambda posts, _: vars(posts.pop("b"))),
-    "key": (len, lambda posts, _: vars(posts["a"])),
-    "open loop": (lambda posts: iter(posts.values()), lambda _, kept: vars(next(kept))),
-    "tested range": (lambda posts: posts.range() or None, lambda _, kept: vars(next(kept)[1])),
-    "lookup": (len, lambda posts, _: vars(next(posts.by("parent").find("root"))[1])),
-}
-
-
-@pytest.mark.parametrize("way", REACHES)
-def test_a_lookup_sees_a_change_in_place_of_a_row_from_long_before(way):
-    def change(state, author):
-        keep, reach = REACHES[way]
-        state.posts["a"] = state.posts.get("a") or Post("ann", "", "root")
-        kept = keep(state.posts)
-        for name in NAMES[:60]:
-            state.posts[name] = Post(name, "")
-            assert by(state).count(name) == by(state, "parent").count("root", limit=1) == 1
-        reach(state.posts, kept)["author"] = author
-        return [key for key, _ in by(state).find(author)]
-
-    blog = Blog.in_memory()
-    assert blog.change(change, "bo") == blog.change(change, "cy") == ["a"]
 
 
 async def test_a_slow_call_blames_other_calls_only_if_one_has_won(monkeypatch, caplog):

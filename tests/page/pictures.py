@@ -1,8 +1,12 @@
-"""The pictures of the manual, from a real cluster: python -m tests.page.pictures [FOLDER]."""
+"""The pictures of the manual, from a real cluster: python -m tests.page.pictures [FOLDER].
+
+Its backups go to SeaweedFS, which `make buckets` installs.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import sys
 import tempfile
@@ -16,6 +20,7 @@ from quorate import Client, SyncClient
 from tests.page.browser import WIDE, Browser
 from tests.page.example import Site, fill
 from tests.support.cluster import Cluster
+from tests.support.seaweed import seaweed
 from tests.support.server import Server
 from tests.support.waiting import pass_time
 from transport.errors import QuorateError
@@ -36,7 +41,7 @@ class Load(threading.Thread):
     """Clients that put and get like those of a small shop, until they are stopped."""
 
     def __init__(self, server: Server) -> None:
-        super().__init__(name="load")
+        super().__init__(name="load", daemon=True)
         self._server = server
         self._ended = threading.Event()
 
@@ -86,12 +91,10 @@ def picture_of_classes(browser: Browser, folder: Path, server: Server) -> None:
         browser.click("All")
 
 
-def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
+def take(browser: Browser, cluster: Cluster, target: str, folder: Path) -> None:
     """All pictures, one state after the other."""
-    target = cluster.folder.parent / "backups"
-    target.mkdir()
     for index, zone in enumerate("abc"):
-        cluster.add("--tag", f"zone={zone}", "--backup-to", str(target), "--quota", "200MiB", index=index).start()
+        cluster.add("--tag", f"zone={zone}", "--backup-to", target, "--quota", "200MiB", index=index).start()
     cluster.agree()
     leader = cluster.leader()
     one, two = cluster.followers()
@@ -119,11 +122,15 @@ def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
 def main(folder: Path) -> None:
     """Make a cluster and a browser, and take the pictures."""
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="shop-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="shop-") as scratch, seaweed(Path(scratch) / "s3") as service:
+        # The page shows the target's URL, so the endpoint goes by a variable, and no other one may win over it.
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            del os.environ[name]
+        os.environ.update(service.environment)
         browser = Browser(Path(scratch) / "chromium")
         cluster = Cluster(Path(scratch) / "cluster")
         try:
-            take(browser, cluster, folder)
+            take(browser, cluster, f"{service.bucket('acme')}/shop", folder)
         finally:
             browser.close()
             cluster.close()

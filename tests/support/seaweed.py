@@ -43,9 +43,9 @@ class Seaweed:
             "NO_PROXY": "*",
         }
 
-    def bucket(self) -> str:
+    def bucket(self, name: str = "") -> str:
         """Make a bucket; returns its URL."""
-        name = f"bucket-{secrets.token_hex(4)}"
+        name = name or f"bucket-{secrets.token_hex(4)}"
         # A bucket is a folder of the filer, whose own port needs no signature.
         _DIRECT.open(urllib.request.Request(f"{self.filer}/buckets/{name}/", method="POST"), timeout=30).close()
         return f"s3://{name}"

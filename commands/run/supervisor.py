@@ -33,7 +33,7 @@ if __name__ == "__main__":
     sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
 
 from transport.system import grace
-from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal
+from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal, signal_at_parents_end
 
 PLAN: Final = "_QUORATE_PLAN"
 """The variable that has the `Plan`, as JSON."""
@@ -411,6 +411,8 @@ class Supervisor:
             os.environ.pop(name, None)
         if "LISTEN_PID" in os.environ:  # The sockets that systemd has opened are the application's.
             os.environ["LISTEN_PID"] = str(os.getpid())
+        # In case both processes of `run` are killed at once.  SIGKILL would leave the application's workers behind.
+        signal_at_parents_end(signal.SIGTERM)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
 
     def _end_application(self) -> None:

@@ -224,6 +224,20 @@ def test_a_killed_run_leaves_nothing_behind(host: Host, victim: str) -> None:
         wait_until("all have ended", lambda: not any(map(_lives, processes)))
 
 
+@pytest.mark.slow
+def test_the_application_ends_its_workers_if_both_processes_of_run_are_killed(host: Host) -> None:
+    """`pkill -9 -f quorate` does that. An application that went on would hold its port against the next start."""
+    master = "sleep 600 & trap 'kill $!' TERM; echo child $!; echo parent $$; wait"
+    with host.running(*RUN, "sh", "-c", master) as run:
+        processes = _pid(host, "child"), _pid(host, "parent"), host.server_pid
+        (supervisor,) = _children(run.pid)
+        run.send_signal(signal.SIGSTOP)
+        wait_until("the front cannot act", lambda: _stat(run.pid)[0] == "T")
+        os.kill(supervisor, signal.SIGKILL)
+        run.kill()
+        wait_until("all have ended", lambda: not any(map(_lives, processes)))
+
+
 @pytest.mark.long
 def test_a_server_that_hangs_is_killed_and_the_exit_code_says_so(host: Host) -> None:
     """The application's own end was clean."""

@@ -20,7 +20,7 @@ from tests.autoscaler.writer import Writer
 ROW = "{:<28}{:>9}{:>8}{:>13}{:>8}{:>9}{:>9}{:>12}"
 
 
-def steps(group: Group, rounds: int) -> Iterator[str]:
+def steps(group: Group, writer: Writer, rounds: int) -> Iterator[str]:
     """Do each step, and then give its name."""
     # In this order no kill follows a kill at once: two of four servers are half of the votes.
     ways = cycle(product((SIGTERM, SIGKILL), ("stop", "start")))
@@ -31,6 +31,7 @@ def steps(group: Group, rounds: int) -> Iterator[str]:
     group.replace_all(SIGTERM, starts_first=True)
     yield "roll out --leave-on-stop"
     for size in (7, 3, 1, 3):
+        writer.knows_the_newest()
         group.scale(size)
         yield f"scale to {size}"
 
@@ -58,7 +59,7 @@ def main(rounds: int, late: float, *, hosts: bool) -> None:
         with Writer(group) as writer:
             writer.serves_again()
             began, first = time.monotonic(), writer.writes
-            for step in steps(group, rounds):
+            for step in steps(group, writer, rounds):
                 writer.serves_again()
                 took, slowest = f"{time.monotonic() - began:.1f} s", f"{writer.slowest_s(first):.2f} s"
                 click.echo(ROW.format(step, took, writer.writes - first, slowest, *sizes(group)))

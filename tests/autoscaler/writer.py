@@ -19,19 +19,24 @@ class Writer(Writing):
     def __init__(self, group: Group) -> None:
         super().__init__("writer")
         self._group = group
-        self._addresses = [server.address for server in group.servers]
+        self._client = Client(*(server.address for server in group.servers), timeout_s=DEADLINE_S)
         self._acknowledged: dict[str, tuple[bytes, int]] = {}
         self._times_s: list[float] = []
 
     async def work(self) -> None:
         """Write until it is told to stop."""
-        async with Client(*self._addresses, timeout_s=DEADLINE_S) as client:
+        async with self._client as client:
             while not self._stop.is_set():
                 key, begun = str(self.writes), time.monotonic()
                 self._acknowledged[key] = key.encode(), await client.kv.put(key, key)
                 self._times_s.append(time.monotonic() - begun)
                 self._written(begun)
                 await asyncio.sleep(PAUSE_S)
+
+    def knows_the_newest(self) -> None:
+        """Wait for the client's next look at the members. Without a DNS name, it must know a server that stays."""
+        newest = self._group.servers[-1]
+        wait_until(f"the client knows {newest}", lambda: newest.address in self._client._links)
 
     def slowest_s(self, first: int = 0) -> float:
         """The longest time that a put took, from the one with this number on."""

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.chaos
 
 
 @contextmanager
-def three_under_writes(folder: Path, *options: str, program: tuple[str, str] = PROGRAM) -> Iterator[Group]:
+def three_under_writes(
+    folder: Path, *options: str, program: tuple[str, str] = PROGRAM
+) -> Iterator[tuple[Group, Writer]]:
     """In the end they still take writes, and have lost none."""
     with ExitStack() as stack:
         group = Group(folder, stack, *options)
@@ -27,7 +29,7 @@ def three_under_writes(folder: Path, *options: str, program: tuple[str, str] = P
         group.scale(3)
         with Writer(group) as writer:
             writer.serves_again()
-            yield group
+            yield group, writer
             writer.serves_again()
         writer.check()
 
@@ -44,15 +46,16 @@ def three_under_writes(folder: Path, *options: str, program: tuple[str, str] = P
 )
 def test_all_servers_are_replaced(tmp_path: Path, first: str, signal: Signals) -> None:
     """The client follows, although none of the servers that it was given is left."""
-    with three_under_writes(tmp_path) as group:
+    with three_under_writes(tmp_path) as (group, _):
         group.replace_all(signal, starts_first=first == "start")
 
 
 @pytest.mark.long
 def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
     """Four of seven are stopped at once, then two of three."""
-    with three_under_writes(tmp_path, "--leave-on-stop") as group:
+    with three_under_writes(tmp_path, "--leave-on-stop") as (group, writer):
         for size in (7, 3, 1, 3):
+            writer.knows_the_newest()
             group.scale(size)
 
 
@@ -60,7 +63,7 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
 @pytest.mark.parametrize("earlier", [LEVEL_2, LEVEL_3, PREVIOUS], indirect=True)
 def test_an_upgrade_by_replacement(tmp_path: Path, earlier: tuple[str, str]) -> None:
     """Servers of 0.2.0 hand over no vote.  The level rises once an operator has said that they will not be back."""
-    with three_under_writes(tmp_path, program=earlier) as group:
+    with three_under_writes(tmp_path, program=earlier) as (group, _):
         replaced = list(group.servers)
         replaced[0].wait_status("all three vote", lambda status: len(status["voters"]) == 3)
         group.program = PROGRAM

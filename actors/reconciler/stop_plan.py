@@ -107,7 +107,7 @@ class Handover:
                 self._tries[successor.id] += 1
                 return Step("transfer", successor)
             return Step("wait" if is_patient else "stop")
-        if is_patient and self._may_lose_vote(view, staying):
+        if is_patient and (self._may_lose_vote(view, staying) or self._may_get_vote(now, voters, staying)):
             return Step("wait")
         if not self.leaves:
             return Step("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
@@ -149,6 +149,11 @@ class Handover:
         within_s = min(self.policy.heard_s, now - self.began)
         heard = [voter for voter in others if voter.id == view.local or has_answered(voter, within_s)]
         return len(heard) < len(others) and sum(voter in staying for voter in heard) * 2 <= len(voters)
+
+    def _may_get_vote(self, now: float, voters: list[ServerView], staying: Container[ServerView]) -> bool:
+        """Whether the leader may have chosen this standby to succeed a voter, just before its notice came."""
+        is_standby = all(voter.id != self.server_id for voter in voters)
+        return is_standby and now - self.began < TOGETHER_S and any(voter not in staying for voter in voters)
 
     def _may_lose_vote(self, view: RaftView, staying: Iterable[ServerView]) -> bool:
         voters = [server.id for server in view.servers if server.voter]

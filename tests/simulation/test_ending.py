@@ -21,6 +21,7 @@ from tests.simulation.invariants import Violation
 def test_the_last_quorum_saves_every_write(seeds: range) -> None:
     """The replacement before it seals nothing."""
     for seed in seeds:
+        print("seed", seed)
         EndingRun(seed).run()
 
 

@@ -158,3 +158,13 @@ def test_a_new_server_waits_for_its_first_configuration_in_order_to_leave(
     handover = Handover("b", policy(), leaves, NOW)
 
     assert handover.next(NOW + after_s, members, stopping, empty).kind == kind
+
+
+def test_a_standby_that_stops_with_a_voter_waits_for_a_vote_that_is_on_its_way() -> None:
+    """It must hand that vote on. Otherwise it would take the stop for the cluster's end, and seal it."""
+    members, handover = [*map(member, "abcde")], Handover("d", policy(), False, NOW)
+    before, after = (view(*(server(one, voter=one in voters) for one in "abcde")) for voters in ("abc", "abcd"))
+    assert handover.next(NOW, members, "d", before).kind == "stop"
+    assert handover.next(NOW, members, "cd", before).kind == "wait"
+    assert handover.next(NOW + TOGETHER_S, members, "cd", before).kind == "stop"
+    assert handover.next(NOW + TOGETHER_S, members, "cd", after).kind == "wait"

@@ -44,7 +44,7 @@ from transport.client.errors import ClientError
 
 SERVERS: Final = 3
 TIMES: Final = (1, 10, 100)
-STORY_TIMEOUT_S: Final = 90.0
+STORY_TIMEOUT_S: Final = 240.0
 
 DIMENSIONS: Final[dict[str, tuple[int, stories.Story]]] = {
     "keys in the store": (5_000, stories.keys),

@@ -131,14 +131,14 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 ##@ Longer suites
 .PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs neighbours soak fuzz page beat patroni deployments
 
-long: $(READY) ## The stories that take too long for CI (15 minutes)
+long: $(READY) ## The stories that take too long for CI (an hour)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
 
 long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long stories that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl
 	@$(RUN) -m pytest tests/etcd tests/operating tests/recipes $(addprefix --ignore=,$(DEPLOYMENTS)) -m long -n 2 --dist loadfile
 
-live: $(READY)  ## All stories of real servers, also the slow and long ones, with new seeds (30 minutes)
+live: $(READY)  ## All stories of real servers, also the slow and long ones, with new seeds (over an hour)
 	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "cluster or chaos"
 
 simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999 PLATFORM_SEEDS=0-99

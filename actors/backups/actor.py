@@ -271,6 +271,9 @@ class BackupsActor(Actor):
     async def _store(self, *, final: bool) -> Backup:
         if not final and await self._copy.is_held_back():
             raise BackupError("the cluster is being restored, or has been sealed for its final backup")
+        if self._ships and not final:
+            # A leader begins the target's log only once it has applied its own. A base from before would be made twice.
+            await self._copy.catch_up(final=False)
         # The log's end is noted before the store is read, so that the backup has all that the log has up to there.
         tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=MARK_TIMEOUT_S) if self._ships else Tail()
         # The number is taken before the store is read, so that a higher one has a later state. It is the mark's alone:

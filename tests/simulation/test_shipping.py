@@ -10,7 +10,8 @@ from attrs import evolve
 
 from actors.backups.mark import NAME
 from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
-from actors.raft.core.messages import TransferLeadership
+from actors.raft.actor import RaftActor
+from actors.raft.core.messages import Continue, TransferLeadership
 from storage.backup.target import Target
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import PutMany, decode_result, encode, put
@@ -34,6 +35,24 @@ async def test_a_crash_loop_uploads_no_further_base(world):
         await world.found(1)
         assert await world.is_shipped_after(2)
         world.lose_all()
+    assert len(world.bases) == 1
+
+
+@story
+async def test_a_leader_that_still_replays_its_log_uploads_one_base_to_a_new_target(world):
+    await world.found(1, backup_to="")
+    for number in range(200):
+        await world.write(f"key {number}")
+    world.patch("actors.raft.actor.APPLY_ENTRIES_PER_TURN", 1)
+    world.patch(RaftActor, "_go_on", lambda raft: raft.context.after(1.0, Continue()))
+    host = world.leader.host
+    host.switch_off()
+    host.config = evolve(host.config, backup_to="s3://bucket/app")
+    world.servers = [host.start()]
+    await asyncio.sleep(2)
+    assert world.leader.raft.applied_index < 200
+    await world.write("later")
+    assert await world.is_shipped_after(3)
     assert len(world.bases) == 1
 
 

@@ -189,6 +189,8 @@ class EncryptedTarget(Target):
         """Make this the key for writing, with a new record. Only the owner of the mark may."""
         await self.entries()
         self.check_key()
+        if self.keys.in_use == key.fingerprint and self.keys.records[-1].name in self.keys.names[""]:
+            return  # An earlier try has only lost its answer.
         await self._run("read the keys at", lambda _: self._open_records())
         record = KeyRecord(max((one.number for one in self.keys.records), default=0) + 1, key.fingerprint)
         secrets = msgspec.msgpack.encode({name: one.secret for name, one in self.keys.known.copy().items()})

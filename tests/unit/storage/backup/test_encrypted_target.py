@@ -2,6 +2,7 @@
 
 import os
 from io import BytesIO
+from unittest import mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from storage.backup.encrypted_target import EncryptedTarget, Keys
 from storage.backup.encryption import MESSAGE_BYTES, BackupKey, load_backup_key
 from storage.backup.file_format import FORGED, BackupKeyError
 from storage.backup.folder_target import FolderTarget
+from storage.backup.target import TargetError
 from tests.support.memory_target import MemoryTarget
 from transport import keys
 from transport.key_text import one_line
@@ -55,6 +57,20 @@ async def test_no_changed_shortened_or_moved_segment_is_trusted():
         found = await log.read("1")
         assert not found.is_trusted
         assert b"a row" not in found.data
+
+
+async def test_a_record_whose_answer_was_lost_is_not_written_again():
+    inner = MemoryTarget()
+    target, put = EncryptedTarget(inner, Keys(FIRST)), inner.put
+
+    async def lose_the_answer(*arguments, **options):
+        await put(*arguments, **options)
+        raise TargetError("it has not answered")
+
+    with mock.patch.object(inner, "put", lose_the_answer), pytest.raises(TargetError):
+        await target.begin(FIRST)
+    await target.begin(FIRST)
+    assert (target.keys.in_use, len(inner.objects)) == (FIRST.fingerprint, 1)
 
 
 async def test_a_key_reads_the_files_of_all_earlier_keys_and_of_no_later_one():

@@ -9,6 +9,7 @@ unhealthy; 70 the server gave up; 130 interrupted.  Each error class has its own
 from __future__ import annotations
 
 import sys
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from importlib import import_module
 from keyword import iskeyword
@@ -115,17 +116,9 @@ class CommandTree(Group):
         command: click.Command = getattr(module, cmd_name.replace("-", "_") + "_" * iskeyword(cmd_name))
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands under their headings, each with its whole first sentence."""
-        width = max(map(len, COMMANDS))
-        for heading, names in SECTIONS.items():
-            rows = [
-                (name.ljust(width), command.get_short_help_str(limit=sys.maxsize))
-                for name in names
-                if (command := self.get_command(ctx, name))
-            ]
-            with formatter.section(heading):
-                formatter.write_dl(rows)
+    def sections(self, ctx: click.Context) -> Mapping[str, Collection[str]]:
+        """The commands by what they are for."""
+        return SECTIONS
 
     def invoke(self, ctx: click.Context) -> object:
         """Run a command.  An error becomes one line on stderr and the exit code."""

@@ -1,7 +1,9 @@
-"""Command groups that suggest the closest command for an unknown one."""
+"""Command groups that list whole summaries, and suggest the closest command for an unknown one."""
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from typing import Final
 
@@ -26,6 +28,22 @@ _OTHER_WORDS: Final = {
 
 class Group(click.Group):
     """A group of commands."""
+
+    def sections(self, ctx: click.Context) -> Mapping[str, Collection[str]]:
+        """The headings of the help, each with the names of its commands."""
+        return {"Commands": self.list_commands(ctx)}
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands under their headings, each with its whole first sentence."""
+        width = max(map(len, self.list_commands(ctx)))
+        for heading, names in self.sections(ctx).items():
+            rows = [
+                (name.ljust(width), command.get_short_help_str(limit=sys.maxsize))
+                for name in names
+                if (command := self.get_command(ctx, name))
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -29,3 +29,14 @@ def test_the_help_opens_with_the_purpose_and_has_every_command_in_one_group():
     assert groups["Run"].startswith("  run ")
     assert sorted(listed) == sorted({*root.list_commands(context), *root.commands})
     assert "..." not in rest
+
+
+def test_the_help_of_a_group_cuts_no_summary_short():
+    context = click.Context(root, terminal_width=60)
+    commands = [root.get_command(context, name) for name in root.list_commands(context)]
+    groups = [one for one in commands if isinstance(one, click.Group)]
+    assert groups
+    for group in groups:
+        listed = group.get_help(click.Context(group, context)).partition("\nCommands:\n")[2]
+        assert listed
+        assert not re.search(r"[a-z,]\.\.\.$", listed, re.MULTILINE), listed

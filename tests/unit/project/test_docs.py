@@ -172,3 +172,11 @@ def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) 
     assert said(program, tmp_path) == "b'you are number 2'\nb'ann, ann'\n"
     large += "\none, two = Visitors(), Visitors()\none.names = [b'ann', b'bob'] * 999\ntwo.restore(one.snapshot())"
     assert said(large + "\nprint(one.names == two.names)", tmp_path) == "True\n"
+
+
+def test_the_table_of_actors_has_each_one_that_a_server_starts() -> None:
+    started = re.findall(r'ChildSpec\("(\w+)"', (ROOT / "actors/server/wiring.py").read_text("utf-8"))
+    listed = re.findall(r"^\| `\w+` \| `(\w+)` \|", PAGES[ROOT / "docs/reference/actors.md"], re.MULTILINE)
+
+    assert started
+    assert sorted(listed) == sorted(started)

@@ -353,7 +353,7 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool, sta
         joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
         raise MustWaitError(
             f"cluster {_shown(found.cluster_id)} holds the mark at {place}: waiting until it has stopped renewing "
-            f"that for {stale_s:g} s; if it lives, {joining}, or use another --backup-to"
+            f"that for {stale_s:g} s; if it is gone, just wait; if it lives, {joining}, or use another --backup-to"
         )
 
 

@@ -744,7 +744,7 @@ top](../how-to/sizing.md#memory). The manifest for Kubernetes requests this sum 
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
 - All writes share one log. A client that writes large values as fast as the disks take them delays others' writes, by
-  about 0.1 s in `make neighbours`, and at times by 0.4 s. The delay grows if the client loads several servers at
+  up to 0.3 s in `make neighbours`, or twice that on a slow host. The delay grows if the client loads several servers at
   once. `--rate-limit` counts requests, not bytes.
 - At Quorate's own port each client has its own queue for large writes. Over HTTP and etcd's API all tokens share one
   queue for each size, within a factor of two. So a bulk load delays another token's writes of the same size.

@@ -210,6 +210,8 @@ class Supervisor:
         self._held: list[_Signal] = []
         self._echoes: dict[int, float] = {}
         """When this process has last got each signal itself."""
+        self._has_suspended = False
+        """Whether this process has passed on a signal that suspends, and no SIGCONT since."""
 
         self._application = 0
         self._code: int | None = None
@@ -334,9 +336,13 @@ class Supervisor:
         if self._application:
             # A terminal, a shell and systemd signal all of us.  Another sender may have picked processes by name.
             is_for_all = has_echo and got.sender in (0, self._parent, self._application)
+            if got.number == signal.SIGCONT and self._has_suspended:
+                # The sender's SIGCONT may have come before the signal that was held back.
+                is_for_all = self._has_suspended = False
             with suppress(OSError):
                 if not is_for_all or os.getpgid(self._application) != os.getpgrp():
                     os.kill(self._application, got.number)
+                    self._has_suspended |= got.number in _SUSPENDS
             # An interactive program goes on after Ctrl-C.
             is_stop = got.number in STOPS and not got.is_from_terminal
         else:

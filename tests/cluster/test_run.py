@@ -60,6 +60,23 @@ signal.sigwait({signal.SIGTERM})
 subprocess.run([sys.executable, "-c", ASK])
 """
 
+CHAT = """
+import os, signal, threading
+
+def tell():
+    while True:
+        os.write(1, signal.sigwait(heard).name.encode())
+
+heard = {signal.SIGINT, signal.SIGUSR1, signal.SIGCONT}
+signal.pthread_sigmask(signal.SIG_BLOCK, heard)
+threading.Thread(target=tell, daemon=True).start()
+print("asking", flush=True)
+while (line := input()) != "bye":
+    print(line.upper(), flush=True)
+raise SystemExit(5)
+"""
+"""Answers lines, and names signals.  A handler would not run for a signal that comes just before `input` blocks."""
+
 FAMILY = "setsid sleep 600 & echo child $!; trap '' TERM; echo parent $$; exec sleep 600"
 """Ignores SIGTERM, and has a child in another session."""
 
@@ -495,41 +512,52 @@ class _Screen:
 
 
 @contextmanager
-def _shell(host: Host) -> Iterator[_Screen]:
+def _chat(host: Host, then: str = "") -> Iterator[_Screen]:
+    """A shell in whose foreground CHAT runs under `run`.  then: the rest of that command line."""
+    (host.folder / "chat.py").write_text(CHAT)
     keys, device = pty.openpty()
     line = ["setsid", "--ctty", "bash", "--norc", "--noediting", "+o", "history", "-i"]
     variables = environment(host.variables)
     with subprocess.Popen(line, cwd=host.folder, env=variables, stdin=device, stdout=device, stderr=device):
         os.close(device)
         try:
-            yield _Screen(keys)
+            screen = _Screen(keys)
+            screen.type(f"{sys.executable} -m quorate run --grace 120 {sys.executable} chat.py{then}\n", until="asking")
+            screen.type("hello\n", until="HELLO")
+            yield screen
         finally:
             os.close(keys)  # The shell hangs up its jobs.
+
+
+def _front(host: Host) -> int:
+    """The process of `run` that the shell has started."""
+    return int(_stat(int(_stat(host.server_pid)[1]))[1])
 
 
 @pytest.mark.slow
 def test_the_application_has_the_terminal_with_ctrl_c_once_and_ctrl_z(host: Host) -> None:
     """Ctrl-C begins no grace, and the server goes on while the job is suspended."""
-    (host.folder / "chat.py").write_text(
-        "import os, signal\n"
-        "signal.signal(signal.SIGINT, lambda *_: os.write(1, b'interrupted'))\n"
-        "signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b'caught up'))\n"
-        "signal.signal(signal.SIGCONT, lambda *_: os.write(1, b'continued'))\n"
-        "print('asking', flush=True)\n"
-        "while (line := input()) != 'bye': print(line.upper(), flush=True)\n"
-        "raise SystemExit(5)\n"
-    )
-    with _shell(host) as screen:
-        screen.type(f"{sys.executable} -m quorate run --grace 120 {sys.executable} chat.py\n", until="asking")
-        screen.type("hello\n", until="HELLO")
-        screen.type("\x03", until="interrupted")
+    with _chat(host) as screen:
+        screen.type("\x03", until="SIGINT")
         screen.type("\x1a", until="Stopped")
         with SyncClient(host.address, timeout_s=60) as client:
             client.kv.put("while", "suspended")
-        screen.type("fg; echo code $?\n", until="continued")
+        screen.type("fg; echo code $?\n", until="SIGCONT")
         # Signals are passed on in order, so a second SIGINT would come before this one.
-        os.kill(int(_stat(int(_stat(host.server_pid)[1]))[1]), signal.SIGUSR1)
-        screen.type("", until="caught up")
+        os.kill(_front(host), signal.SIGUSR1)
+        screen.type("", until="SIGUSR1")
         screen.type("bye\n", until="code 5")
-    assert screen.text.count("interrupted") == 1
+    assert screen.text.count("SIGINT") == 1
     assert "stopping within" not in screen.text
+
+
+@pytest.mark.slow
+def test_a_job_that_is_continued_at_once_does_not_stay_suspended(host: Host) -> None:
+    """`run` holds a signal back for a moment, so the application gets this SIGTSTP after the shell's SIGCONT."""
+    with _chat(host, then="; fg; echo code $?") as screen:
+        front = _front(host)
+        os.kill(front, signal.SIGTSTP)
+        screen.type("", until="SIGCONT")
+        os.kill(front, signal.SIGUSR1)
+        screen.type("", until="SIGUSR1")
+        screen.type("bye\n", until="code 5")

@@ -255,12 +255,13 @@ class History(World):
     # --- the cluster ---
 
     async def _found(self):
-        service = f"app{len(self.hosts)}"
+        """Under one DNS name: founders under another would take a late put of the lost leader for a living cluster."""
         settings = {"backup_every": self._backup_every, "backup_keep": 2, "backup_retain": RETAIN_S}
-        self._servers = [self.add_host(service, bootstrap_expect=3, **settings) for _ in range(3)]
+        self._servers = [self.add_host("app", bootstrap_expect=3, **settings) for _ in range(3)]
         for host in self._servers:
             host.start()
-        await self._insist("founders do not serve", lambda node: node.propose(kv.put("service", service.encode())))
+        first_write = kv.put("founder", self._servers[0].name.encode())
+        await self._insist("founders do not serve", lambda node: node.propose(first_write))
 
     async def _leader(self):
         require(await until(lambda: any(map(leads, self._servers)), PATIENCE_S), "no server leads")
@@ -350,6 +351,7 @@ class History(World):
         shipped = (await self._status()).shipped_revision
         for host in self._servers:
             host.switch_off()
+            host.listed_until = self.now
         states, unshipped = [*self._witness.states], self._witness.after(shipped)
         with self._unwatched.since(unshipped.at if unshipped else time.time()):
             await self._found()
@@ -413,6 +415,7 @@ class History(World):
         await self._ship()
         for host in self._servers:
             host.switch_off()
+            host.listed_until = self.now
         self._note_shipped(last)
         async with replayed(self.bucket.sound_target(), tempfile.TemporaryFile) as found:
             require(found.head.revision >= last and not found.lacks, f"the target lacks the last writes; {found.lacks}")

@@ -160,8 +160,11 @@ def test_a_command_for_which_no_server_has_memory_ends_none(
     cluster.agree()
     with cluster.leader().client() as client, pytest.raises(ClientError):
         client.propose(b"large " + bytes(cause), timeout_s=3)
-    for server in cluster.servers:
-        server.wait_log("tries the entry again in 4 s")
+    # The third may lead. It cannot commit while the others pause, so it does not get to the entry again.
+    wait_until(
+        "a majority pauses",
+        lambda: sum("tries the entry again in 4 s" in server.log_text() for server in cluster.servers) >= 2,
+    )
 
     cause.unlink()
 

@@ -58,8 +58,8 @@ def successor(cluster: Cluster) -> Server:
 
 
 def latest(cluster: Cluster) -> str:
-    """The name of the latest backup."""
-    return max(path.name for path in target_of(cluster).glob("*.backup"))
+    """The name of the latest backup; "" before the first."""
+    return max((path.name for path in target_of(cluster).glob("*.backup")), default="")
 
 
 def stop_together(*servers: Server) -> list[int]:
@@ -183,6 +183,7 @@ def test_old_disks_serve_nobody_once_another_cluster_has_had_the_target(cluster:
     new.put("seat", "ann")
     assert new.stop() == 0
     final = latest(cluster)
+    assert final.endswith("-final.backup")
 
     if is_recovered:
         assert run("recover", "--data-dir", str(old.data_dir), "--yes").code == 0

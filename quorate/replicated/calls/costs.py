@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from quorate.replicated.calls.call import Call
+from quorate.replicated.transactions.transaction import Scan
 from transport.client.errors import ClientError
 from transport.telemetry import tracing
 from transport.telemetry.logs import logger
@@ -40,6 +41,10 @@ class Cause(StrEnum):
     CONFLICTS = (
         "other calls keep changing what it reads in {field}: read fewer rows, spread the changes over more rows, "
         "or count with a Counter"
+    )
+    SCAN = (
+        "it scans {rows:,} rows of {table}: declare an index with Table(index=[...]) and look rows up with "
+        "by(...).find(), or give range() a limit"
     )
     FETCHES = (
         "it fetches its rows in many steps: read keys with get_many(keys), put the values of lookups into a list "
@@ -154,14 +159,18 @@ def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | No
     """Why a call deserves a warning, if it does."""
     if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
-    if call.fetches >= MANY_FETCHES * max(1 + call.losses, call.commits):
-        return Cause.FETCHES
+    attempts = max(1 + call.losses, call.commits)
+    if call.fetches >= MANY_FETCHES * attempts:
+        return Cause.SCAN if _scan_of(call).pages >= call.fetches / attempts / 2 else Cause.FETCHES
     if took_s < SLOW_S:
         return None
-    if call.running_s > took_s / 2:
-        return Cause.METHOD
     if call.building_s > took_s / 2:
         return Cause.BUILD
+    # Decoding the rows counts as the method's own time, so this comes first.
+    if _scan_of(call).rows >= _ROWS_PER_S * took_s:
+        return Cause.SCAN
+    if call.running_s > took_s / 2:
+        return Cause.METHOD
     if call.conflicts:
         return Cause.CONFLICTS
     # An outage or an interrupt itself tells the caller why the call has waited.
@@ -169,6 +178,10 @@ def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | No
     if is_told:
         return None
     return Cause.ROWS if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s else Cause.WAITING
+
+
+def _scan_of(call: Call) -> Scan:
+    return call.transaction.longest_scan if call.runs else Scan()
 
 
 def _rows_of(call: Call) -> int:
@@ -179,7 +192,9 @@ def _rows_of(call: Call) -> int:
 def _warn(call: Call, took_s: float, cause: Cause) -> None:
     first = object()
     if _warned.setdefault((call.label, cause), first) is first:
-        why = cause.format(field=_field_of(call.contested) or "its instance", running_s=call.running_s)
+        scan = _scan_of(call)
+        field, table = (_field_of(key) or "its instance" for key in (call.contested, scan.key))
+        why = cause.format(field=field, table=table, rows=scan.rows, running_s=call.running_s)
         form = "%s took %.2f s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
         _log.warning(form, call.label, took_s, call.runs, call.fetches, call.losses, why)
 

@@ -12,7 +12,7 @@ from heapq import merge
 from itertools import chain, tee
 from operator import itemgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import asdict
 
@@ -106,6 +106,14 @@ def prefix_end(prefix: str) -> str:
     """The end of the range of all keys with a prefix, which must not be empty."""
     stem = prefix.rstrip("\U0010ffff")
     return stem[:-1] + ("\ue000" if stem[-1] == "\ud7ff" else chr(ord(stem[-1]) + 1))
+
+
+class Scan(NamedTuple):
+    """How far a loop over stored rows has come. key: one of those rows."""
+
+    pages: int = 0
+    rows: int = 0
+    key: str = ""
 
 
 class Pending:
@@ -208,6 +216,8 @@ class Transaction:
     counted: list[Range] = _NO_RANGES
     scanned: set[str] = _NO_KEYS
     """The source's keys in `read_spans`, until they are too many for a commit."""
+    longest_scan = Scan()
+    """Of those that have needed more than one page."""
     heads: dict[str, str] = _NO_ITEMS
     """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
     indexes: dict[str, IndexReads] = _NO_ITEMS
@@ -599,8 +609,12 @@ class Transaction:
 
     def _stored_pages(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[list[tuple[str, bytes]]]:
         request = first_page((start, end), wanted, reverse=reverse)
+        pages = fetched = 0
         while True:
             rows, has_more = self._source.page(*request)
+            pages, fetched = pages + 1, fetched + len(rows)
+            if pages > 1 and rows:
+                self.longest_scan = max(self.longest_scan, Scan(pages, fetched, rows[0][0]))
             span = request[:2]
             if has_more:
                 request = next_page(request, rows[-1][0])

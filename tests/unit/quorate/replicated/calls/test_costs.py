@@ -172,6 +172,14 @@ def test_a_call_of_many_fetches_warns_once(client: SyncClient, warnings: Callabl
     assert "get_many" in line
 
 
+def test_a_scan_of_many_pages_names_its_table_and_advises_an_index(client, warnings, monkeypatch):
+    monkeypatch.setattr("quorate.replicated.transactions.transaction.FULL_PAGE_ROWS", 20)
+    filled(client, 2_000).total()
+    (line,) = warnings()
+    assert "it scans 2,000 rows of shop.links: declare an index" in line
+    assert SECRET not in line
+
+
 def test_a_call_that_keeps_losing_names_no_key(client: SyncClient, warnings: Callable[[], list[str]]) -> None:
     """The warning has the field, and neither the row's key nor the instance."""
     shop, values = filled(client), iter(range(1, 2 * costs.MANY_LOSSES))
@@ -211,8 +219,8 @@ def test_a_slow_method_is_told_from_a_slow_cluster(
     assert "it waited for the cluster" in cluster
 
 
-@pytest.mark.parametrize("writes", [False, True], ids=["read", "written"])
-@pytest.mark.parametrize(("took_s", "words"), [(1, "thousands of rows"), (2, "waited for the cluster")])
+@pytest.mark.parametrize(("writes", "words"), [(False, "scans 2,000 rows of shop.links"), (True, "thousands of rows")])
+@pytest.mark.parametrize("took_s", [1, 2])
 def test_many_rows_are_blamed_only_if_they_explain_the_time(client, warnings, monkeypatch, writes, took_s, words):
     shop = filled(client, 0 if writes else 2_000)
     monkeypatch.setattr(costs, "SLOW_S", 1.0)
@@ -223,7 +231,7 @@ def test_many_rows_are_blamed_only_if_they_explain_the_time(client, warnings, mo
     else:
         shop.total()
     [warning] = warnings()
-    assert words in warning
+    assert (words if took_s == 1 else "waited for the cluster") in warning
 
 
 @dataclass

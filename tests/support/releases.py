@@ -28,9 +28,9 @@ LEVEL_4 = "caf6abd4"
 LEVEL_5 = "d927d23f"
 PREVIOUS = LEVEL_4
 """The latest one before this."""
-VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", LEVEL_3: "0.3.0", LEVEL_4: "0.4.0"}
+VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", LEVEL_3: "0.3.0", LEVEL_4: "0.4.0", LEVEL_5: "0.5.0"}
 
-RECORDED = {**VERSIONS, LEVEL_5: "0.5.0"}
+RECORDED = {**VERSIONS}
 """The releases whose files are in tests/releases/. A new one joins `VERSIONS` when work on the next begins."""
 
 _CODE = ("actors", "cli.py", "commands", "examples", "quorate", "storage", "transport")

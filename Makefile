@@ -150,7 +150,8 @@ simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999
 	@$(RUN) -m tests.simulation --scenario platform --seeds $(PLATFORM_SEEDS)
 	@$(RUN) -m tests.simulation --scenario life --seeds $(SEEDS)
 
-mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes)
+mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes; Debian: spin, gcc)
+	@$(RUN) -m tests.simulation.mutations.model
 	@$(RUN) -m tests.simulation.mutate
 
 linearizable: ROUNDS = 30

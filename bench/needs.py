@@ -10,7 +10,14 @@ from compileall import compile_dir, compile_file
 from importlib.util import find_spec
 from pathlib import Path
 
-PACKAGES = {"cc": "gcc", "etcd": "etcd-server", "etcdctl": "etcd-client", "h2load": "nghttp2-client", "serf": "serf"}
+PACKAGES = {
+    "cc": "gcc",
+    "etcd": "etcd-server",
+    "etcdctl": "etcd-client",
+    "h2load": "nghttp2-client",
+    "serf": "serf",
+    "spin": "spin",
+}
 """Debian's package of each program."""
 
 COMPARE = ("etcd", "h2load")
@@ -26,7 +33,7 @@ def require(programs: Sequence[str]) -> None:
     if missing:
         packages = " ".join(PACKAGES[program] for program in missing)
         sys.exit(
-            f"the comparison needs {' and '.join(missing)}, which {'are' if len(missing) > 1 else 'is'} not installed; "
+            f"this needs {' and '.join(missing)}, which {'are' if len(missing) > 1 else 'is'} not installed; "
             f"on Debian or Ubuntu: apt-get install {packages}"
         )
 

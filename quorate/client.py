@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quorate.cleanup import Cleanup
 from quorate.key_value import KeyValue, check_key, value_bytes
 from quorate.lease import Lease
 from quorate.lock import Lock, check_name, holder_of
@@ -25,7 +26,7 @@ from transport.keys import ClusterKey
 T = TypeVar("T")
 
 _FINISH_S = 1.0
-"""How long `close` waits for short work in the background."""
+"""How long `close` waits for releases and other short work in the background."""
 
 
 class Client(TransportClient):
@@ -106,9 +107,14 @@ class Client(TransportClient):
         try:
             if self._stop_consumers:
                 await self._stop_consumers(self)
-            if self._finishing and self._loop is asyncio.get_running_loop():
+        finally:
+            await self._finish_and_close()
+
+    async def _finish_and_close(self) -> None:
+        try:
+            if self.is_open and self._loop is asyncio.get_running_loop():
                 work = asyncio.gather(*map(asyncio.wrap_future, self._finishing.copy()), return_exceptions=True)
-                await asyncio.wait([work], timeout=_FINISH_S)
+                await self._cleanup.finish(work, _FINISH_S)
         finally:
             await self._close()
 
@@ -122,6 +128,7 @@ class Client(TransportClient):
     def _reset(self) -> None:
         super()._reset()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._cleanup = Cleanup()
         self._finishing: set[Future[None]] = set()
         self._copies: dict[str, Any] = {}
         """The local copies of replicated objects, by prefix (replicated/following/local_copy.py)."""

@@ -145,6 +145,14 @@ def finish_before_close(client: Client, work: Future[None]) -> None:
     work.add_done_callback(client._finishing.discard)
 
 
+def release(client: Client, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Give something back in a task that `close` waits a moment for, even if it is cancelled (cleanup.py).
+
+    Call it on the client's loop.  Wait for it with `cleanup.outcome`, or not at all: a bare `await` could cancel it.
+    """
+    return client._cleanup.start(work)
+
+
 def plain_store(client: Client) -> KeyValue:
     """`client.kv` for the library's own keys.  A test that wraps `read` or `propose` sees only its own requests."""
     machine: Any = SimpleNamespace(read=partial(Client.read, client), propose=partial(Client.propose, client))

@@ -6,10 +6,12 @@ client, and returns the decoded result or raises its error.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar, cast
 
+from quorate.cleanup import Cleanup, outcome
 from quorate.errors import Compacted, Conflict, StoreFull
 from quorate.watch import Caller, Watch
 from storage.kv.messages.protocol import (
@@ -319,8 +321,22 @@ class KeyValue:
     async def grant(self, ttl_s: float, *, timeout_s: float | None = None) -> int:
         """Begin a lease that ends after `ttl_s` unless it is renewed; returns its id.  `Client.lease` renews it."""
         check_ttl(ttl_s)
+        cleanup: Cleanup | None = getattr(self._machine, "_cleanup", None)
+        if cleanup is None:  # A blocking client runs this without an event loop.
+            return await self._grant(ttl_s, timeout_s)
+        granting = cleanup.start(self._grant(ttl_s, timeout_s))
+        try:
+            return await outcome(granting)
+        except asyncio.CancelledError:
+            cleanup.start(self._take_back(granting))
+            raise
+
+    async def _grant(self, ttl_s: float, timeout_s: float | None) -> int:
         command = grant(round(ttl_s * 1000))
         return result_of(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Leased).lease
+
+    async def _take_back(self, granting: Awaitable[int]) -> None:
+        await self.revoke(await granting)
 
     async def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
         """Restart the TTL of a lease.  Raises NotFound if it has ended."""

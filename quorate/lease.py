@@ -10,7 +10,9 @@ import asyncio
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
+from quorate.cleanup import cleanup_of, outcome
 from quorate.errors import LeaseLost
+from quorate.watch import is_transient
 from transport.client.errors import ClientError, ClusterReplaced, NotFound, TurnedAway
 from transport.system.clock import boot_time
 
@@ -55,6 +57,7 @@ class Lease:
         self._cancelled_before = 0
         """How often the task was cancelled before it entered: it may be cleaning up."""
         self._keeper: asyncio.Task[None] | None = None
+        self._has_left: asyncio.Future[None]
 
     @property
     def is_held(self) -> bool:
@@ -80,6 +83,7 @@ class Lease:
         self._ends = began + self._ttl_s
         self._body = asyncio.current_task()
         self._cancelled_before = self._body.cancelling() if self._body is not None else 0
+        self._has_left = cleanup_of(self._kv._machine).hold()
         self._keeper = loop.create_task(self._keep(), name=f"lease {self.id}")
 
     async def __aexit__(
@@ -96,9 +100,11 @@ class Lease:
         # First of all: `is_held` must be false while this waits.
         self._ends = 0.0
         self._keeper.cancel()
+        if not self._has_left.done():
+            self._has_left.set_result(None)
         if not self._lost:
             try:
-                await self._kv.revoke(self.id)
+                await outcome(self._release())
             except ClientError as failure:
                 # The lease ends by itself.  After a pause, only the revoke could have shown that it had lasted.
                 if is_overdue and not isinstance(error, asyncio.CancelledError):
@@ -111,6 +117,19 @@ class Lease:
         if body is not None and body.uncancel() > self._cancelled_before:
             return  # it was cancelled from outside as well, and CancelledError has to go on
         raise LeaseLost(f"lease {self.id} {self._lost}") from error
+
+    def _release(self) -> asyncio.Task[None]:
+        """Have the client revoke the lease, whatever becomes of the calling task."""
+        return cleanup_of(self._kv._machine).start(self._revoke(self.id))
+
+    async def _revoke(self, lease: int) -> None:
+        try:
+            await self._kv.revoke(lease)
+        except ClientError as error:
+            if is_transient(error):
+                # A lease does not age in an outage, so it would last for its whole `ttl_s` afterwards.
+                cleanup_of(self._kv._machine).start(self._kv.revoke(lease, timeout_s=self._ttl_s))
+            raise
 
     async def _keep(self) -> None:
         renew_at = self._ends - self._ttl_s + self._ttl_s / RENEWALS

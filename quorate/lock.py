@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote
 
+from quorate.cleanup import cleanup_of, outcome
 from quorate.errors import Compacted, LeaseLost, LockBusy
 from quorate.lease import ENTERED_TWICE, LOOK_S, RETRY_S, Lease
 from quorate.lock_queue import LockQueue
@@ -105,7 +106,8 @@ class Lock:
             raise RuntimeError(ENTERED_TWICE)
         self._is_entered, self._is_ours, self._has_queued, self._deadline = True, False, False, None
         try:
-            await self._acquire()
+            async with cleanup_of(self._kv._machine).waiting():
+                await self._acquire()
         except BaseException:
             self._is_entered = False
             raise
@@ -128,7 +130,7 @@ class Lock:
                 if self._has_queued:
                     # An outage ends no lease on the servers, so the old key would block the queue for its `ttl_s`.
                     with suppress(NotFound):
-                        await self._kv.revoke(self._lease.id)
+                        await outcome(self._lease._release())
                 async with AsyncExitStack() as stack:
                     await stack.enter_async_context(self._lease)
                     await self._join()

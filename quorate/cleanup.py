@@ -1,0 +1,109 @@
+"""`Cleanup`, which gives back what a client's callers have held: locks, places in their queues, leases and claims.
+
+A cancelled task cannot do that itself.  anyio cancels each of its later awaits too, and a call that is cancelled in the
+client's queue is never sent.  So each release is a task of the client, which the caller only waits for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple, TypeVar
+
+from transport.client.errors import Unreachable
+
+T = TypeVar("T")
+
+
+class _Waiter(NamedTuple):
+    scope: asyncio.Timeout
+    has_left: asyncio.Future[None]
+    is_closed: asyncio.Event
+
+
+class Cleanup:
+    """The releases of one client that are under way or still to come.  Use it on the client's loop."""
+
+    def __init__(self) -> None:
+        self._releases: set[asyncio.Task[Any]] = set()
+        self._holders: dict[asyncio.Future[None], asyncio.Task[Any]] = {}
+        self._waiters: set[_Waiter] = set()
+
+    def start(self, release: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a release in a task of its own, with the caller's context.  Wait for it with `outcome`, or not at all."""
+        task = asyncio.create_task(release)
+        self._releases.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._releases.discard(task)
+        if not task.cancelled():
+            task.exception()  # Its caller may be gone, and asyncio warns about an exception that nobody has looked at.
+
+    def hold(self) -> asyncio.Future[None]:
+        """Note that the current task holds something, until it completes the returned future."""
+        has_left = asyncio.get_running_loop().create_future()
+        if task := asyncio.current_task():
+            self._holders[has_left] = task
+            has_left.add_done_callback(self._holders.pop)
+        return has_left
+
+    @asynccontextmanager
+    async def waiting(self) -> AsyncIterator[None]:
+        """A block that `finish` cancels while the client can still release.  It then raises Unreachable."""
+        waiter = _Waiter(asyncio.timeout(None), asyncio.get_running_loop().create_future(), asyncio.Event())
+        self._waiters.add(waiter)
+        try:
+            async with waiter.scope:
+                yield
+            return
+        except TimeoutError:
+            if not waiter.scope.expired():
+                raise
+        finally:
+            self._waiters.discard(waiter)
+            waiter.has_left.set_result(None)
+        # A caller that found its client open would queue again.
+        await waiter.is_closed.wait()
+        raise Unreachable("the client was closed")
+
+    async def finish(self, other_work: asyncio.Future[Any], timeout_s: float) -> None:
+        """Before a close: end the waiters, and wait for the releases.  A cancellation is raised only afterwards."""
+        now = asyncio.get_running_loop().time
+        deadline, waiters = now() + timeout_s, [*self._waiters]
+        for waiter in waiters:
+            if not waiter.scope.expired():
+                waiter.scope.reschedule(now())
+        work = [other_work, *(waiter.has_left for waiter in waiters)]
+        cancellation = None
+        while now() < deadline and (pending := [one for one in (*work, *self._due()) if not one.done()]):
+            try:
+                await asyncio.wait(pending, timeout=deadline - now())
+            except asyncio.CancelledError as error:
+                cancellation = error
+        for waiter in waiters:
+            waiter.is_closed.set()
+        if cancellation:
+            raise cancellation
+
+    def _due(self) -> list[asyncio.Future[Any]]:
+        """The releases, also those of cancelled holders.  Any other holder still works, so its lock must stay."""
+        closer = asyncio.current_task()
+        leaving = (left for left, task in self._holders.items() if task.cancelling() and task is not closer)
+        return [*self._releases, *leaving]
+
+
+_WITHOUT_CLIENT: Final = Cleanup()
+
+
+def cleanup_of(machine: object) -> Cleanup:
+    """A client's `Cleanup`.  Other machines, such as a `Node`, share one that only keeps their tasks alive."""
+    return getattr(machine, "_cleanup", _WITHOUT_CLIENT)
+
+
+async def outcome(task: asyncio.Task[T]) -> T:
+    """The result of a task that goes on if the caller is cancelled.  `asyncio.shield` may log its later failure."""
+    await asyncio.wait([task])
+    return task.result()

@@ -24,8 +24,9 @@ RUN useradd --uid 7946 --user-group --home-dir /var/lib/bookings --shell /usr/sb
 COPY --from=build /opt/bookings /opt/bookings
 COPY examples/bookings /opt/bookings/src/examples/bookings
 COPY deploy/replicas/app.py /opt/bookings/src/app.py
+COPY deploy/replicas/web_worker.py /opt/bookings/src/web_worker.py
 ENV PATH=/opt/bookings/bin:/usr/bin:/bin PYTHONPATH=/opt/bookings/src
-ENV GUNICORN_CMD_ARGS="--bind 0.0.0.0:8000 --worker-class uvicorn_worker.UvicornWorker" WEB_CONCURRENCY=2
+ENV GUNICORN_CMD_ARGS="--bind 0.0.0.0:8000 --worker-class web_worker.Worker" WEB_CONCURRENCY=2
 USER 7946:7946
 # The server keeps its data in quorate-data, below this folder.
 WORKDIR /var/lib/bookings

@@ -48,6 +48,8 @@ services:
       QUORATE_RESTORE_PLAIN: ${QUORATE_RESTORE_PLAIN:-false}
       # A little less than stop_grace_period.
       QUORATE_GRACE: "25"
+      # Streams and other requests that are still open are cancelled after this part of the grace.
+      UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN: "10"
     volumes: ["key:/run/secrets:ro", "backups:/var/backups/bookings"]
     restart: unless-stopped
     stop_grace_period: 30s

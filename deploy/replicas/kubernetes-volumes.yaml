@@ -98,6 +98,7 @@ spec:
             - {name: QUORATE_PEER, value: "bookings-peers:7946"}
             - {name: QUORATE_BACKUP_TO, value: "s3://bucket/app"}
             - {name: QUORATE_GRACE, value: "25"}
+            - {name: UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN, value: "10"}
             # Spreads the votes of more than five replicas. It is empty unless Kubernetes copies the node's label to
             # the pod (the feature PodTopologyLabelsAdmission).
             - name: ZONE

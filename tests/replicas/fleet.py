@@ -246,5 +246,6 @@ def deployment(folder, key, variables):
         network = Hosts(folder, stack)
         s3 = stack.enter_context(seaweed(folder / "s3", network.enter()))
         # The recipes' grace. Up to seven replicas share the processors, and gunicorn may need over 5 s to end.
-        fleet = Fleet("app", network, key, variables | s3.environment | {"QUORATE_GRACE": "25"})
+        grace = {"QUORATE_GRACE": "25", "UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN": "10"}
+        fleet = Fleet("app", network, key, variables | s3.environment | grace)
         yield fleet, Bucket(s3, fleet)

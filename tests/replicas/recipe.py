@@ -35,7 +35,8 @@ def build(folder: Path, sources: Path = ROOT) -> dict[str, str]:
     python = install(folder, f"{wheel}[s3]", "--requirement", RECIPES / "requirements.txt")
     for source, target in (line.split() for line in instructions("COPY") if not line.startswith("--from")):
         path = folder / "src" / Path(target).relative_to(VARIABLES["PYTHONPATH"])
-        (shutil.copytree if (sources / source).is_dir() else shutil.copy)(sources / source, path)
+        origin = (sources if (sources / source).exists() else ROOT) / source  # An earlier release may lack it.
+        (shutil.copytree if origin.is_dir() else shutil.copy)(origin, path)
     for program in ("chores.py", "kiosk.py"):
         shutil.copy(Path(__file__).with_name(program), folder / "src")
     # Otherwise all replicas would compile the same modules at once.

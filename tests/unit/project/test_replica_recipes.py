@@ -30,6 +30,7 @@ def test_the_unit_has_the_variables_and_the_command_of_the_image() -> None:
         "QUORATE_CLUSTER_NAME": "%N",
         "HOME": "%S/bookings",
         "QUORATE_GRACE": "25",
+        "UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN": "10",
     }
     assert f"\nExecStart=/opt/bookings/bin/{shlex.join(COMMAND)}\n" in unit
 

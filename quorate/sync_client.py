@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -30,7 +29,7 @@ from transport.client.meant_cluster import MeantCluster
 from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey
 from transport.protocol import Stale
-from transport.system.greenlets import run_apart
+from transport.system.greenlets import run_apart, sleep_in_process
 
 T = TypeVar("T")
 H = TypeVar("H", Lease, Lock)
@@ -424,7 +423,7 @@ class _Machine:
 
 
 async def _sleep(seconds: float) -> None:
-    time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+    sleep_in_process(seconds)
 
 
 def run_at_once(work: Awaitable[T]) -> T:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future
@@ -41,7 +40,7 @@ from quorate.replicated.transactions.transaction import Transaction
 from quorate.watch import is_transient
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import ClientError
-from transport.system.greenlets import original
+from transport.system.greenlets import original, sleep_in_process
 
 RETRY_S: Final = 0.1
 
@@ -285,7 +284,7 @@ class ThreadWatcher(Watcher):
         wait_while_held(future)
 
     async def _sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+        sleep_in_process(seconds)
 
 
 def _follower(shared: Future[None]) -> Future[None]:

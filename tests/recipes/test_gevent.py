@@ -83,6 +83,15 @@ def test_calls_of_greenlets_survive_an_interrupt_at_any_line(stride: int, quorat
     assert run.returncode == 0, run.stderr
 
 
+@pytest.mark.parametrize("loop", ["libev-cext", "libuv"])
+def test_calls_that_began_before_a_fork_go_on_in_the_parent_only(loop: str, quorate_servers: Servers) -> None:
+    """Each takes effect once. The child does its own work, with the client or without, and exits."""
+    command = [sys.executable, "-W", "ignore", "-m", "tests.support.forking_greenlets", *quorate_servers.addresses]
+    variables = environment() | {"GEVENT_LOOP": loop}
+    run = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=90, check=False)
+    assert (run.returncode, run.stderr) == (0, "")
+
+
 IMPATIENT_GREENLET = """
 import gevent.monkey; gevent.monkey.patch_all()
 import os, time

@@ -141,10 +141,13 @@ class Pool:
             self._discard(idle)
 
     def forked(self) -> None:
-        """In a child: close the copies.  A shutdown would end the parent's connections too."""
+        """In a child: let go of the copies.  A shutdown would end the parent's connections too."""
         self._is_closed = True
+        while idle := self._take_idle():
+            self._discard(idle)
         for socket in self._sockets():
-            self._discard(socket)
+            socket.disown()
+        self._open.clear()
 
     def _sockets(self) -> list[UnixSocket]:
         return [socket for one in self._open.copy() if (socket := one())]

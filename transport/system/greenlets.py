@@ -1,17 +1,27 @@
-"""Support for programs in which gevent has replaced threads by greenlets."""
+"""Support for programs in which gevent has replaced threads by greenlets.
+
+A fork copies one thread, but all greenlets.  So each wait of a client ends with `stay_in_process`, and a greenlet that
+waits during a fork goes on in the parent only, as a thread does.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
+import threading
+import time
 from collections.abc import Callable
-from functools import partial
 from importlib import import_module
-from threading import Thread
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from transport.system.threads import interruptible_lock
 
 T = TypeVar("T")
+
+_forker = 0, 0
+"""In a child: its pid, and the thread or greenlet that has forked it."""
+_parked: list[object] = []
+"""A greenlet that is freed would run its `finally` blocks."""
 
 
 def original(module: str, name: str) -> Any:
@@ -34,21 +44,65 @@ def run_apart(function: Callable[[], T]) -> T:
     if not _are_threads_green():
         return function()
     gevent: Any = import_module("gevent")
-    result: T = gevent.get_hub().threadpool.apply(function)
+    result: T = wait_in_process(gevent.get_hub().threadpool.apply, function)
     return result
 
 
 def thread_starter() -> Callable[[Callable[[], object]], object]:
     """Lets any thread start a function beside the caller: on a daemon thread, or as a greenlet of the caller's hub."""
     if not _are_threads_green():
-        return lambda function: Thread(target=function, daemon=True).start()
+        return lambda function: threading.Thread(target=function, daemon=True).start()
     gevent: Any = import_module("gevent")
-    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
+    loop, pid = gevent.get_hub().loop, os.getpid()
+    return lambda function: loop.run_callback_threadsafe(gevent.spawn, lambda: os.getpid() == pid and function())
 
 
 def hub_of_caller() -> Any:
     """gevent's hub of this thread, or None if threads are real ones."""
     return sys.modules["gevent"].get_hub() if _are_threads_green() else None
+
+
+def stay_in_process(pid: int) -> None:
+    """In a child of this process, stop the caller for good, unless the caller itself has forked.
+
+    An exception would not do: the program's error handler would answer a request on the parent's socket.
+    """
+    if os.getpid() != pid and _forker != (os.getpid(), threading.get_ident()) and (hub := hub_of_caller()) is not None:
+        _park(hub)
+
+
+def wait_in_process(wait: Callable[..., T], *arguments: Any) -> T:
+    """Call a function that lets other greenlets run, and `stay_in_process` however it ends."""
+    pid = os.getpid()
+    try:
+        return wait(*arguments)
+    finally:
+        stay_in_process(pid)
+
+
+def sleep_in_process(seconds: float) -> None:
+    """`time.sleep`, from which only this process wakes up."""
+    wait_in_process(time.sleep, seconds)
+
+
+def _park(hub: Any) -> NoReturn:
+    """Sleep until the child exits, or kills this greenlet."""
+    gevent: Any = import_module("gevent")
+    endings = *hub.SYSTEM_ERROR, gevent.GreenletExit, gevent.hub.LoopExit
+    if isinstance(ending := sys.exception(), endings):
+        raise ending
+    _parked.append(gevent.getcurrent())
+    while True:
+        try:
+            hub.switch()
+        except BaseException as error:  # such as the program's `gevent.Timeout` around the call
+            if isinstance(error, endings):
+                raise
+
+
+def _note_forker() -> None:
+    global _forker  # noqa: PLW0603 - one for the process
+    _forker = os.getpid(), threading.get_ident()
 
 
 def _are_threads_green() -> bool:
@@ -71,6 +125,9 @@ class _GreenSignal:
 
     def acquire(self) -> None:
         """Wait for the signal while other greenlets run."""
+        wait_in_process(self._wait)
+
+    def _wait(self) -> None:
         try:
             self._waiter.get()
         finally:
@@ -80,3 +137,7 @@ class _GreenSignal:
     def release(self) -> None:
         """Set the signal, from any thread."""
         self._watcher.send()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_note_forker)

@@ -32,6 +32,11 @@ def watch_this_thread(sleep: Callable[[float], object]) -> Callable[[], None]:
     return wait
 
 
+def is_main_thread() -> bool:
+    """Whether the handlers of signals run in this thread."""
+    return threading.get_ident() == threading.main_thread().ident
+
+
 class _PolledLock:
     """On Windows, Ctrl-C does not interrupt the wait for a lock.  Python raises it between two waits."""
 
@@ -40,7 +45,7 @@ class _PolledLock:
         self.release = self._lock.release
 
     def acquire(self) -> None:
-        while not self._lock.acquire(timeout=_CTRL_C_S):
+        while not self._lock.acquire(timeout=_CTRL_C_S if is_main_thread() else -1):
             pass
 
 

@@ -6,13 +6,14 @@ import _socket
 import os
 import select
 import struct
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
 from transport.system import IS_LINUX
-from transport.system.greenlets import hub_of_caller, original
+from transport.system.greenlets import hub_of_caller, original, wait_in_process
 
 HAS_UNIX_SOCKETS: Final = hasattr(os, "getuid") and hasattr(_socket, "AF_UNIX")
 NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
@@ -51,11 +52,21 @@ class UnixSocket(_socket.socket):
             green: Any = import_module("gevent.socket")
             wait: Callable[..., None] = green.wait_write if to_send else green.wait_read
             with suppress(_TimeIsOverError):
-                wait(self.fileno(), timeout_s, _TimeIsOverError)
+                wait_in_process(wait, self.fileno(), timeout_s, _TimeIsOverError)
                 return True
             timeout_s = 0  # Another greenlet may have used up the time.
         self._poll.register(self, _POLLOUT if to_send else _POLLIN)
         return bool(self._poll.poll(1000 * timeout_s))
+
+    def disown(self) -> None:
+        """In a child: let go of a connection that the parent is using."""
+        if "gevent" not in sys.modules or self.fileno() < 0:
+            self.close()
+            return
+        # A hub may still watch the number, and aborts the process if that is closed or cannot be polled.
+        unconnected = _socket.socket(_AF_UNIX)
+        os.dup2(unconnected.fileno(), self.fileno(), inheritable=False)
+        unconnected.close()
 
     def listening_user(self, name: bytes) -> int:
         """The user of the socket with this name, to which this one is connected."""

@@ -12,6 +12,7 @@ from contextvars import Context, ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from os import getpid
 from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
@@ -96,6 +97,11 @@ class Clock(Struct, eq=False):
         """The time in seconds."""
         return (self.stopped_at or monotonic()) - self._stood_s
 
+    @property
+    def stood_s(self) -> float:
+        """How long it has stood still in all."""
+        return monotonic() - self.now()
+
     def resume(self) -> None:
         """Go on from the time at which it was stopped."""
         if self.stopped_at:
@@ -118,6 +124,8 @@ class Call:
     _run: Callable[[Transaction], Any] = field(init=False)
     _limit: float = field(init=False)
     began: float = field(init=False)
+    pid: int = field(init=False, default_factory=getpid)
+    """The process in which it began. No other may send it."""
     trail: Trail = field(init=False, default_factory=Trail)
     context: Context = field(init=False, default_factory=copy_context)
     transaction: Transaction = field(init=False)
@@ -159,6 +167,8 @@ class Call:
     """The calls that its commit may take along, until a batch takes them."""
     follows: Call | None = None
     """The call after which it has to come, in the same commit."""
+    batch_clock: Clock | None = None
+    """In a batch of threads: stands still while any of its methods runs."""
     _may_mend: bool = True
     _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
@@ -248,6 +258,8 @@ class Call:
         began = perf_counter()
         try:
             self._clock.stopped_at = monotonic()
+            if self.batch_clock:
+                self.batch_clock.stopped_at = self._clock.stopped_at
             if self.guard:
                 self._check_guard(self.guard, snapshot)
             self.value = context.run(self._run, transaction)
@@ -264,6 +276,8 @@ class Call:
             transaction.writes.clear()
         finally:
             self._clock.resume()
+            if self.batch_clock:
+                self.batch_clock.resume()
             self.running_s += perf_counter() - began
         if len(snapshot.missed) != misses:
             return self.trail.stop(transaction)
@@ -346,14 +360,30 @@ class Call:
 
     # --- for its caller -----------------------------------------------------------------------------------------------
 
-    def review(self, *, may_leave: bool) -> None:
+    @property
+    def time_to_review(self) -> float:
+        """How long its caller can sleep before the next `review`."""
+        left_s, half_s = self.time_left, self.timeout_s / 2
+        if self.is_over:
+            return 0.0
+        return left_s - half_s if left_s > half_s else min(left_s + _GRACE_S, half_s / 3)
+
+    @property
+    def _is_held_up(self) -> bool:
+        """Whether it waits for the conflicts or the slow methods of others.
+
+        A wait for the cluster does not count. It would be no shorter alone, and a crowd needs its batches to catch up.
+        """
+        if self.is_sent or self.contested or self._clock.stopped_at:
+            return False
+        return self.was_turned_back or bool(self.batch_clock and self.batch_clock.stood_s > self.timeout_s / 4)
+
+    def review(self) -> None:
         """End the call if its time is over. After half of it, leave a batch in which only other calls hold it up."""
         left_s = self.time_left
         if left_s < -_GRACE_S:
             self.end_as_late()
-        elif (
-            may_leave and left_s < self.timeout_s / 2 and not (self.is_sent or self.contested or self._clock.stopped_at)
-        ):
+        elif left_s < self.timeout_s / 2 and self._is_held_up:
             self.is_over = True
         if self.is_over and (self.ending is not None or not self.is_sent):
             self.end(error=Leave.ALONE)
@@ -361,7 +391,7 @@ class Call:
     def again(self) -> Call:
         """The call as it goes on alone. It is a copy, since its old batch may still be running this one."""
         call = copy(self)
-        call.ending = call.wake = None
+        call.ending = call.wake = call.batch_clock = None
         call.trail = Trail()
         call.is_over = call.is_sent = False
         call.is_alone = True

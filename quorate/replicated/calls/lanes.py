@@ -7,14 +7,18 @@ With a local socket, a thread's call is *direct*: it waits for no other call, an
 only while sharing pays, because they are many or change the same rows.
 
 An exception can still skip any line here. So a lane has no lock, and nobody relies on being woken. The right to drive
-is a lease, which the next call takes over once it has run out, and waiting calls are reviewed at every tick. Two
+is a lease, which the next call takes over once it has run out, and waiting calls are reviewed by the clock. Two
 batches at once are safe: each has a cache of its own, and the store validates both.
+
+Only the first thread in line looks at the lease at every tick. The others sleep until their review is due: a crowd that
+polls would keep the GIL from the driver.
 """
 
 from __future__ import annotations
 
 import _thread
 import asyncio
+import os
 import threading
 from collections import deque
 from contextlib import suppress
@@ -25,12 +29,14 @@ from typing import Any, Final
 
 from quorate.internals import has_local_socket
 from quorate.replicated.calls.batch import Batch
-from quorate.replicated.calls.call import Call, Clock, Leave
+from quorate.replicated.calls.call import Call, Clock, Leave, Outcome
 from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LocalLink, LoopLink, blocking_link
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from transport.client.errors import ClientError, OutcomeUnknown
+from transport.system.greenlets import stay_in_process, wait_in_process
+from transport.system.threads import is_main_thread
 from transport.util.interrupts import is_from_signal
 
 BATCH_CALLS_MAX: Final = 256
@@ -43,6 +49,7 @@ DIRECT_CALLS_MAX: Final = 8
 SHARING_S: Final = 0.25
 """For so long after a crowd or a conflict, calls queue although they could be direct."""
 _TICK_S: Final = 0.1
+_SLEEP_MAX_S: Final = 10.0
 
 
 class _Lane:
@@ -99,7 +106,7 @@ class ThreadLane(_Lane):
 
     def __init__(self, scope: str, timeout_s: float, hub: Any) -> None:
         super().__init__(scope, timeout_s)
-        self._hub = hub
+        self._hub, self._pid = hub, os.getpid()
         self._lone_caller = 0
         self._under_way: set[Call] = set()
         """The calls that have found a local socket, direct or not."""
@@ -173,17 +180,35 @@ class ThreadLane(_Lane):
                 self._start_driver(client)
 
     def _wait(self, client: SyncClient, call: Call) -> None:
-        ended = threading.Lock()
-        ended.acquire()
-        call.wake = lambda: _release(ended)
-        self._waiting.append(call)
-        while call.ending is None:
-            self._start_driver(client)
-            if not ended.acquire(timeout=_TICK_S):
-                call.review(may_leave=True)
+        alarm = threading.Lock()
+        alarm.acquire()
+        call.wake = lambda: _release(alarm)
+        try:
+            self._waiting.append(call)
+            while call.ending is None:
+                self._start_driver(client)
+                # On Windows, Ctrl-C reaches the main thread only between two waits.
+                due_s = 0.0 if self._first() is call or is_main_thread() else call.time_to_review
+                if not wait_in_process(alarm.acquire, True, min(max(due_s, _TICK_S), _SLEEP_MAX_S)):
+                    call.review()
+        finally:
+            if not isinstance(call.ending, Outcome):
+                with suppress(ValueError):  # A batch has taken it.
+                    self._waiting.remove(call)
+                    self._wake_first()
+
+    def _first(self) -> Call | None:
+        try:
+            return self._waiting[0]
+        except IndexError:
+            return None
+
+    def _wake_first(self) -> None:
+        if (first := self._first()) and first.wake:
+            first.wake()
 
     def _start_driver(self, client: SyncClient) -> None:
-        if self._waiting and (cache := self._take()):
+        if self._waiting and (cache := self._take()) and self._pid == os.getpid():
             try:
                 _thread.start_new_thread(self._drive, (client, cache))
             except RuntimeError as error:  # No thread is to be had, as at exit. The calls go on alone.
@@ -198,6 +223,11 @@ class ThreadLane(_Lane):
         calls: list[Call] = []
         try:
             while self._next_batch(cache, calls := []):
+                stay_in_process(self._pid)
+                self._wake_first()
+                clock = Clock()
+                for call in calls:
+                    call.batch_clock = clock
                 run_at_once(Batch(blocking_link(client, calls), cache, calls).settle())
             self._give_back(cache, is_whole=True)
             self._start_driver(client)  # for a call that came just now
@@ -278,12 +308,11 @@ class LoopLane(_Lane):
         for call in self.open_calls:
             if call.time_left > call.timeout_s / 2:
                 break
-            # Tasks may be many thousands, and a long queue would not get shorter if each went alone.
-            call.review(may_leave=call.was_turned_back)
+            call.review()
 
 
 def _release(lock: threading.Lock) -> None:
-    if lock.locked():
+    with suppress(RuntimeError):  # Another thread has just released it.
         lock.release()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
@@ -30,8 +30,9 @@ from quorate.sync_client import AnyClient, SyncClient
 from storage.kv.messages.commit_protocol import Fetched, Unindexed
 from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
-from transport.client.errors import BadRequest, OutcomeUnknown, Refused
+from transport.client.errors import BadRequest, OutcomeUnknown, Refused, Unreachable
 from transport.frozen_texts import NOT_A_COMMAND
+from transport.system.greenlets import sleep_in_process, stay_in_process
 
 _REQUEST_MIN_S: Final = 0.1
 """The shortest timeout of a request. A commit without time for its answer would only make the outcome unknown."""
@@ -83,6 +84,9 @@ class Link(ABC):
 
     def _begin_request(self) -> float:
         """Count a request for each call; returns how long it may take."""
+        if (pid := self._calls[0].pid) != os.getpid():
+            stay_in_process(pid)
+            raise Unreachable("this call began before a fork, and goes on in the parent only: do not repeat it here")
         for call in self._calls:
             call.requests += 1
         return self._timeout_s()
@@ -133,7 +137,7 @@ class BlockingLink(Link):
         return request(body, timeout_s=timeout_s)
 
     async def _sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+        sleep_in_process(seconds)
 
 
 class LocalLink(BlockingLink):

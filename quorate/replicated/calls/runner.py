@@ -30,7 +30,7 @@ from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, bloc
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
-from transport.system.greenlets import hub_of_caller
+from transport.system.greenlets import hub_of_caller, stay_in_process
 from transport.util.interrupts import has_interrupted
 
 T = TypeVar("T")
@@ -92,6 +92,7 @@ class Runner(Struct):
                     batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
             finally:
                 call.is_over = True
+                stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
             return call.outcome()
 
     async def run_async(

@@ -17,7 +17,7 @@ import pytest
 
 from quorate import Client, Conflict, NoLeader, OutcomeUnknown, SyncClient
 from quorate.replicated.calls import call as calls
-from quorate.replicated.calls import lanes
+from quorate.replicated.calls import lanes, links
 from quorate.replicated.calls.lanes import ThreadLane
 from quorate.replicated.calls.runner import runner_of
 from quorate.replicated.transactions.transaction import Transaction
@@ -221,6 +221,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
     key, now = uuid4().hex, [1e12]
     has_begun, may_start, may_end = threading.Event(), threading.Event(), threading.Event()
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
+    monkeypatch.setattr(lanes, "_SLEEP_MAX_S", 0.1)
 
     def hang(_: Transaction) -> None:
         if not may_end.is_set():
@@ -345,3 +346,102 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
         finally:
             may_end.set()
             monkeypatch.setattr(calls, "monotonic", lambda: 2e12)
+
+
+# --- crowds -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("by_port")
+@pytest.mark.parametrize("waited_s", [0, 400])
+def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
+    waited_s: int, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One thread watches the lease. After half their time the calls stay together, since alone they would conflict."""
+    key, now, threads = uuid4().hex, [1e12], 50
+    has_leader, reviewed, commits = threading.Event(), list[calls.Call](), list[bytes]()
+    propose, review = links.Link.propose, calls.Call.review
+
+    async def propose_later(link: links.Link, command: bytes) -> bytes:
+        commits.append(command)
+        has_leader.wait()
+        return await propose(link, command)
+
+    def note_review(call: calls.Call) -> None:
+        if now[0] == 1e12 + waited_s:
+            review(call)
+            reviewed.append(call)
+
+    monkeypatch.setattr(calls, "monotonic", lambda: now[0])
+    monkeypatch.setattr(links.Link, "propose", propose_later)
+    monkeypatch.setattr(calls.Call, "review", note_review)
+    monkeypatch.setattr(lanes, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
+    with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:
+        lane = runner_of(client)._lanes.of_commands(ThreadLane, "", None)
+        lane._lease_s = 600
+        try:
+            answers = pool.map(run, [client] * threads, [lambda tx: tx.add(key, 1)] * threads)
+            while len(lane._waiting) < threads - 1:
+                has_leader.wait(0.001)
+            now[0] += waited_s
+            while len(reviewed) < (threads - 1 if waited_s else 3):
+                has_leader.wait(0.001)
+            assert waited_s or len(set(reviewed)) == 1
+        finally:
+            has_leader.set()
+        list(answers)
+        assert len(commits) == 2
+        assert run(client, lambda tx: tx.get(key)) == b"%d" % threads
+
+
+@pytest.mark.usefixtures("by_port")
+def test_the_next_in_line_takes_over_from_each_batch_that_hangs(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has gone to sleep for half its time, since it was not the first when it came."""
+    monkeypatch.setattr(lanes, "BATCH_CALLS_MAX", 1)
+    monkeypatch.setattr(lanes, "LEASE_MAX_S", 0.1)
+    monkeypatch.setattr(lanes, "_SLEEP_MAX_S", 600)
+    all_run = threading.Barrier(4, timeout=30)
+    with SyncClient(address, timeout_s=100) as client, ThreadPoolExecutor(4) as pool:
+        run(client, lambda tx: tx.add(uuid4().hex, 1))
+        method = steps(lambda tx: tx.add(uuid4().hex, 1), lambda _: all_run.wait())
+        assert sorted(pool.map(run, [client] * 4, [method] * 4)) == [0, 1, 2, 3]
+
+
+# --- forks ------------------------------------------------------------------------------------------------------------
+
+FORKS_IN_CALLS = """
+import asyncio, os, sys
+from quorate import SyncClient, Unreachable
+from quorate.replicated.calls.runner import runner_of
+
+client, key, children = SyncClient(sys.argv[1], timeout_s=30), sys.argv[2], []
+
+def fork_once():
+    children[:] = children or [os.fork()]
+
+async def task():
+    call = asyncio.create_task(runner_of(client).run_async(lambda tx: tx.add(key, 1)))
+    await asyncio.sleep(0)
+    loop = asyncio.get_running_loop()
+    fork_once()
+    asyncio._set_running_loop(loop)
+    await call
+
+try:
+    asyncio.run(task()) if sys.argv[3] == "task" else runner_of(client).run(lambda tx: (fork_once(), tx.add(key, 1)))
+except Unreachable as error:
+    print(error, flush=True)
+if children == [0]:
+    os._exit(0)
+os.wait()
+"""
+
+
+@pytest.mark.parametrize("caller", ["thread", "task"])
+def test_a_call_that_a_fork_has_copied_commits_in_the_parent_only(
+    caller: str, address: str, client: SyncClient
+) -> None:
+    """The copy raises. Greenlets: tests/recipes/test_gevent.py."""
+    key = uuid4().hex
+    command = [sys.executable, "-c", FORKS_IN_CALLS, address, key, caller]
+    assert "began before a fork" in subprocess.check_output(command, env=environment(), text=True, timeout=90)
+    assert run(client, lambda tx: tx.get(key)) == b"1"

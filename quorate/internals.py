@@ -95,6 +95,12 @@ def second_client(client: Client) -> SyncClient:
     return second
 
 
+def may_share_store(one: Client, other: Client) -> bool:
+    """Whether two clients have the same data, or one has yet to learn which cluster it has reached."""
+    stores = {c._memory if isinstance(c, AsyncMemoryClient) else c._calls.origin.cluster_id for c in (one, other)}
+    return len(stores - {""}) < 2
+
+
 def client_to(destination: Destination, timeout_s: float) -> Client:
     """A client that keeps to the cluster that is meant."""
     client = Client(*destination.addresses, key=destination.key_file, timeout_s=timeout_s)

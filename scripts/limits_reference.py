@@ -298,7 +298,7 @@ SECTIONS: Final = {
         Limit(
             "a consumer's functions that hang",
             _count,
-            "quorate.replicated.workers.consumers HUNG_MAX",
+            "quorate.replicated.workers.overdue HUNG_MAX",
             "it takes no items",
         ),
         Limit(

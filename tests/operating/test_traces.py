@@ -61,6 +61,41 @@ with SyncClient(address, timeout_s=60) as client, span("thread"):
     client.kv.put("secret-key", "secret-value")
 """
 
+WORKER = """
+import asyncio, sys, threading
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.trace import TracerProvider, export
+from quorate import SyncClient, consume
+from tests.support.consumer import Tally
+from tests.support.waiting import wait_until
+
+provider = TracerProvider()
+provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))
+trace.set_tracer_provider(provider)
+span = trace.get_tracer("shop").start_as_current_span
+
+async def fail(job):
+    with span("coroutine"):
+        await asyncio.sleep(0)
+    raise KeyError("secret-text")
+
+with SyncClient(*sys.argv[1:], timeout_s=60) as client:
+    tally, done = Tally.on(client, "secret-name"), []
+    tally.add(*range(40))
+    with consume(tally.jobs, span("function")(lambda job: done.append(job))):
+        wait_until("all are done", lambda: len(done) == 40)
+    tally.add(1)
+    with consume(tally.jobs, tally.count):
+        wait_until("it is done", tally.counted)
+    tally.add(2)
+    with consume(tally.jobs, fail, attempts=2, retry_s=0):
+        wait_until("it is set aside", tally.failed)
+    tally.add(3)
+    with consume(tally.jobs, lambda job: threading.Event().wait(), attempts=1, time_limit_s=0.05):
+        wait_until("it is set aside", lambda: len(tally.failed()) == 2)
+"""
+
 
 class Collector(ThreadingHTTPServer):
     """Keeps the spans that it is sent."""
@@ -178,6 +213,18 @@ async def test_a_request_is_one_trace_across_servers(collector, cluster):
     collector.wait("look", "quorate read", "gateway read")
     collector.wait("embedded", "gateway write")
     assert collector.wait("mistake", "quorate members").status.code == 2
+    assert "secret" not in str(collector.spans)
+
+
+def test_each_attempt_at_a_job_is_a_trace(collector, cluster):
+    """With each kind of handler, also for quick items that share a request and for a function that never ends."""
+    (server := cluster.add()).start()
+    subprocess.run([sys.executable, "-c", WORKER, server.address], cwd=ROOT, env=environment(), check=True)
+    job = "quorate process tally.jobs"
+    ways = [way for way, _ in collector.ways()]
+    assert [ways.count((job, child)) for child in ("function", "coroutine", "quorate Tally.count")] == [40, 2, 1]
+    failed = [attribute(span, "error.type") for span in collector.spans if span.name == job and span.status.code]
+    assert failed == ["KeyError", "KeyError", "TimeoutError"]
     assert "secret" not in str(collector.spans)
 
 

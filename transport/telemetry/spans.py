@@ -50,8 +50,22 @@ def begin_method(label: str) -> Span:
     return span
 
 
+def begin_job(queue: str, attempt: int) -> Span:
+    """Start the span of a job. Call it in the job's own context, where the span stays current."""
+    attributes: dict[str, str | int] = {
+        "messaging.system": "quorate",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": queue,
+        "quorate.attempt": attempt,
+    }
+    span = _tracer.start_span(f"quorate process {queue}", kind=SpanKind.CONSUMER, attributes=attributes)
+    attach(set_span_in_context(span))
+    return span
+
+
 def end_method(span: Span, attributes: Mapping[str, str | int], error: BaseException | None) -> None:
-    """End the span of a replicated method."""
+    """End the span of a replicated method or of a job."""
     span.set_attributes(attributes)
     if error is not None:
         fail(span, type(error).__name__)

@@ -3,6 +3,7 @@
 - consumers.py: `consume`, which takes jobs and works them off
 - claims.py: a consumer's requests, and the renewals of its claims
 - failures.py: whose fault a failure is; retries, and the items that run alone
+- overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on
 - handlers.py: runs a consumer's handler on a thread or a loop
 - django_connections.py: drops Django's dead and old connections around a job

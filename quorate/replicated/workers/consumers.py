@@ -32,6 +32,7 @@ from quorate.replicated.workers.background import Background
 from quorate.replicated.workers.claims import LOOK_S, RESEND_MAX_S, Claims, Keeper, log
 from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
+from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, may_end
 from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
 from quorate.watch import Watch
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
@@ -45,8 +46,9 @@ CONCURRENCY_MAX: Final = CLAIMS_MAX // 2
 TAKEN_MAX: Final = 16
 """A slot takes up to so many items in one request, as long as its handler gets through them in `_AHEAD_S`."""
 _AHEAD_S: Final = 0.01
-HUNG_MAX: Final = 100
-"""A consumer takes no items while so many of its functions run on beyond their time limit."""
+_OFFER_EVERY_S: Final = 1.0
+_OFFER_S: Final = 0.1
+"""An item that waits for an earlier attempt goes back now and then, and other processes get this head start."""
 _PARKED_MAX: Final = 2_000
 _FULL_FIRST_S: Final = 1.0
 _FULL_MAX_S: Final = 30.0
@@ -166,6 +168,8 @@ class _Consumer:
         self._settings, self._client, self._workers, self._queue = settings, client, workers, settings.queue.prefix
         self._claims = Claims(client, self._queue, settings.ttl_s)
         self._retries = Retries(self._claims, settings.attempts, settings.retry_s)
+        self._overdue = Overdue(self._queue, settings.concurrency)
+        self._has_offered = False
         self._slots: set[asyncio.Task[Any]] = set()
         self._chores: set[asyncio.Task[Any]] = set()
         """The tasks that have items, and run no handler."""
@@ -298,22 +302,33 @@ class _Consumer:
             if claims.empty_at is not None:
                 await self._until_item(claims.empty_at)
                 claims.empty_at = None
+                if self._has_offered:
+                    self._has_offered = False
+                    await asyncio.sleep(_OFFER_S)
             if not self._may_take():
                 await asyncio.sleep(LOOK_S)
-            elif tokens := claims.new_tokens(self._settings.concurrency - len(self._slots)):
+            elif tokens := claims.new_tokens(self._room()):
                 self._taking = tokens
                 for job in await claims.exchange([], tokens):
                     self._start_slot(self._work([job]))
                 self._taking = []
 
     def _may_take(self) -> bool:
-        is_crowded = len(self._refused) >= _PARKED_MAX or self._workers.running - len(self._slots) >= HUNG_MAX
+        is_crowded = len(self._refused) >= _PARKED_MAX or self._overdue.is_full()
         return not (self._is_stopping or self._owes_slot or is_crowded or quarantine.is_closed())
 
+    def _room(self) -> int:
+        """How many more slots it may have."""
+        return self._settings.concurrency - len(self._slots) - self._overdue.slots()
+
+    def _may_keep_slot(self) -> bool:
+        return not self._is_stopping and self._room() >= 0
+
     async def _until_room(self) -> None:
-        while len(self._slots) >= self._settings.concurrency:
+        while self._room() <= 0:
             self._has_room.clear()
-            await self._has_room.wait()
+            is_busy = len(self._slots) >= self._settings.concurrency
+            await (self._has_room.wait() if is_busy else asyncio.sleep(LOOK_S))
 
     def _start_slot(self, work: Coroutine[Any, Any, None]) -> None:
         self._slots.add(slot := spawn(self._client, work))
@@ -385,12 +400,13 @@ class _Consumer:
         # A slow item must not hold up those that were taken with it.
         timer = loop_of(self._client).call_later(HELD_S, let_go) if len(waiting) > 1 else None
         try:
-            while waiting and not self._is_stopping:
+            while waiting and self._may_keep_slot():
                 job = waiting.popleft()
                 if job.item_name.failures and (done or waiting):
                     await self._finish(others())  # it may be the one that kills its process
                 if await self._open(job):
                     error = await self._timed(job, self._settings.handler.call(self._workers, job, go_on))
+                    job.end_span(error)
                     job.ending = Ending(job.claim, "done") if error is None else self._after_error(job, error)
                     del error
                 if not job.is_parked:
@@ -419,6 +435,7 @@ class _Consumer:
         tokens, sent = self._new_tokens(0 if first.item_name.failures else len(group), handler.command_s), monotonic()
         take_next = self._claims.request(tokens) if group == jobs else None
         result = await self._timed(first, handler.commit(self._workers, group, take_next))
+        first.end_span(result)
         if isinstance(result, Pending):
             for job in group:
                 if job.guard.key in result.writes:
@@ -446,13 +463,13 @@ class _Consumer:
         return self._claims.new_tokens(max(1, count)) if self._may_take() else []
 
     async def _finish(self, jobs: list[Job], tokens: Sequence[str] = (), unused: Sequence[str] = ()) -> list[Job]:
-        """End these claims, and take an item for each token unless the consumer stops."""
-        if self._is_stopping:
+        """End these claims, and take an item for each token unless this slot has to end."""
+        if not self._may_keep_slot():
             tokens, unused = (), [*tokens, *unused]
         return await self._claims.exchange(jobs, tokens, unused) if jobs or tokens or unused else []
 
     async def _timed(self, job: Job, run: Awaitable[T]) -> T | BaseException:
-        """Await a handler. At its time limit it is fenced, and the slot goes on without it."""
+        """Await a handler. At its time limit it is fenced, and left to run on."""
         job.began_at = monotonic()
         if (limit_s := self._settings.time_limit_s) is None:
             return await run
@@ -473,14 +490,15 @@ class _Consumer:
                 return await run
         except TimeoutError as error:
             job.time_out()
-            if self._workers.running - len(self._slots) >= HUNG_MAX - 1:
-                log.error("a consumer of %s takes no items while %d functions hang: restart it", self._queue, HUNG_MAX)
+            self._overdue.add(job)
             return error
         finally:
             timer.cancel()
 
     async def _open(self, job: Job) -> bool:
         """Decode an item for the handler. If it cannot be handled now, give it its ending or park it instead."""
+        if not self._may_run_again(job):
+            return False
         if job.item_name.is_lost and not job.is_alone and not await self._excuse_loss(job):
             return False
         if not await self._claims.still_has(job):
@@ -491,7 +509,8 @@ class _Consumer:
         return job.ending is None
 
     def _may_follow(self, job: Job) -> bool:
-        return not (job.is_over or job.item_name.failures or job.item_name.is_lost or self._decode(job))
+        is_retry = job.item_name.failures or job.item_name.is_lost or copies_of(job)
+        return not (job.is_over or is_retry or self._decode(job))
 
     def _decode(self, job: Job) -> str:
         """Returns the text of the error, if there is one."""
@@ -530,6 +549,27 @@ class _Consumer:
         jobs, self._refused, self._full_s = self._refused, [], min(2 * self._full_s, _FULL_MAX_S)
         for at in range(0, len(jobs), CLAIMS_MAX):
             await self._claims.exchange(jobs[at : at + CLAIMS_MAX])
+
+    def _may_run_again(self, job: Job) -> bool:
+        """Whether the attempts that still run in this process allow another. If not, it fails or is parked."""
+        copies = copies_of(job)
+        if earlier := next(filter(may_end, copies), None):
+            if not self._is_stopping:
+                job.unload()
+                job.is_parked = True
+                self._start_chore(self._wait_for_attempt(earlier, job))
+            return False
+        if len(copies) >= COPIES_MAX:
+            job.ending = self._retries.failure(job, STILL_HUNG)
+        return len(copies) < COPIES_MAX
+
+    async def _wait_for_attempt(self, earlier: Job, retry: Job) -> None:
+        """Give an item back after a pause. Without one, it would come again at once, ahead of all others."""
+        end = monotonic() + _OFFER_EVERY_S
+        while may_end(earlier) and monotonic() < end:  # noqa: ASYNC110 - it may be another client's
+            await asyncio.sleep(LOOK_S)
+        self._has_offered |= may_end(earlier)
+        await self._claims.exchange([retry])
 
     async def _excuse_loss(self, job: Job) -> bool:
         """Whether an item whose last claim ran out may simply run. If not, it gets its ending or is parked."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable
@@ -20,7 +21,7 @@ from math import inf
 from queue import SimpleQueue
 from time import monotonic
 from traceback import walk_stack
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from quorate.client import Client
 from quorate.replicated.calls.call import Invocation
@@ -35,6 +36,10 @@ from storage.kv.messages.claim_protocol import Claim, Ending
 from storage.kv.state.claims import Name
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, thread_starter
+from transport.telemetry import tracing
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
 
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
@@ -54,10 +59,16 @@ _IDLE_THREADS: Final = 16
 _IDLE_S: Final = 5.0
 """A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
 
+timed_runs: Final[set[Job]] = set()
+"""The jobs with a time limit whose handlers run in this process (overdue.py)."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=timed_runs.clear)
+
 
 class Job(ClaimFence):
     """A claimed item in this process. prefix: that of its queue's claims."""
 
+    client: Client
     ttl_s: float
     began_at = deadline = lost_at = inf
     """When its handler was called, when its time limit passes, and when its claim was found to be lost."""
@@ -75,7 +86,8 @@ class Job(ClaimFence):
     """Where its handler was then."""
     thread_id = 0
     is_parked = False
-    """Whether it waits without a slot: for room in the store, to run alone, or for its ending to be sent."""
+    """Whether it waits without a slot: for room in the store, an earlier attempt, its turn alone, or its ending."""
+    _span: Span | None = None
 
     def __init__(self, client: Client, prefix: str, claim: str, value: bytes) -> None:
         super().__init__(client, prefix + claim)
@@ -83,6 +95,10 @@ class Job(ClaimFence):
         self.kept = value
         """The value without the fields that its class has dropped."""
         self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
+        self.item_id = prefix + self.item_name.place
+        """It is the same at each attempt."""
+        self.running_id = self.item_id
+        """The item that its handler is at. A command goes on to those that share its commit."""
         self.item: Any = None
         """The value, once it is decoded."""
         self.renewed_at = monotonic()
@@ -93,10 +109,23 @@ class Job(ClaimFence):
         self.task: asyncio.Task[Result] | None = None
 
     def new_context(self) -> Context:
-        """An empty context with this fence. The job does not keep it, since that would be a cycle."""
+        """An empty context with this fence and a new span. The job does not keep it, since that would be a cycle."""
         context = Context()
         context.run(FENCE.set, self)
+        if tracing.is_on():
+            from transport.telemetry.spans import begin_job
+
+            _, class_name, _instance, _, queue, _ = self.item_id.split("/", 5)
+            self._span = context.run(begin_job, f"{class_name}.{queue}", self.item_name.failures + 1)
         return context
+
+    def end_span(self, outcome: object = None) -> None:
+        """End its span, if it has one. outcome: what the handler has returned or raised."""
+        span, self._span = self._span, None
+        if span is not None:
+            from transport.telemetry.spans import end_method
+
+            end_method(span, {}, outcome if isinstance(outcome, BaseException) else None)
 
     def unload(self) -> None:
         """Free the item, which may be large."""
@@ -120,11 +149,13 @@ class Job(ClaimFence):
     def time_out(self) -> None:
         """End it at its time limit. Any thread may call this."""
         self.is_late, self.hung_at = True, self.hung_at or self.whereabouts()
+        self.end_span(TimeoutError())
         self.cancel()
 
     def cancel(self) -> None:
         """Refuse the handler's further calls, and cancel it if it is a coroutine. Any thread may call this."""
         self.end()
+        self.end_span(asyncio.CancelledError())
         task, self.task = self.task, None
         if task is not None:
             call_soon(task.get_loop(), task.cancel)
@@ -165,6 +196,7 @@ class Handler:
             nonlocal job, context
             if (following := go_on()) is None:
                 return None
+            job.end_span()
             job, context = following, following.new_context()
             return job, context, partial(call_as_request, partial(self._function, job.item))
 
@@ -189,6 +221,7 @@ class Handler:
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
                 return  # Other consumers may be idle.
             began = monotonic()
+            jobs[0].running_id = job.item_id
             try:
                 invocation.run(transaction)
             except ClientError as error:
@@ -304,8 +337,6 @@ class Workers:
     def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
         self.threads: Threads
         self.start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
-        self.running = 0
-        """The functions that have not ended, also those that no slot waits for any more."""
         self._loop, self._home = loop, home
         self._own_loop: OwnLoop | None = None
         self._last: Inbox | None = None
@@ -336,10 +367,10 @@ class Workers:
             except BaseException as error:
                 result = None, error
             job.is_on_thread = False
+            timed_runs.discard(job)
             call_soon(self._loop, partial(end, result))
 
         def end(result: Result) -> None:
-            self.running -= 1
             if inbox:
                 self.threads.put_back(inbox)
             if not done.done():
@@ -351,7 +382,8 @@ class Workers:
             inbox = self._last = None if self._is_green else self.threads.take(self._last, self.start_thread)
         except RuntimeError as error:
             return None, error
-        self.running += 1
+        if job.deadline < inf:
+            timed_runs.add(job)
         job.is_on_thread = True
         inbox.put(call) if inbox else self.start_thread(call)
         return await done
@@ -371,6 +403,8 @@ class Workers:
         def begin() -> None:
             waited_s = monotonic() - asked_at
             job.began_at, job.deadline = job.began_at + waited_s, deadline + waited_s
+            if job.deadline < inf:
+                timed_runs.add(job)
             task = home.create_task(_result_of(function), context=context)
             task.add_done_callback(end)
             if is_cancellable:
@@ -379,6 +413,7 @@ class Workers:
                     job.cancel()
 
         def end(task: asyncio.Task[Result]) -> None:
+            timed_runs.discard(job)
             result = (None, asyncio.CancelledError()) if task.cancelled() else task.exception() or task.result()
             resolve = partial(_resolve, done, result if isinstance(result, tuple) else (None, result))
             resolve() if home is self._loop else call_soon(self._loop, resolve)

@@ -191,7 +191,7 @@ def test_nested_consumers_share_the_time_of_their_stop(memory, monkeypatch):
     with consume(one.jobs, hang), consume(other.jobs, use_up_the_time) as inner:
         one.add(1)
         other.add(2)
-        wait_until("both run", lambda: claimed(memory) and inner._consumer._workers.running)
+        wait_until("both run", lambda: claimed(memory) and inner._consumer._functions())
     assert ready(memory) == ["1"]
 
 

@@ -1,0 +1,63 @@
+"""Bounds the load of handlers that run on beyond their time limit, since Python cannot end a function.
+
+Such a handler is *overdue*. It may only be slow, and then more work would make things worse. So its item's retry waits
+in this process, and it may keep its slot. After `HUNG_LIMITS` limits it counts as *hung*, and nothing waits for it.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Final
+
+from quorate.internals import may_share_store
+from quorate.replicated.workers.claims import log
+from quorate.replicated.workers.handlers import Job, timed_runs
+
+HUNG_LIMITS: Final = 8
+"""A handler counts as hung when it has run for so many time limits."""
+HUNG_MAX: Final = 100
+"""A consumer takes no items while so many of its handlers hang."""
+COPIES_MAX: Final = 2
+"""No more attempts at one item run in a process."""
+STILL_HUNG: Final = "TimeoutError: two earlier attempts still hang in this process, beyond time_limit_s"
+
+
+class Overdue:
+    """The overdue handlers of one consumer."""
+
+    def __init__(self, queue: str, concurrency: int) -> None:
+        self._queue, self._concurrency = queue, concurrency
+        self._jobs: list[Job] = []
+        self._was_full = False
+
+    def add(self, job: Job) -> None:
+        """Note a job that has just passed its limit."""
+        self._jobs.append(job)
+
+    def slots(self) -> int:
+        """How many slots they keep. The first `concurrency` keep none, so that a few do not hold up the queue."""
+        return max(0, sum(map(may_end, self._jobs)) - self._concurrency)
+
+    def is_full(self) -> bool:
+        """Whether so many hang that the consumer must take no items. It logs when that begins."""
+        self._jobs = [job for job in self._jobs if job in timed_runs]
+        is_full = sum(map(_is_hung, self._jobs)) >= HUNG_MAX
+        if is_full and not self._was_full:
+            log.error("a consumer of %s takes no items while %d functions hang: restart it", self._queue, HUNG_MAX)
+        self._was_full = is_full
+        return is_full
+
+
+def copies_of(job: Job) -> list[Job]:
+    """The earlier attempts at its item that still run, under any consumer of this process."""
+    alike = [run for run in timed_runs.copy() if run.running_id == job.item_id]
+    return [run for run in alike if may_share_store(run.client, job.client)]
+
+
+def may_end(job: Job) -> bool:
+    """Whether its handler still runs, and is worth waiting for."""
+    return job in timed_runs and not _is_hung(job)
+
+
+def _is_hung(job: Job) -> bool:
+    return monotonic() >= job.began_at + HUNG_LIMITS * (job.deadline - job.began_at)

@@ -16,8 +16,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, ParamSpec, TypeVar
 
+from quorate.cleanup import outcome
 from quorate.client import Client
 from quorate.errors import LeaseLost
+from quorate.internals import loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
@@ -68,9 +70,18 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
         check_ttl(ttl_s)
         _check_work(work)
         super().__init__(client)
+        self._owner = client
         self._name = name
         self._work = work
         self._ttl_s = ttl_s
+
+    async def __aexit__(self, *_: object) -> None:
+        client, stopping = self._owner, super().__aexit__()
+        if isinstance(client, Client) and loop_of(client) is asyncio.get_running_loop():
+            # The caller may be cancelled, and close the client next.
+            await outcome(release(client, stopping))
+        else:
+            await stopping
 
     def stop(self) -> None:
         """End the work, wait for it for up to `ttl_s`, and release the lock."""
@@ -128,7 +139,8 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
                     self._start_thread(partial(run.call, self._work, home))
                     await self._supervise(client, run)
             except ClientError as error:
-                _log.warning("singleton %r does not hold its lock, and tries again: %s", self._name, error)
+                if client.is_open:
+                    _log.warning("singleton %r does not hold its lock, and tries again: %s", self._name, error)
             if task.cancelling():
                 return  # a lease that was lost at the same time has hidden the cancellation
             if run is not None:

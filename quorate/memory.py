@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import msgspec
 
@@ -101,6 +101,10 @@ class MemoryClient(SyncClient):
     def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
         """Raises BadRequest: operations such as "raft.peers" need servers."""
         return self._thread().ask(op, arguments, timeout_s)
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        """Django copies the attributes from `setUpTestData` for each test.  A client has to keep its store."""
+        return self
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a MemoryClient cannot go to another process, since its store is in this one: use Servers")

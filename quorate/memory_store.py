@@ -12,10 +12,11 @@ from contextlib import contextmanager
 from sys import maxsize
 from typing import Final, NamedTuple
 
+from storage.kv.messages.claim_protocol import WAITING_KEY
 from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import delete
 from storage.kv.state.claims import state_prefix
-from storage.kv.state.records import deadline_of, revision_of, value_of
+from storage.kv.state.records import deadline_of, lease_of, revision_of, value_of, with_deadline
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from transport.system.forks import tell_forks
@@ -30,6 +31,20 @@ class Consumer(NamedTuple):
 
     queue: str
     has_token: Callable[[str], bool]
+
+
+class Savepoint(NamedTuple):
+    """A store's data and time."""
+
+    wall_ms: int
+    records: dict[bytes, bytes]
+    leases: list[_SavedLease]
+
+
+class _SavedLease(NamedTuple):
+    id: int
+    ttl_ms: int
+    left_ms: int
 
 
 class MemoryStore:
@@ -143,10 +158,45 @@ class MemoryStore:
     def clear(self) -> None:
         """Remove all keys but those of the locks and leases that the program holds."""
         with self.access() as store:
-            leases = store.keyspace.leases.of_key
-            for key, _ in [*store.keyspace.pairs(ALL_KEYS)]:
-                if key not in leases or leases[key].id not in self.held_leases:
-                    store.apply(delete(key_text(key)))
+            for key in self._data():
+                store.apply(delete(key_text(key)))
+
+    def save(self) -> Savepoint:
+        """What `clear` would remove, and the time.  A running job is saved as ready, since its handler will be gone."""
+        with self.access() as store:
+            granted = (one for one in store.keyspace.leases if one.id not in self.held_leases)
+            leases = [_SavedLease(one.id, one.ttl_ms, one.ends_ms - store.time_ms) for one in granted]
+            records = self._data()
+            for key, record in self._held_claims():
+                del records[key]
+                records[_ready_key(key)] = with_deadline(record, 0)
+            return Savepoint(store.wall_ms, records, leases)
+
+    def roll_back(self, saved: Savepoint) -> None:
+        """Return to a savepoint.  It does so by writes, so that consumers and watches can follow."""
+        with self.access() as store:
+            keys, present = store.keyspace, self._data()
+            for key in sorted(present.keys() - saved.records.keys()):
+                keys.remove(keys.revision + 1, key)
+            store.advance_wall(saved.wall_ms)
+            for one in saved.leases:
+                lease = keys.leases.get(one.id) or keys.leases.grant(one.ttl_ms, store.time_ms, one.id)
+                keys.leases.renew(lease, store.time_ms + one.left_ms - one.ttl_ms)
+            for key, record in saved.records.items():
+                if key not in present or _content(present[key]) != _content(record):
+                    keys.put(keys.revision + 1, key, *_content(record))
+
+    def _data(self) -> dict[bytes, bytes]:
+        pairs = self.store.keyspace.pairs(ALL_KEYS)
+        return {key: record for key, record in pairs if lease_of(record) not in self.held_leases}
+
+
+def _ready_key(claimed: bytes) -> bytes:
+    return WAITING_KEY.sub(rb"\1\2", claimed, count=1)
+
+
+def _content(record: bytes) -> tuple[bytes, int, int]:
+    return value_of(record), lease_of(record), deadline_of(record)
 
 
 def _real_ms() -> int:

@@ -49,8 +49,8 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
 
     Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
     Under `quorate run` they use the server of `run`.  Under Django's tests no server starts: the client is a
-    `quorate.testing.MemoryClient`, and each test finds it empty.  With QUORATE_CLIENT_ONLY=true none starts either:
-    the client connects to QUORATE_ADDRESS, or else to the peers.
+    `quorate.testing.MemoryClient`, in which each test finds only the data of its `setUpTestData`.  With
+    QUORATE_CLIENT_ONLY=true none starts either: the client connects to QUORATE_ADDRESS, or else to the peers.
 
     config: the server's settings, or a TOML file of them.  The QUORATE_… variables of `quorate start` win over both.
     timeout_s: how long each call of the client may take.

@@ -4,7 +4,8 @@ Django replaces its databases without being asked, and its users expect that.  A
 `start()` may run while Django loads its applications, before any test runner exists.  So the run is recognized here.
 
 Neither runner has a hook that a library can use without being configured.  pytest names its present test in a
-variable, and Django's runner calls `unittest.TestCase.run` for each test.
+variable, and Django's runner calls `unittest.TestCase.run` for each test.  Under both, Django's classes call
+`unittest.TestCase.setUpClass` before `setUpTestData`.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ import os
 import sys
 from functools import cache, wraps
 from inspect import currentframe
+from threading import get_ident
 from traceback import walk_stack
 from typing import Any
 
-from quorate.memory_store import MemoryStore
+from quorate.memory_store import MemoryStore, Savepoint
 
 
 def store_of_tests() -> MemoryStore | None:
@@ -59,18 +61,32 @@ def _has_settings(conf: Any) -> bool:
     return bool(os.environ.get(conf.ENVIRONMENT_VARIABLE) or conf.settings.configured)
 
 
+def _class_in_set_up() -> Any:
+    """The subclass of Django's `TestCase` that this thread is setting up, or None."""
+    for frame, _ in walk_stack(currentframe()):
+        is_set_up = frame.f_code.co_name in ("setUpClass", "setUpTestData")
+        if is_set_up and hasattr(case := frame.f_locals.get("cls"), "setUpTestData"):
+            # pytest-django's fixture `db` sets up such a class in the midst of a test's fixtures.
+            return None if case.__module__.startswith("pytest_django.") else case
+    return None
+
+
 @cache
 def _store_under_unittest() -> MemoryStore:
     from unittest import TestCase
 
-    memory, run = MemoryStore(), TestCase.run
+    memory, run = _TestStore(), TestCase.run
 
     @wraps(run)
-    def run_on_empty_store(test: TestCase, result: Any = None) -> Any:
-        memory.clear()
+    def run_on_fresh_store(test: TestCase, result: Any = None) -> Any:
+        # On a database without transactions, Django has just called `setUpTestData` for this test alone.
+        if hasattr(test, "setUpTestData") and not hasattr(test, "cls_atomics") and memory.is_class_in_set_up:
+            test.addCleanup(memory.clear)
+        else:
+            memory.begin_test()
         return run(test, result)
 
-    TestCase.run = run_on_empty_store  # type: ignore[method-assign, assignment]
+    TestCase.run = run_on_fresh_store  # type: ignore[method-assign, assignment]
     return memory
 
 
@@ -79,15 +95,60 @@ def _store_under_pytest() -> MemoryStore:
     return _PytestStore()
 
 
-class _PytestStore(MemoryStore):
-    """A store that is emptied at its first use in each test."""
+class _TestStore(MemoryStore):
+    """A store in which each test finds only what the set-up of its class has written."""
+
+    def __init__(self) -> None:
+        from unittest import TestCase
+
+        super().__init__()
+        self.is_class_in_set_up = False
+        self._class_data: Savepoint | None = None
+        self._runner_thread = 0
+        set_up = vars(TestCase)["setUpClass"].__func__
+
+        def set_up_on_empty_store(case: type[TestCase]) -> None:
+            self._notice_class()
+            set_up(case)
+
+        TestCase.setUpClass = classmethod(set_up_on_empty_store)  # type: ignore[method-assign, assignment]
+        self._notice_class()  # `setUpTestData` may be the first to call `hosted`.
+
+    def begin_test(self) -> None:
+        """Undo the last test's writes."""
+        if self.is_class_in_set_up:
+            self.is_class_in_set_up = False
+            self._class_data = self.save()
+        elif self._class_data and self._class_data.records:
+            self.roll_back(self._class_data)
+        else:
+            self.clear()
+
+    def _notice_class(self) -> None:
+        if case := _class_in_set_up():
+            with self.access():
+                self.clear()
+                self.is_class_in_set_up, self._runner_thread = True, get_ident()
+            case.addClassCleanup(self._end_class)
+
+    def _end_class(self) -> None:
+        self.is_class_in_set_up = False
+        self._class_data = None
+
+
+class _PytestStore(_TestStore):
+    """Begins each test at its first use of the store."""
 
     _test = ""
 
     def _catch_up(self, ahead_ms: int) -> None:
-        # It ends in the phase, such as " (setup)", and is unset between tests.
-        test = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
-        if test and test != self._test:
+        # It is unset between tests.
+        test, _, phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
+        is_new = test != self._test
+        if self.is_class_in_set_up:
+            # pytest sets up a class as a fixture of its first test, before the test's own fixtures.
+            is_new |= phase != "(setup)" or (get_ident() == self._runner_thread and not _class_in_set_up())
+        if test and is_new:
             self._test = test
-            self.clear()
+            self.begin_test()
         super()._catch_up(ahead_ms)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 from weakref import ref
 
 from quorate.client import Client
@@ -160,6 +160,10 @@ class MemoryBackend(_Backend):
         super().__init__(client, prefix)
         self._memory = memory_of(client)
         self.source = StoreSource(self._memory.store)
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        """Django copies the attributes from `setUpTestData` for each test.  An object has to keep its store."""
+        return self
 
     def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call twice, as after a conflict.  While its requests are counted, run it as a client does."""

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from quorate import Queue, Replicated, command, consume
+from quorate.memory import MemoryClient, memory_of
 from tests.ports import free_ports
 from tests.support.command import ROOT
 
@@ -87,6 +89,20 @@ class Views(Both, SimpleTestCase):
 }
 
 
+def run_tests(tmp_path: Path, line: str, **more: str) -> subprocess.CompletedProcess[str]:
+    """Run Python in the project's folder, with more variables."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
+        "DJANGO_SETTINGS_MODULE": "settings",
+        **more,
+        "QUORATE_DATA_DIR": str(tmp_path / "data"),
+        "QUORATE_BIND": f"127.0.0.1:{free_ports(1)}",
+        "QUORATE_HTTP": "off",
+    }
+    return subprocess.run(
+        [sys.executable, *line.split()], cwd=tmp_path, env=variables, capture_output=True, text=True, check=False
+    )
+
+
 @pytest.mark.parametrize(
     ("line", "start_method"),
     [
@@ -104,21 +120,151 @@ def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, 
     page = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", pages, re.DOTALL))
     for name, text in (FILES | {name: page[name] for name in ("shop.py", "store.py", "tests.py")}).items():
         (tmp_path / name).write_text(text)
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
-        "DJANGO_SETTINGS_MODULE": "settings",
-        "START_METHOD": start_method,
-        "QUORATE_DATA_DIR": str(tmp_path / "data"),
-        "QUORATE_BIND": f"127.0.0.1:{free_ports(1)}",
-        "QUORATE_HTTP": "off",
-    }
 
-    done = subprocess.run(
-        [sys.executable, *line.split()], cwd=tmp_path, env=variables, capture_output=True, text=True, check=False
-    )
+    done = run_tests(tmp_path, line, START_METHOD=start_method)
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search("Ran 8 tests|8 passed", done.stdout + done.stderr)
     assert not (tmp_path / "data").exists()
+
+
+CLASS_DATA = """
+import os
+from dataclasses import dataclass
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import connection
+from django.test import TestCase
+from quorate import Queue, Replicated, Table, command, consume, hosted
+
+if os.environ["TRANSACTIONS"] == "no":
+    connection.features.supports_transactions = False
+
+@dataclass
+class User:
+    email: str
+
+class Shop(Replicated, name="shop"):
+    users: Table[int, User] = Table(unique=["email"])
+    stock: Table[str, int]
+    orders: Queue[str]
+
+    @command
+    def add(self, name: str, count: int) -> int:
+        self.stock[name] = self.stock.get(name, 0) + count
+        return self.stock[name]
+
+    @command
+    def hand_over(self, email: str, to: int) -> list[int]:
+        before = [key for key, _ in self.users.by("email").find(email)]
+        for key in before:
+            del self.users[key]
+        self.users[to] = User(email)
+        return before
+
+    @command
+    def order(self, name: str) -> None:
+        self.orders.append(name, delay_s=60)
+
+async def greet():
+    async with hosted() as other:
+        await other.kv.put("greeting", "hello")
+
+@pytest.fixture(autouse=True)
+def written_once():
+    assert hosted().start().kv.cas("fixture", None, "yes")
+
+class AStocked(TestCase):
+    tea = 5
+
+    @classmethod
+    def setUpTestData(cls):
+        cls.store = hosted().start()
+        async_to_sync(greet)()
+        cls.shop = Shop.on(cls.store)
+        cls.shop.add("tea", 5)
+        cls.shop.hand_over("sales", 1)
+        cls.shop.order("tea")
+        cls.store.kv.put("offer", "yes", lease=cls.store.kv.grant(60))
+
+    def test_one(self):
+        assert (self.shop.add("tea", 1), self.shop.add("rum", 1)) == (self.tea + 1, 1)
+        assert self.shop.hand_over("sales", 2) == [1]
+        assert self.store.kv.cas("greeting", "hello", "bye")
+        sent = []
+        with consume(self.shop.orders, sent.append):
+            self.store.drain(59)
+            assert not sent and self.store.kv.get("offer")
+            self.store.drain(2)
+            assert sent == ["tea"] and not self.store.kv.get("offer")
+
+    test_two = test_three = test_one
+
+class BDerived(AStocked):
+    tea = 7
+
+    @classmethod
+    def setUpTestData(cls):
+        super().setUpTestData()
+        Shop.on(cls.store).add("tea", 2)
+
+class CUnstocked(TestCase):
+    def test_empty(self):
+        assert Shop.on(hosted().start()).add("tea", 1) == 1
+
+class DBroken(CUnstocked):
+    @classmethod
+    def setUpTestData(cls):
+        Shop.on(hosted().start()).add("tea", 1)
+        raise ValueError("broken")
+
+class EAfterBroken(CUnstocked):
+    pass
+
+def test_db_keeps_the_writes_of_earlier_fixtures(db):
+    assert [one.key for one in hosted().start().kv.list().items] == ["fixture"]
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "transactions", "outcome"),
+    [
+        ("django test", "yes", r"Ran 8 tests.*FAILED \(errors=1\)"),
+        ("django test", "no", r"Ran 8 tests.*FAILED \(errors=1\)"),
+        ("pytest", "yes", "= 9 passed, 1 error"),
+    ],
+    ids=["django", "without transactions", "pytest"],
+)
+def test_the_data_of_set_up_test_data_lasts_for_its_class(
+    tmp_path: Path, line: str, transactions: str, outcome: str
+) -> None:
+    """Each test changes it and moves the clock.  The set-up of one class fails."""
+    (tmp_path / "test_shop.py").write_text(CLASS_DATA)
+    (tmp_path / "settings.py").write_text("DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3'}}")
+
+    done = run_tests(tmp_path, f"-m {line}", TRANSACTIONS=transactions)
+
+    assert re.search(outcome, done.stdout + done.stderr, re.DOTALL), done.stdout + done.stderr
+
+
+def test_a_job_that_runs_at_the_end_of_the_set_up_runs_again_for_the_next_test() -> None:
+    """Its claim would otherwise come back without a handler."""
+
+    class Post(Replicated, name="post"):
+        letters: Queue[str]
+
+        @command
+        def send(self) -> None:
+            self.letters.append("hello")
+
+    with MemoryClient() as client:
+        post, memory, saved = Post.on(client), memory_of(client), []
+        post.send()
+        with consume(post.letters, lambda _: saved.append(memory.save())):
+            client.drain()
+            memory.roll_back(saved[0])
+            client.drain()
+    assert len(saved) == 2
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,11 @@ from typing import Final
 VARIABLE: Final = "_QUORATE_DEADLINE"
 
 
+def is_under_run() -> bool:
+    """Whether `run` will tell this process of its stop."""
+    return VARIABLE in os.environ
+
+
 def grace_left_s() -> float | None:
     """The seconds until `run` kills this process; None unless it is under a `run` that is stopping."""
     try:

@@ -5,6 +5,7 @@
 - failures.py: whose fault a failure is; retries, and the items that run alone
 - overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on
+- late_jobs.py: which jobs a consumer still takes while `run` stops
 - handlers.py: runs a consumer's handler on a thread or a loop
 - django_connections.py: drops Django's dead and old connections around a job
 - singletons.py: `singleton`

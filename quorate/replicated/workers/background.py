@@ -10,7 +10,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import ClassVar, Self
+from typing import ClassVar, Final, Self
+from weakref import WeakValueDictionary
 
 from quorate.client import Client
 from quorate.internals import async_client, loop_of
@@ -18,7 +19,15 @@ from quorate.replicated.calls.client_loop import call_soon, wait_for
 from quorate.sync_client import AnyClient, SyncClient
 from transport.client.errors import Unreachable
 from transport.system.forks import is_uwsgi_master
+from transport.system.grace import grace_left_s, is_under_run
 from transport.telemetry.logs import logger
+
+_LISTEN_S: Final = 0.1
+_LAST_S: Final = 1.5
+"""A task stops by itself so long before `run` kills its process, or in the last third of a shorter time."""
+
+_listening: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
+"""Only one task of each loop looks for the notice of `run`."""
 
 
 class Background(ABC):
@@ -90,3 +99,25 @@ class Background(ABC):
         self._pid = 0
         self._ask_to_stop()
         return self._ended
+
+
+async def until_stop(stopping: asyncio.Event, on_notice: Callable[[], None] = lambda: None) -> None:
+    """Wait until the program asks for the stop, or until `run` is about to kill it.
+
+    A web server asks only after its last request, and a stream never ends. on_notice: called when `run` begins to stop.
+    """
+
+    async def listen() -> None:
+        async with _listening.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+            while (left_s := grace_left_s()) is None:  # noqa: ASYNC110 - the notice is a file
+                await asyncio.sleep(_LISTEN_S)
+        on_notice()
+        await asyncio.sleep(left_s - min(_LAST_S, left_s / 3))
+        stopping.set()
+
+    listening = asyncio.create_task(listen()) if is_under_run() else None
+    try:
+        await stopping.wait()
+    finally:
+        if listening:
+            listening.cancel()

@@ -30,8 +30,9 @@ from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
 from quorate.replicated.transactions.transaction import Pending
 from quorate.replicated.workers.background import Background
 from quorate.replicated.workers.claims import LOOK_S, RESEND_MAX_S, Claims, Keeper, log
-from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of
+from quorate.replicated.workers.failures import LOST, RECYCLED, Retries, quarantine, text_of
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
+from quorate.replicated.workers.late_jobs import LateJobs
 from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, may_end
 from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
 from quorate.watch import Watch
@@ -84,7 +85,7 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
     retry_s: the pause after an item's first failure.  Each further one is twice as long, up to an hour.
     ttl_s: if this process dies or stands still, its items count as failed after this time.
     stop_s: how long a stop waits for running jobs.  By default that is the rest of the grace under a `quorate run` that
-    is stopping, and else 8 seconds.
+    is stopping, 2 seconds in a worker that its web server recycles, and else 8 seconds.
     time_limit_s: a job that runs for longer has failed its attempt, and loses its item.
 
     Commands of replicated objects that the handler calls take effect only while it has its item.  When it loses the
@@ -170,6 +171,7 @@ class _Consumer:
         self._retries = Retries(self._claims, settings.attempts, settings.retry_s)
         self._overdue = Overdue(self._queue, settings.concurrency)
         self._has_offered = False
+        self._late_jobs = LateJobs(self._claims)
         self._slots: set[asyncio.Task[Any]] = set()
         self._chores: set[asyncio.Task[Any]] = set()
         """The tasks that have items, and run no handler."""
@@ -238,7 +240,7 @@ class _Consumer:
         # What no slot has must not wait for the running jobs.
         idle = [*self._taking, *(job.token for job in claims.jobs() if job.is_parked)]
         await claims.give_back(idle, self._request_s())
-        while self._slots and (left_s := stop.left_s()) > 0:
+        while self._slots and (left_s := stop.left_s(has_last_attempt=self._has_last_attempt())) > 0:
             await asyncio.wait(self._slots, timeout=min(left_s, LOOK_S))
         stop.is_waiting = False
 
@@ -265,14 +267,21 @@ class _Consumer:
         elif not stop.is_hurried:
             await self._workers.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
 
+    def _has_last_attempt(self) -> bool:
+        return any(map(self._retries.is_last, self._claims.jobs()))
+
     def _functions(self) -> list[Job]:
         """The jobs whose functions run, or have just returned, and that still have their items."""
         return [job for job in self._claims.jobs() if (job.is_on_thread or job.has_returned) and not job.is_over]
 
     def _cut(self, jobs: list[Job]) -> None:
-        if count := sum(job.began_at < inf and not (job.is_over or job.ending) for job in jobs):
+        running = [job for job in jobs if job.began_at < inf and not (job.is_over or job.ending)]
+        if self.stop.is_recycled:
+            for job in running:
+                job.ending = self._retries.failure(job, RECYCLED)
+        elif running:
             text = "a consumer of %s gives back %s that did not finish within stop_s or the grace of `run --grace`"
-            log.warning(text, self._queue, counted(count, "job"))
+            log.warning(text, self._queue, counted(len(running), "job"))
         for job in jobs:
             job.cancel()
 
@@ -299,13 +308,15 @@ class _Consumer:
         claims = self._claims
         while True:
             await self._until_room()
+            was_empty = claims.empty_at is not None
             if claims.empty_at is not None:
                 await self._until_item(claims.empty_at)
                 claims.empty_at = None
                 if self._has_offered:
                     self._has_offered = False
                     await asyncio.sleep(_OFFER_S)
-            if not self._may_take():
+            is_too_late = self.stop.is_announced and not await self._late_jobs.may_take(was_empty=was_empty)
+            if is_too_late or not self._may_take():
                 await asyncio.sleep(LOOK_S)
             elif tokens := claims.new_tokens(self._room()):
                 self._taking = tokens
@@ -357,7 +368,9 @@ class _Consumer:
     async def _work(self, jobs: list[Job]) -> None:
         """Handle one item after another, until none is ready."""
         while jobs:
+            began = monotonic()
             jobs = await self._handle(jobs)
+            self._late_jobs.note_length(monotonic() - began)
 
     def _handle(self, jobs: list[Job]) -> Awaitable[list[Job]]:
         return self._commit(jobs) if self._settings.handler.is_command else self._call(jobs)
@@ -459,6 +472,8 @@ class _Consumer:
 
     def _new_tokens(self, handled: int = 0, each_s: float = 0) -> list[str]:
         """Tokens for a slot's next items, after it has handled so many in so long a time each."""
+        if self.stop.is_announced:
+            return []
         count = min(2 * handled, self._taken_max, int(_AHEAD_S / max(each_s, 1e-6)))
         return self._claims.new_tokens(max(1, count)) if self._may_take() else []
 

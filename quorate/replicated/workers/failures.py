@@ -1,8 +1,11 @@
 """Whose fault a job's failure is, and what it costs the item.
 
-A full store, an outage and a stop cost nothing. A claim that ran out does not say which job has killed the process. So
-the first such loss is a plain failure, and an item that is lost again is a *suspect*: it runs alone in its process.
-A loss sets an item aside only if a mark in the store (claims.py) proves that it was alone.
+A full store, an outage and a stop cost nothing. The end of a recycled worker costs an attempt, or a job that outlasts
+every worker would begin again without end.
+
+A claim that ran out does not say which job has killed the process. So the first such loss is a plain failure, and an
+item that is lost again is a *suspect*: it runs alone in its process. A loss sets an item aside only if a mark in the
+store (claims.py) proves that it was alone.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ ALONE_S: Final = 30.0
 _TURN_MAX_S: Final = 600.0
 """A suspect that hangs holds up the next one for so long."""
 LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still or held the GIL for longer than ttl_s"
+RECYCLED: Final = "its worker reached the web server's limit of requests: raise stop_s, or consume in a separate worker"
 
 
 class Retries:

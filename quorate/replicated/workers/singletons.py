@@ -24,7 +24,7 @@ from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
-from quorate.replicated.workers.background import Background
+from quorate.replicated.workers.background import Background, until_stop
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError, Unreachable
@@ -124,7 +124,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
     async def _serve(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
             contending = group.create_task(self._contend(client, home))
-            await stopping.wait()
+            await until_stop(stopping)
             contending.cancel()
 
     async def _contend(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:

@@ -1,7 +1,8 @@
 """When a consumer stops, and how long its jobs may then go on.
 
-A consumer stops when the program says so, when its client is closed, when the interpreter exits, and at a SIGTERM that
-has no handler. This module knows all consumers of the process, since they share the time that the process has left.
+A consumer stops when the program says so, when its client is closed, when the interpreter exits, at a SIGTERM that
+has no handler, and just before `run` kills the process. This module knows all consumers of the process, since they
+share the time that the process has left.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 
 from quorate.hosting.sigterm import delay_sigterm, end_delay_of_sigterm
 from quorate.internals import before_close
 from quorate.replicated.calls.client_loop import call_soon, make_future, wait_for
+from quorate.replicated.workers.background import until_stop
 from quorate.sync_client import AnyClient, SyncClient
 from transport.client.entered_loop import EnteredLoop
 from transport.client.errors import Unreachable
@@ -28,6 +30,8 @@ from transport.system.threads import before_pools_end
 
 STOP_S: Final = 8.0
 """How long jobs go on where no grace is known. `docker stop` kills after 10 s."""
+RECYCLED_S: Final = 2.0
+"""How long they go on in a worker that is recycled. Its web server starts the next one only when it has ended."""
 _RESERVE_S: Final = 2.0
 """The end of the grace, up to a third of it, is kept to give items back and to let the program end."""
 _IN_A_ROW_S: Final = 0.25
@@ -59,7 +63,9 @@ class Stop:
         """What `consume.stop` waits for. An interrupt cancels it, which ends the jobs' time."""
         self.ended: Future[None]
         """Done once the consumer has no claim left."""
-        self.is_closing = self.is_hurried = self.is_waiting = False
+        self.is_closing = self.is_hurried = self.is_waiting = self.is_recycled = False
+        self.is_announced = grace_left_s() is not None
+        """Whether `run` has begun to stop."""
         self._asked, self._stop_s = asked, stop_s
         self._made_at, self._began_at = monotonic(), inf
         self._previous = -inf, -inf
@@ -89,10 +95,14 @@ class Stop:
 
     async def until_asked(self) -> None:
         """Wait for the stop, and start its clock."""
-        await self._asked.wait()
+        await until_stop(self._asked, self._announce)
         (began_at, ended_at), now = self._previous, monotonic()
         self._began_at = began_at if now < ended_at + _IN_A_ROW_S else now
         self._look_at_grace()
+        self.is_recycled = self._killed_at == inf and _has_served_its_requests()
+
+    def _announce(self) -> None:
+        self.is_announced = True
 
     def release(self, error: BaseException | None = None) -> None:
         """Let the program go on."""
@@ -105,12 +115,13 @@ class Stop:
         with suppress(InvalidStateError):  # it has just been cancelled
             self.released.set_exception(error) if error else self.released.set_result(None)
 
-    def left_s(self) -> float:
+    def left_s(self, *, has_last_attempt: bool) -> float:
         """How much longer jobs may go on. Ask again soon: `run` may begin to stop after the consumer."""
         self._look_at_grace()
         if self.is_hurried or self.released.cancelled():
             return 0
-        stop_s = self._stop_s if self._stop_s is not None else STOP_S if self._killed_at == inf else inf
+        default_s = RECYCLED_S if self.is_recycled and not has_last_attempt else STOP_S
+        stop_s = self._stop_s if self._stop_s is not None else default_s if self._killed_at == inf else inf
         return min(self._began_at + stop_s, self._killed_at - self._reserve_s) - monotonic()
 
     def cleanup_s(self) -> float:
@@ -120,7 +131,7 @@ class Stop:
     def ends_process(self) -> bool:
         """Whether the process is known to be ending."""
         self._look_at_grace()
-        return is_exiting() or self._killed_at < inf
+        return is_exiting() or self.is_recycled or self._killed_at < inf
 
     def is_last_call(self) -> bool:
         """Whether the client or the process ends next, with no other consumer to wait for."""
@@ -132,8 +143,29 @@ class Stop:
         if self._killed_at == inf and (left_s := grace_left_s()) is not None:
             # The others would go on taking jobs until their turn came, and have no time left for them.
             for stop in (self, *_running()):
-                stop._reserve_s, stop._killed_at = min(_RESERVE_S, left_s / 3), monotonic() + left_s
+                stop._reserve_s, stop._killed_at = _reserve_of(left_s), monotonic() + left_s
+                stop.is_recycled = False
                 stop.ask()
+
+
+def time_for_jobs_s() -> float:
+    """Under a `run` that is stopping: how long jobs could go on if their consumer stopped now."""
+    left_s = grace_left_s() or 0
+    return left_s - _reserve_of(left_s)
+
+
+def _reserve_of(left_s: float) -> float:
+    return min(_RESERVE_S, left_s / 3)
+
+
+def _has_served_its_requests() -> bool:
+    """Whether this worker has reached its limit of requests. The object that counts them also handles SIGTERM."""
+    worker: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    with suppress(AttributeError, TypeError):  # gunicorn
+        return bool(worker.nr >= worker.max_requests)
+    with suppress(AttributeError, TypeError):  # uvicorn
+        return not worker.should_exit and worker.server_state.total_requests >= worker.config.limit_max_requests
+    return False
 
 
 def is_exiting() -> bool:

@@ -45,6 +45,8 @@ OPTIONS_OF_OTHERS = {
 }
 OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
 OPTIONS_OF_OTHERS |= {"--master", "--lazy-apps", "--die-on-term", "--enable-threads"}  # uWSGI
+OPTIONS_OF_OTHERS |= {"--graceful-timeout", "--max-requests"}  # gunicorn
+OPTIONS_OF_OTHERS |= {"--timeout-graceful-shutdown", "--limit-max-requests"}  # uvicorn
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)

@@ -180,6 +180,25 @@ def test_the_grace_stops_all_consumers_and_their_jobs_go_back_without_a_failure(
     assert "did not finish within stop_s or the grace" in caplog.text
 
 
+@pytest.mark.parametrize(("attempts", "counted"), [(2, 0), (1, 1)])
+def test_a_recycled_worker_waits_long_only_for_a_last_attempt(memory, monkeypatch, attempts, counted):
+    monkeypatch.setattr(stops, "_has_served_its_requests", lambda: True)
+    monkeypatch.setattr(stops, "RECYCLED_S", 0)
+    monkeypatch.setattr(stops, "STOP_S", DEADLINE_S)
+    tally, began, looks = Tally.on(memory), threading.Event(), []
+    monkeypatch.setattr(stops, "grace_left_s", lambda: looks.append(1))
+
+    def handle(job):
+        began.set()
+        wait_until("the stop has waited or ended", lambda: len(looks) > 10 or consumer._ended.done())
+        tally.count(job)
+
+    with consume(tally.jobs, handle, attempts=attempts) as consumer:
+        tally.add(1)
+        assert began.wait(DEADLINE_S)
+    assert (tally.counted(), tally.failed()) == (counted, [])
+
+
 def test_nested_consumers_share_the_time_of_their_stop(memory, monkeypatch):
     now_s, one, other = [0], Tally.on(memory), Tally.on(memory, "other")
     monkeypatch.setattr(stops, "monotonic", lambda: now_s[0])

@@ -1,0 +1,68 @@
+"""Which jobs a consumer takes while `run` stops and the program still serves requests.
+
+Such a job may be cut, so it is best left to another replica. But an open request may wait for it, and there may be no
+other replica. So the consumer takes only what no other one takes, and only while its recent jobs would still fit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from time import monotonic
+from typing import Final
+
+from quorate.replicated.workers.claims import RESEND_MAX_S, Claims
+from quorate.replicated.workers.stops import time_for_jobs_s
+from transport.client.errors import ClientError
+
+OFFER_S: Final = 0.5
+"""Other consumers have so long to take an item."""
+_RECENT: Final = 100
+_MARGIN: Final = 1.5
+
+
+class LateJobs:
+    """Decides for one consumer."""
+
+    def __init__(self, claims: Claims) -> None:
+        self._claims = claims
+        self._lengths_s: deque[float] = deque(maxlen=_RECENT)
+        self._has_backlog = True
+        self._has_others = self._is_needed = False
+
+    def note_length(self, seconds: float) -> None:
+        """Remember how long a job has taken."""
+        self._lengths_s.append(seconds)
+
+    async def may_take(self, *, was_empty: bool) -> bool:
+        """Whether to take items now. was_empty: whether they have come since the last look."""
+        if was_empty:
+            self._has_backlog = self._is_needed = False
+        if not self._is_needed and self._has_time():
+            try:
+                await self._offer(was_empty=was_empty)
+            except ClientError as error:
+                self._claims.report(error)
+                await asyncio.sleep(RESEND_MAX_S)
+        return self._is_needed and self._has_time()
+
+    async def _offer(self, *, was_empty: bool) -> None:
+        if oldest := await self._oldest():
+            await asyncio.sleep(OFFER_S)
+            self._is_needed = oldest == await self._oldest()
+        if (oldest or was_empty) and not self._is_needed:
+            self._has_others = True
+
+    async def _oldest(self) -> str | None:
+        found = await self._claims.client.kv.list(self._claims.queue, limit=1)
+        if found.items:
+            return found.items[0].key
+        self._claims.empty_at = found.revision
+        return None
+
+    def _has_time(self) -> bool:
+        if self._has_backlog or self._has_others:
+            running_s = [monotonic() - job.began_at for job in self._claims.jobs() if not job.is_over]
+            return _MARGIN * max([0, *self._lengths_s, *running_s]) < time_for_jobs_s()
+        # On a lone replica that stops, new items come from open requests. They are worth the risk of a cut.
+        return min(self._lengths_s, default=0) < time_for_jobs_s()

@@ -625,10 +625,19 @@ class GatewayCore:
         self.results(now, Results([(key, code, b"") for key in keys], *self._watermark))
 
     def leader_changed(self, now: float, msg: LeaderChanged) -> None:
-        """Raft says who leads.  Requests at a former leader get `grace_s` more, and waiting ones are sent."""
+        """Raft says who leads.  A new leader gets the waiting requests, and the forwarded ones that may be repeated.
+
+        Other requests at a former leader get `grace_s` more, since only its answer can tell their outcome.
+        """
         self.leader = msg
-        for call in self._sent_calls():
-            call.give_up_at = None if call.leader == msg.leader else now + self._limits.grace_s
+        for call in [*self._sent_calls()]:
+            may_move = call.phase is Phase.FORWARDED and call.kind not in (Kind.RAW, Kind.RESTORE)
+            if call.leader == msg.leader:
+                call.give_up_at = None
+            elif msg.leader and may_move and now < call.deadline:
+                self._give_up_attempt(now, call)
+            else:
+                call.give_up_at = now + self._limits.grace_s
         if msg.leader:
             self._pause_s = self._limits.retry_min_s
             self._resume()
@@ -671,9 +680,7 @@ class GatewayCore:
             elif now >= call.deadline:
                 self._expire(now, call)
             else:
-                self._drop_keys(call)
-                call.abandon(Code.OUTCOME_UNKNOWN)
-                self._end_attempt(now, call)
+                self._give_up_attempt(now, call)
         if self._waiting and self.leader.leader and now >= self._retry_at:
             self._resume()
 
@@ -806,6 +813,11 @@ class GatewayCore:
             self._ready.append(call)
         else:
             self._wait(now, call)
+
+    def _give_up_attempt(self, now: float, call: ClientCall) -> None:
+        self._drop_keys(call)
+        call.abandon(Code.OUTCOME_UNKNOWN)
+        self._end_attempt(now, call)
 
     def _expire(self, now: float, call: ClientCall) -> None:
         if call.phase is Phase.WAITING:

@@ -103,14 +103,14 @@ def test_a_session_is_opened_like_a_command_is_applied() -> None:
     assert bench.value(1) == ID
 
 
-def test_commands_in_doubt_are_sent_to_the_next_leader() -> None:
+def test_commands_in_doubt_are_sent_to_the_next_leader_at_once() -> None:
     """The leader took them and is gone: the state machine finds out whether they were applied."""
     bench = Bench(grace_s=1.0)
     bench.follow()
     propose(bench, 30_000)
     bench.forward()
+    bench.follow(leader="")
     bench.lead(term=2)
-    bench.pass_time(1.2)
 
     ((key, command),) = bench.proposals()
     bench.results((key, "ok", DONE))

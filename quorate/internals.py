@@ -52,6 +52,18 @@ def has_own_server(client: AnyClient) -> bool:
     return bool(async_client(client)._own_reads.address)
 
 
+def is_own_server_a_detour(client: AnyClient) -> bool:
+    """Whether a lone linearizable read takes two round trips by the server on this host, and one without it.
+
+    That server asks the leader, which asks further voters unless the two are a majority.  A client asks a majority
+    at once (transport/client/quorum_reads.py).
+    """
+    client = async_client(client)
+    own, followers = client._own_reads.address, client._followers
+    is_majority = len(followers) <= 2 and own in followers
+    return not is_majority and own not in ("", client._leader)
+
+
 async def read_own(client: Client, query: bytes, consistency: str, timeout_s: float | None = None) -> bytes | None:
     """The answer of the server on this host to a query for the store; None if it gives none soon."""
     answer: bytes | None = await client._ask(OWN, (query, consistency), timeout_s)[1]

@@ -58,7 +58,9 @@ class DirectQuery:
             raise Restart from None
 
     def _fetch(self) -> bool:
-        """Make the snapshot fresh; False if the server gives no rows."""
+        """Make the snapshot fresh; False if the server gives no rows, or a batch has to choose the server."""
+        if self._link.is_own_server_a_detour():
+            return False
         call, snapshot, began = self._call, self._cache.snapshot, monotonic()
         query = fetch_of([*snapshot.missed, *self._cache.hot, *snapshot.expected], None)
         result = run_at_once(self._link.read_own(encode(query), LINEARIZABLE))

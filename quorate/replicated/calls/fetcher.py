@@ -215,10 +215,10 @@ class Fetcher:
         return snapshot.learn(query, answer)
 
     async def _fetch_fresh(self, calls: list[Call]) -> bool:
-        """Fetch linearizably, in one trip between hosts; returns whether the runs so far hold."""
+        """Fetch linearizably; returns whether the runs so far hold."""
         snapshot, query, answer = self._snapshot, self._first_query(), None
-        # By the port, the leader answers sooner. But the own server catches up for its answer, and can serve the rest.
-        prefers_own = self._link.is_local or self.is_unconfirmed
+        # Even where the leader answers sooner, the own server catches up for its answer, and can serve the rest.
+        prefers_own = (self._link.is_local or self.is_unconfirmed) and not self._link.is_own_server_a_detour()
         if self._has_own_server and (prefers_own or self._cache.own.may_fetch_again(calls)):
             answer = await self.view.ask_own(query, LINEARIZABLE)
         answer = answer or await self.view.ask_leader(query)

@@ -17,6 +17,7 @@ from quorate.internals import (
     async_client,
     has_local_socket,
     has_own_server,
+    is_own_server_a_detour,
     propose_own,
     propose_own_blocking,
     read_own,
@@ -65,6 +66,10 @@ class Link(ABC):
     def has_own_server(self) -> bool:
         """Whether there is a server on this host."""
         return has_own_server(self._client)
+
+    def is_own_server_a_detour(self) -> bool:
+        """Whether a linearizable read takes a round trip more by that server."""
+        return is_own_server_a_detour(self._client)
 
     async def read_own(self, query: bytes, consistency: str) -> bytes | None:
         """The answer of that server; None if it gives none soon."""

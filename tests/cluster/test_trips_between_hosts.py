@@ -1,0 +1,131 @@
+"""How many round trips between hosts each kind of call takes. They are counted, not timed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from unittest import mock
+from uuid import uuid4
+
+import pytest
+
+from quorate import Replicated, SyncClient, Table, command, query
+from quorate.internals import has_local_socket
+from quorate.replicated.calls import lanes
+from tests.support.cluster import Cluster
+from tests.support.server import Server
+from tests.support.stepped_links import STEPPED_LINKS, Steps
+from tests.support.waiting import wait_until
+from transport.client import own_server, quorum_reads, stale_reads
+from transport.client.connection import ClientLink
+from transport.client.local_route import CommitTimes
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+
+PLACES = "alone", "leader", "follower of few", "follower of many", "standby"
+"""What the server on the caller's host is. Few are two or three voters, and many four or five."""
+TRIPS = {
+    "stale query": (0, 0, 0, 0, 0),
+    "get": (0, 1, 1, 1, 1),
+    "query": (0, 1, 1, 1, 1),
+    "query.aio": (0, 1, 1, 1, 1),
+    "query of many fetches": (0, 1, 1, 2, 2),
+    "command that raises": (0, 1, 1, 1, 1),
+    "command": (0, 1, 1, 2, 2),
+    "command.aio": (0, 1, 1, 2, 2),
+    "put": (0, 1, 2, 2, 2),
+}
+PAUSES_S = [min(0.006 * 1.5**attempt, 0.4) for attempt in range(24)]
+
+
+class Hall(Replicated, name="hall"):
+    """Each call names a new seat, so no cache has its row."""
+
+    seats: Table[str, str]
+    queue: Table[int, int]
+
+    @command
+    def line_up(self) -> None:
+        self.queue.update({place: (place * 7 + 13) % 997 for place in range(997)})
+
+    @command
+    def book(self, seat: str) -> None:
+        self.seats.setdefault(seat, "ann")
+
+    @command
+    def cancel(self, seat: str) -> None:
+        del self.seats[seat]
+
+    @query
+    def owner(self, seat: str) -> str | None:
+        return self.seats.get(seat)
+
+    @query
+    def third_after(self, place: int) -> int:
+        return self.queue[self.queue[self.queue[place]]]
+
+
+def calls_of(client: SyncClient, loop: asyncio.Runner) -> dict[str, Callable[[], object]]:
+    """A call of each kind."""
+    hall = Hall.on(client)
+
+    def cancel_in_vain() -> None:
+        with suppress(KeyError):
+            hall.cancel(uuid4().hex)
+
+    return {
+        "stale query": lambda: hall.owner.stale(uuid4().hex),
+        "get": lambda: client.kv.get("key"),
+        "query": lambda: hall.owner(uuid4().hex),
+        "query.aio": lambda: loop.run(hall.owner.aio(uuid4().hex)),
+        "query of many fetches": lambda: hall.third_after(uuid4().int % 997),
+        "command that raises": cancel_in_vain,
+        "command": lambda: hall.book(uuid4().hex),
+        "command.aio": lambda: loop.run(hall.book.aio(uuid4().hex)),
+        "put": lambda: client.kv.put("key", "value"),
+    }
+
+
+def check_trips(steps: Steps, own: Server, place: str) -> None:
+    """Count each kind of call from this server's host, with ever longer pauses until two counts in a row are right."""
+    make_link = ClientLink.__init__
+
+    def make_stepped_link(link: Any, *arguments: Any, **options: Any) -> None:
+        make_link(link, *arguments, **options)
+        if link.address != own.address:
+            link.send = steps.stepped(link.send, link._loop)
+            link._on_answer = steps.stepped(link._on_answer, link._loop)
+
+    with (
+        mock.patch.object(ClientLink, "__init__", make_stepped_link),
+        SyncClient(own.address, timeout_s=80) as client,
+        asyncio.Runner(loop_factory=asyncio.new_event_loop) as loop,
+    ):
+        Hall.on(client).line_up()
+        wait_until("it has the local socket", lambda: has_local_socket(client))
+        for kind, call in calls_of(client, loop).items():
+            call()
+            expected, counted = TRIPS[kind][PLACES.index(place)], list[float]()
+            for pause_s in PAUSES_S:
+                counted.append(steps.count(call, pause_s) / 2)
+                if counted[-2:] == [expected] * 2:
+                    break
+            else:
+                pytest.fail(f"{place}: a {kind} took {counted} round trips, not {expected}")
+
+
+def test_round_trips_from_one_voter_to_five_and_a_standby(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cluster grows by one server at a time. Programs call beside the leader, and beside the newcomer."""
+    for module in (own_server, quorum_reads, stale_reads):
+        monkeypatch.setattr(module, "PATIENCE_S", 20)
+    monkeypatch.setattr(lanes, "LEASE_MAX_S", 20)
+    monkeypatch.setattr(CommitTimes, "tries_follower", lambda _: True)  # Tasks choose their way by the clock.
+    steps, cluster.program = Steps(cluster.folder), STEPPED_LINKS
+
+    check_trips(steps, cluster.form(1).leader(), "alone")
+    for place in [*["follower of few"] * 2, *["follower of many"] * 2, "standby"]:
+        cluster.form(1)
+        check_trips(steps, cluster.leader(), "leader")
+        check_trips(steps, cluster.followers()[-1], place)

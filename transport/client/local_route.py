@@ -15,7 +15,7 @@ import os
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from errno import EACCES, ECONNRESET, ETIMEDOUT
+from errno import EACCES, ECONNRESET, ENOTCONN, ETIMEDOUT
 from math import inf
 from socket import SHUT_RDWR
 from time import monotonic
@@ -40,7 +40,7 @@ from transport.protocol import (
     encode_payload,
 )
 from transport.system.forks import tell_forks
-from transport.system.unix_sockets import HAS_UNIX_SOCKETS, NO_SIGPIPE, UnixSocket
+from transport.system.unix_sockets import NO_SIGPIPE, UnixSocket, has_unix_sockets
 from transport.telemetry.tracing import Parents
 from transport.util.decoding import decoder
 from transport.util.interrupts import is_from_signal
@@ -85,7 +85,7 @@ class Pool:
         try:
             if (socket := self._take_idle()) is None:
                 socket = self._new_socket()
-                self._connect(socket, until)
+                self._shake_hands(socket, until)
             _send(socket, body, until)
             is_sent = True
             answer = _receive(socket, until)
@@ -115,14 +115,19 @@ class Pool:
     def _new_socket(self) -> UnixSocket:
         if self._is_closed or len(self._open) >= CONNECTIONS_MAX or monotonic() < self._grows_from:
             raise NotSentError
-        socket = UnixSocket()
+        try:
+            socket = UnixSocket()
+            socket.connect(self._ticket.name)
+        except Exception as error:  # A patched library or an audit hook may raise anything.
+            if is_from_signal(error):
+                raise
+            raise _socket_error(ENOTCONN) from error
         self._open.add(ref(socket, self._open.discard))
         return socket
 
-    def _connect(self, socket: UnixSocket, until: float) -> None:
+    def _shake_hands(self, socket: UnixSocket, until: float) -> None:
         """Raises OSError, also if another process has taken the name after the server's end."""
         ticket, nonce = self._ticket, os.urandom(NONCE_BYTES)
-        socket.connect(ticket.name)
         # The proof alone would let another user relay the handshake into a container.
         if socket.listening_user(ticket.name) != ticket.user:
             raise _socket_error(EACCES)
@@ -221,7 +226,7 @@ class LocalRoute:
         """Use the server of this link, or none.  A ticket ends with the connection that it was given to."""
         if link is not self.link:
             pool, self._pool, self._is_ready = self._pool, None, False
-            self.link, self.question, self._ask_at = link, 0, 0.0 if link and HAS_UNIX_SOCKETS else inf
+            self.link, self.question, self._ask_at = link, 0, 0.0 if link and has_unix_sockets() else inf
             if pool is not None:
                 pool.close()
             if self._is_wanted and not self._ask_at:

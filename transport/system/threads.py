@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
-from threading import Lock
 from typing import Any, Final
 
 from transport.system import IS_LINUX, IS_WINDOWS
@@ -41,7 +40,7 @@ class _PolledLock:
     """On Windows, Ctrl-C does not interrupt the wait for a lock.  Python raises it between two waits."""
 
     def __init__(self) -> None:
-        self._lock = Lock()
+        self._lock = threading.Lock()
         self.release = self._lock.release
 
     def acquire(self) -> None:
@@ -49,8 +48,9 @@ class _PolledLock:
             pass
 
 
-interruptible_lock: Final[Callable[[], Any]] = _PolledLock if IS_WINDOWS else Lock
-"""Makes a lock whose `acquire()` Ctrl-C can interrupt."""
+def interruptible_lock() -> Any:
+    """A lock whose `acquire()` Ctrl-C can interrupt."""
+    return _PolledLock() if IS_WINDOWS else threading.Lock()  # Eventlet may have replaced it since the import.
 
 
 @cache

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from transport.system import IS_LINUX
 from transport.system.greenlets import hub_of_caller, original, wait_in_process
+from transport.system.selecting import find_original
 
-HAS_UNIX_SOCKETS: Final = hasattr(os, "getuid") and hasattr(_socket, "AF_UNIX")
 NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
 """A flag of `send`: a program may have restored the default of SIGPIPE, which ends it."""
 
@@ -28,6 +28,11 @@ _ABSTRACT: Final = b"\0"
 _PEER_CREDENTIALS: Final[int] = getattr(_socket, "SO_PEERCRED", 0)
 """Only Linux has it, as it alone has abstract names."""
 _CREDENTIALS: Final = struct.Struct("iII")
+
+
+def has_unix_sockets() -> bool:
+    """Whether this process can use them now.  Eventlet's patch removes `poll`, which would hold up its threads."""
+    return hasattr(os, "getuid") and hasattr(_socket, "AF_UNIX") and find_original("select", "poll") is not None
 
 
 class UnixSocket(_socket.socket):

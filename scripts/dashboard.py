@@ -123,6 +123,7 @@ ROWS: Final = {
         _graph("Backups fail", "short", "backup_failing"),
         _graph("Oldest unshipped write", "s", "backup_unshipped_seconds"),
         _graph("Operators' changes", "ops", "audit_changes"),
+        _graph("Dropped log lines", "ops", "log_dropped_lines"),
     ],
 }
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import signal
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from contextlib import closing
@@ -245,7 +243,8 @@ class _Standalone(ServerProcess):
     def announce_start(self) -> None:
         node = self.node
         text = banner(node.config, node.identity, node.remembered, node.newer_key)
-        _print(_as_json_log(text) if node.config.log_format == "json" else text)
+        lines = _as_json_log(text) if node.config.log_format == "json" else text
+        print(f"{lines}\n", end="", flush=True)  # One write, so that no line of the log comes before its end.
 
     def announce_stop(self) -> None:
         self._systemd.notify("STOPPING=1", "STATUS=")
@@ -261,13 +260,3 @@ def _as_json_log(text: str) -> str:
     """Format each line as a JSON log record, so that merged stdout and stderr stay parseable."""
     records = [_log.makeRecord(_log.name, INFO, "", 0, line, (), None) for line in text.split("\n")]
     return "\n".join(map(json_line, records))
-
-
-def _print(text: str) -> None:
-    """Print.  A server goes on without a usable stdout, such as a file on a full disk."""
-    try:
-        print(text, flush=True)
-    except OSError as error:
-        _log.warning("cannot print the addresses of this server: %s", error.strerror)
-        # Otherwise Python would try to write the rest at the end, and exit with code 120.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -35,6 +35,7 @@ from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
 from quorate.settings.trace_setup import exported_traces
 from transport.errors import QuorateError
+from transport.system.spool import STDERR, STDOUT
 from transport.telemetry.logs import logger
 from transport.util.text import escaped_lines
 
@@ -128,6 +129,7 @@ class _Supervised(ApplicationServer):
 
     def _stop_by(self, until: float) -> None:
         audit_stop("run")
+        STDOUT.exit_by = STDERR.exit_by = until - _EXIT_S
         node = self.node
         node.config = evolve(node.config, stop_timeout=max(until - time.monotonic() - _EXIT_S, _EXIT_S))
         node.request_stop()

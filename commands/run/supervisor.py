@@ -21,6 +21,7 @@ import signal
 import socket
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain, repeat
@@ -32,7 +33,7 @@ if __name__ == "__main__":
     _top = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
     sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
 
-from transport.system import grace
+from transport.system import grace, spool
 from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal, signal_at_parents_end
 
 PLAN: Final = "_QUORATE_PLAN"
@@ -129,6 +130,10 @@ class Channel:
 def main(command: list[str]) -> int:
     """Run the unit; returns the exit code.  The signals of HEARD are blocked since before this program."""
     plan = Plan(*json.loads(os.environ.pop(PLAN)))
+    spool.spool_streams()
+    spool.STDERR.format_warning = lambda message: _line(plan, "warning", message)
+    # The only other thread is the spool's, and a child uses nothing of it.
+    warnings.filterwarnings("ignore", category=DeprecationWarning, module=__name__)
     if plan.lock is not None:
         os.set_inheritable(plan.lock, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -357,6 +362,7 @@ class Supervisor:
             self._stop_at = min(at, time.monotonic())
             self._front.send("STOPPING=1\nSTATUS=")
             self._give_notice(self._stop_at)
+            spool.STDERR.exit_by = self._stop_at + self._plan.total_s
 
     def _give_notice(self, stop_at: float) -> None:
         try:
@@ -514,6 +520,7 @@ class Supervisor:
             os.execvp(command[0], command)
         except OSError as error:
             self._log("error", f"cannot run {command[0]!r}: {error.strerror}")
+            spool.drain()
             code = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else code
         finally:
             os._exit(code)
@@ -550,21 +557,18 @@ def _ending(code: int) -> str:
 
 
 def _log(plan: Plan, level: str, message: str) -> None:
-    """Write a line like those of the server's log."""
-    if level == "info" and plan.is_quiet:
-        return
+    if level != "info" or not plan.is_quiet:
+        spool.STDERR.write(f"{_line(plan, level, message)}\n".encode(errors="replace"))
+
+
+def _line(plan: Plan, level: str, message: str) -> str:
+    """A line like those of the server's log."""
     seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
     if plan.log_format == "json":
         at = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{milliseconds:03}+00:00"
-        line = json.dumps({"time": at, "level": level, "logger": "quorate.run", "message": message})
-    else:
-        at = time.strftime("%H:%M:%S" if os.isatty(2) else "%Y-%m-%d %H:%M:%S", time.localtime(seconds))
-        line = f"{at}.{milliseconds:03} {level.upper():7} quorate.run: {message}"
-    # A terminal may answer the output of a background job with SIGTTOU.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
-    with suppress(OSError):
-        os.write(2, f"{line}\n".encode(errors="replace"))
-    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        return json.dumps({"time": at, "level": level, "logger": "quorate.run", "message": message})
+    at = time.strftime("%H:%M:%S" if os.isatty(2) else "%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+    return f"{at}.{milliseconds:03} {level.upper():7} quorate.run: {message}"
 
 
 if __name__ == "__main__":

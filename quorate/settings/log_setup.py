@@ -12,7 +12,8 @@ import threading
 from types import TracebackType
 from typing import Final
 
-from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line
+from actors.gateway.operations.log_tap import NUMBERS, ROOT, StderrHandler, json_line
+from transport.system.spool import STDERR, STDOUT, spool_streams
 from transport.telemetry.logs import ForeignRules, logger
 from transport.util.text import escaped_lines
 
@@ -46,12 +47,17 @@ class TextFormatter(logging.Formatter):
 
 
 def configure_logs(level: str, form: str) -> None:
-    """Log Quorate's own messages from `level` on, and other libraries' warnings."""
-    handler = logging.StreamHandler(sys.stderr)
+    """Log Quorate's own messages from `level` on, and other libraries' warnings.  No output blocks from now on."""
+    spool_streams()
+    handler = StderrHandler()
     if form == "json":
         handler.setFormatter(JsonFormatter())
     else:
         handler.setFormatter(TextFormatter(has_date=sys.stderr is None or not sys.stderr.isatty()))
+    STDOUT.format_warning = STDERR.format_warning = lambda message: handler.format(
+        _log.makeRecord(_log.name, logging.WARNING, "", 0, message, (), None)
+    )
+    STDOUT.on_error = lambda error: _log.warning("cannot print to stdout: %s", error.strerror)
     handler.addFilter(ForeignRules())
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
     logging.getLogger(ROOT).setLevel(level.upper())

@@ -47,7 +47,7 @@ def test_a_server_outlives_a_full_disk_behind_its_stdout_and_ends_with_its_termi
         _, said = process.communicate()
 
     assert process.returncode == 0
-    assert "cannot print the addresses of this server: No space left on device" in said
+    assert "cannot print to stdout: No space left on device" in said
     assert "Traceback" not in said
 
 

@@ -13,7 +13,7 @@ for a system's name where they can, and fall back on what the standard library h
 - interfaces.py: the addresses of this host
 - memory.py: how much memory this process takes, and may take
 - open_files.py: the limit of open files
-- terminal.py: single keys from a terminal
+- terminal.py: single keys from a terminal; spool.py: output that never blocks
 - disk.py: syncs and locks of files; processes.py: facts about processes, descendants and blocked signals
 - resources.py: limits of the process, and a file in memory; filters.py: discarding a connection's packets
 - users.py: users, and who may read a file

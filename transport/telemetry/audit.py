@@ -1,7 +1,7 @@
 """The audit: one line of the logger `quorate.audit` for each change that an operator makes or tries.
 
-No log level hides these lines, and none is left out.  Only denied attempts are limited as other lines are, for each
-caller by itself: anybody can make thousands.
+No log level hides these lines, and they have their own room while the log is stuck.  Only denied attempts are limited
+as other lines are, for each caller by itself: anybody can make thousands.
 """
 
 from __future__ import annotations

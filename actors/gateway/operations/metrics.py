@@ -133,6 +133,7 @@ DEFINITIONS: Final = (
     ),
     Metric("gateway_watches", "gauge", "Watches that wait for a change."),
     Metric("audit_changes", "counter", "Audited administrative changes.", {"outcome": "ok, denied, refused, unknown"}),
+    Metric("log_dropped_lines", "counter", "Lines dropped because stderr or stdout was stuck, slow or failing."),
     Metric(
         "http_requests",
         "counter",

@@ -71,6 +71,7 @@ from storage.backup.location import is_url
 from transport.errors import QuorateError
 from transport.operations import operation
 from transport.protocol import Code, Response, encode_payload
+from transport.system.spool import STDERR, STDOUT
 from transport.telemetry import audit
 from transport.telemetry.logs import logger
 from transport.util.decoding import decoder
@@ -373,6 +374,7 @@ class Operations:
             samples |= tls_samples(self._server.tls)
         samples |= backup_samples(await self._backups() or BackupStatus(""), self._backed_up_at, time.time())
         samples["audit_changes"] = [([outcome], count) for outcome, count in audit.counts.items()]
+        samples["log_dropped_lines"] = [([], STDERR.dropped + STDOUT.dropped)]
         for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
             samples |= await _or_none(part()) or {}
         return samples

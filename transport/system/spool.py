@@ -1,0 +1,219 @@
+"""Writes to stdout and stderr from a thread, so that a stuck reader or disk stops no loop.
+
+O_NONBLOCK cannot do that: files ignore it, and the application that shares the pipe would get it too.  The thread
+writes to the descriptor, since it would hold the lock of Python's stream at a fork and at the exit.  It lives only
+while there is something to write.
+"""
+
+from __future__ import annotations
+
+import atexit
+import io
+import os
+import select
+import signal
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from math import inf
+from typing import Any, Final, TextIO
+
+from transport.system.greenlets import original
+
+BACKLOG_BYTES_MAX: Final = 1 << 20
+"""The limit on unwritten output.  The audit has as much again, so that other lines cannot push it out."""
+EXIT_S: Final = 1.0
+"""How long the end of the process waits for the reader."""
+HANDOFF_S: Final = 0.05
+HANDOFF_EVERY_S: Final = 5.0
+"""All writes of such a period together give the thread HANDOFF_S.
+
+So a healthy log has a line before the server acts on it, and a kill loses none.
+"""
+_LAST_BYTES: Final = 4096
+_POLL_S: Final = 0.005
+
+
+class _Backlog:
+    """Unwritten texts, each with its place in the order of all writes."""
+
+    def __init__(self) -> None:
+        self.texts: deque[tuple[int, bytes]] = deque()
+        self.size = 0
+
+    def add(self, place: int, text: bytes) -> None:
+        self.texts.append((place, text))
+        self.size += sys.getsizeof(text)
+
+    def take(self) -> bytes:
+        _, text = self.texts.popleft()
+        self.size -= sys.getsizeof(text)
+        return text
+
+
+class Spool:
+    """The output of one descriptor.  It drops its oldest lines when the reader falls too far behind."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self.format_warning: Callable[[str], str] = str
+        """Makes the line that tells the reader of dropped lines."""
+        self.on_error: Callable[[OSError], object] = lambda _error: None
+        self.exit_by = inf
+        """When the process must have ended, by `time.monotonic`."""
+        self._reset()
+
+    def _reset(self) -> None:
+        self.dropped = 0
+        """The lines that found no room, or that the system has refused."""
+        self._told = 0
+        self._ordinary, self._audit, self._places = _Backlog(), _Backlog(), count()
+        # Reentrant, since destructors and signal handlers log too.
+        self._lock = original("_thread", "RLock")()
+        self._is_writing = False
+        self._handoff_s, self._period_ends = 0.0, -inf
+        self._pid = os.getpid()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether this process has output that is not written yet."""
+        return self._is_writing and self._pid == os.getpid()
+
+    def write(self, text: bytes, *, is_audit: bool = False) -> None:
+        """Have lines written, in the order of the calls."""
+        if self._pid != os.getpid():  # The backlog and the thread are the parent's.
+            self._reset()
+        if sys.is_finalizing():
+            self._write_without_thread(text)
+            return
+        backlog = self._audit if is_audit else self._ordinary
+        with self._lock:
+            backlog.add(next(self._places), text)
+            self._trim(backlog, BACKLOG_BYTES_MAX)
+            if self._is_writing:
+                return
+            self._is_writing = True
+        self._hand_off()
+
+    def skip_to_end(self) -> None:
+        """Drop all but the audit and the last lines."""
+        with self._lock:
+            self._trim(self._ordinary, _LAST_BYTES)
+
+    def _trim(self, backlog: _Backlog, size: int) -> None:
+        while backlog.size > size and len(backlog.texts) > 1:
+            self._drop(backlog.take())
+
+    def _drop(self, text: bytes) -> None:
+        self.dropped += text.count(b"\n")
+
+    def _hand_off(self) -> None:
+        done = original("_thread", "allocate_lock")()
+        done.acquire()
+        try:
+            original("_thread", "start_new_thread")(self._run, (done,))
+        except RuntimeError:  # The process is at its limit of threads, or about to end.
+            while text := self._take():
+                self._write_without_thread(text)
+            return
+        if (now := time.monotonic()) >= self._period_ends:
+            self._handoff_s, self._period_ends = HANDOFF_S, now + HANDOFF_EVERY_S
+        done.acquire(timeout=max(self._handoff_s, 0))
+        self._handoff_s -= time.monotonic() - now
+
+    def _take(self) -> bytes:
+        """The oldest texts, as many as a pipe keeps apart from other processes' output.  With none, writing ends."""
+        batch = b""
+        with self._lock:
+            while backlogs := [one for one in (self._ordinary, self._audit) if one.texts]:
+                oldest = min(backlogs, key=lambda one: one.texts[0])
+                if batch and len(batch) + len(oldest.texts[0][1]) > select.PIPE_BUF:
+                    break
+                batch += oldest.take()
+            self._is_writing = bool(batch)
+        return batch
+
+    def _run(self, done: Any) -> None:
+        # A write must not end the process, nor suspend a background job.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE, signal.SIGTTOU})
+        while text := self._take():
+            try:
+                if untold := self.dropped - self._told:
+                    warning = self.format_warning(f"{untold} lines were dropped: the output was stuck, slow or failing")
+                    self._write_all(f"{warning}\n".encode())
+                    self._told += untold
+                self._write_all(text)
+            except OSError as error:
+                self._drop(text)
+                self.on_error(error)
+        done.release()
+
+    def _write_all(self, text: bytes) -> None:
+        while text:
+            try:
+                text = text[os.write(self.descriptor, text) :]
+            except BlockingIOError:  # Another process has set O_NONBLOCK.
+                original("select", "select")([], [self.descriptor], [])
+
+    def _write_without_thread(self, text: bytes) -> None:
+        with suppress(OSError):
+            while text and select.select([], [self.descriptor], [], 0)[1]:
+                text = text[os.write(self.descriptor, text[: select.PIPE_BUF]) :]
+        self._drop(text)
+
+
+STDOUT: Final = Spool(1)
+STDERR: Final = Spool(2)
+
+
+class _SpoolFile(io.RawIOBase):
+    def __init__(self, spool: Spool) -> None:
+        self._spool = spool
+        self.name = spool.descriptor
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._spool.descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self.fileno())
+
+    def write(self, data: Any) -> int:
+        self._spool.write(text := bytes(data))
+        return len(text)
+
+
+def is_plain_stream(stream: object, spool: Spool) -> bool:
+    """Whether a stream only writes to the spool's descriptor.  A program may have put its own object there."""
+    try:
+        return type(stream) is io.TextIOWrapper and stream.fileno() == spool.descriptor
+    except ValueError:  # It is closed, or has no descriptor.
+        return False
+
+
+def spool_streams() -> None:
+    """Send all that is printed from now on through the spools.  Only for a process that is Quorate's own."""
+    sys.stdout, sys.stderr = _spooled(sys.stdout, STDOUT), _spooled(sys.stderr, STDERR)
+
+
+def _spooled(stream: TextIO, spool: Spool) -> TextIO:
+    if not is_plain_stream(stream, spool):
+        return stream
+    return io.TextIOWrapper(_SpoolFile(spool), stream.encoding, stream.errors, line_buffering=True)
+
+
+@atexit.register
+def drain() -> None:
+    """Wait for the last lines, at most EXIT_S.  After half of that, older lines make way for them."""
+    began = time.monotonic()
+    for spool in (STDERR, STDOUT):
+        limit_s = min(EXIT_S, max(spool.exit_by - began, HANDOFF_S))
+        while spool.is_busy and (waited_s := time.monotonic() - began) < limit_s:
+            if waited_s > limit_s / 2:
+                spool.skip_to_end()
+            time.sleep(_POLL_S)

@@ -18,6 +18,7 @@ from typing import Final
 from attrs import asdict, evolve
 
 from actors.config import ConfigError, NodeConfig
+from actors.gateway.operations.log_tap import spool_if_unhandled
 from quorate.hosting.advice import advise
 from quorate.hosting.folder import ERROR, FAILED, MANAGER, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager
@@ -65,6 +66,7 @@ main(3, os.environ.pop("_QUORATE_SETTINGS"), os.environ.pop("_QUORATE_SOURCE"))
 """
 
 _log = logger("quorate.hosted")
+_log.addFilter(spool_if_unhandled)
 
 # A child that is forked while its parent starts the server would keep the lock ALIVE after the server's death.
 _mutex = original("_thread", "RLock")()
@@ -207,7 +209,12 @@ class Worker:
         original("_thread", "start_new_thread")(self._watch, ())
 
     def _watch(self) -> None:
-        sleep = original("time", "sleep")
+        sleep, reporting = original("time", "sleep"), original("_thread", "allocate_lock")()
+
+        def report(failure: str) -> None:
+            with reporting:
+                _log.error("%s", failure)
+
         while True:
             sleep(_WATCH_S)
             before = self.failure
@@ -220,8 +227,10 @@ class Worker:
                     self._restart_if_due(time.monotonic())
                 except QuorateError as error:
                     self.failure = str(error)
-            if self.failure not in ("", before):
-                _log.error("%s", self.failure)
+            if self.failure not in ("", before) and not reporting.locked():
+                # The program's log may be stuck, and the next restart must not wait for it.
+                with suppress(RuntimeError):
+                    original("_thread", "start_new_thread")(report, (self.failure,))
 
     def _restart_if_due(self, now: float) -> None:
         if self._locks.is_taken(Flag.SERVING):

@@ -21,7 +21,12 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-HOSTED = "import quorate, sys\nwith quorate.hosted(): sys.stdin.read()"
+HOSTED = """
+import os, quorate, sys
+with quorate.hosted():
+    os.mkdir(sys.argv[1])
+    sys.stdin.read()
+"""
 EMBEDDED = """
 import asyncio, logging, os, pathlib, quorate, sys
 async def main():
@@ -44,6 +49,11 @@ def serving(server: Server, pipe: FullPipe, *command: str) -> Iterator[subproces
             yield process
         finally:
             process.kill()
+
+
+def kill_and_see_it_return(server: Server) -> None:
+    os.kill(int((server.data_dir / "lock").read_text().split()[0]), signal.SIGKILL)
+    wait_until("it serves again", lambda: server.put("k", "w"))
 
 
 def test_start_serves_and_stops(cluster: Cluster) -> None:
@@ -71,14 +81,26 @@ def test_run_restarts_its_server_and_stops(cluster: Cluster) -> None:
     application = ("sh", "-c", 'touch "$0"; exec cat', str(begun))
     with FullPipe() as pipe, serving(server, pipe, *PROGRAM, "run", "--grace=60", "--", *application) as process:
         wait_until("the application runs", begun.exists)
-        os.kill(int((server.data_dir / "lock").read_text().split()[0]), signal.SIGKILL)
-        wait_until("it serves again", lambda: server.put("k", "w"))
+        kill_and_see_it_return(server)
         process.terminate()
         assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
 
 
-@pytest.mark.parametrize("code", [HOSTED, EMBEDDED], ids=["hosted", "embedded"])
-def test_a_programs_server_serves_and_stops(cluster: Cluster, code: str) -> None:
-    with FullPipe() as pipe, serving(cluster.add(), pipe, sys.executable, "-c", code) as process:
+@pytest.mark.parametrize("setup", ["", "import logging; logging.basicConfig()"])
+def test_a_worker_restarts_its_server_again_and_again(cluster: Cluster, setup: str) -> None:
+    server = cluster.add()
+    begun = server.data_dir.with_name("begun")
+    with FullPipe() as pipe, serving(server, pipe, sys.executable, "-c", setup + HOSTED, str(begun)) as process:
+        wait_until("the program runs", begun.exists)
+        kill_and_see_it_return(server)
+        kill_and_see_it_return(server)
+        if setup:  # At the exit Python waits for the program's own handler.
+            pipe.reader.read(1 << 20)
+        process.communicate(timeout=DEADLINE_S)
+        assert process.returncode == 0
+
+
+def test_an_embedded_node_serves_and_stops(cluster: Cluster) -> None:
+    with FullPipe() as pipe, serving(cluster.add(), pipe, sys.executable, "-c", EMBEDDED) as process:
         process.communicate(timeout=DEADLINE_S)
         assert process.returncode == 0

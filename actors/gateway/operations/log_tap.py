@@ -82,11 +82,19 @@ def _last_resort(record: logging.LogRecord) -> None:
     """Print a warning or an error that no handler gets, as Python would, but without waiting for stderr."""
     if (handler := logging.lastResort) is None or record.levelno < handler.level:
         return
-    if handler is getattr(logging, "_defaultLastResort", None):
+    if handler is getattr(logging, "_defaultLastResort", handler):
         spooled = StderrHandler()
         spooled.formatter, spooled.filters = handler.formatter, handler.filters
         handler = spooled
     handler.handle(record)
+
+
+def spool_if_unhandled(record: logging.LogRecord) -> bool:
+    """A last filter for a logger in a program without a `LogTap`.  It prints the records that no handler would get."""
+    if logging.getLogger(record.name).hasHandlers():
+        return True
+    _last_resort(record)
+    return False
 
 
 class LevelOverride(logging.Handler):

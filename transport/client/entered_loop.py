@@ -11,11 +11,11 @@ Under gevent the threads of a program are greenlets, and `select` is gevent's.  
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
-from threading import get_ident
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar, TypeVarTuple
 from weakref import WeakSet
@@ -62,7 +62,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def _run(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
         with self._entrance:
-            self._runner = get_ident()
+            self._runner = threading.get_ident()
             try:
                 self.run_forever()
             finally:
@@ -91,7 +91,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def enter(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function here and now, as if the loop ran it.  It must not wait."""
-        if self.is_held() or get_ident() == self._runner:
+        if self.is_held() or threading.get_ident() == self._runner:
             # Python collects garbage at any moment, also while this thread has the lock.
             raise RuntimeError("a blocking client cannot be used in __del__ or a finalizer: use it in a `with`")
         try:
@@ -105,7 +105,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def is_interrupted(self) -> bool:
         """Whether the lock, which this thread has, was taken by code that a signal's handler has interrupted."""
-        if get_ident() == self._runner:
+        if threading.get_ident() == self._runner:
             return False
         # Other greenlets of the thread run while the handler waits.
         return hub_of_caller() is not None or has_interrupted(EnteredLoop.enter.__code__)
@@ -216,7 +216,7 @@ class RestingLoop(EnteredLoop):
         with self._switch:
             self._futures = [future for future in self._futures if not future.done()]
             is_needed = self._waiters or self._futures or self._is_busy() or not is_uwsgi_master()
-            if self._thread_end is not None and not is_needed and get_ident() != self._runner:
+            if self._thread_end is not None and not is_needed and threading.get_ident() != self._runner:
                 with suppress(RuntimeError):  # it has ended
                     self.call_soon_threadsafe(self._pause)
                 self._await_thread(-1)
@@ -231,7 +231,7 @@ class RestingLoop(EnteredLoop):
         super().end()
         with self._switch:
             self._resume()
-            if is_uwsgi_master() and not self.is_held() and get_ident() != self._runner:
+            if is_uwsgi_master() and not self.is_held() and threading.get_ident() != self._runner:
                 self._await_thread(_THREAD_END_S)
 
     def _run_during(self, wait: Callable[[], object]) -> None:
@@ -259,7 +259,7 @@ class RestingLoop(EnteredLoop):
         try:
             self._await_last_steps = watch_this_thread(original("time", "sleep"))
             with self._entrance:
-                self._runner = get_ident()
+                self._runner = threading.get_ident()
                 self.run_forever()
                 self._runner = 0
                 self._wake()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import queue
 import sys
 import threading
 from collections.abc import Awaitable, Callable
@@ -18,7 +19,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from math import inf
-from queue import SimpleQueue
 from time import monotonic
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
-Inbox: TypeAlias = SimpleQueue[Callable[[], None] | None]
+Inbox: TypeAlias = queue.SimpleQueue[Callable[[], None] | None]
 """The calls for one thread. None ends it."""
 OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
 """A loop on a thread, once it runs, and the event that ends it."""
@@ -115,8 +115,8 @@ class Job(ClaimFence):
         if tracing.is_on():
             from transport.telemetry.spans import begin_job
 
-            _, class_name, _instance, _, queue, _ = self.item_id.split("/", 5)
-            self._span = context.run(begin_job, f"{class_name}.{queue}", self.item_name.failures + 1)
+            _, class_name, _instance, _, queue_name, _ = self.item_id.split("/", 5)
+            self._span = context.run(begin_job, f"{class_name}.{queue_name}", self.item_name.failures + 1)
         return context
 
     def end_span(self, outcome: object = None) -> None:
@@ -275,7 +275,7 @@ class Threads:
             return preferred
         if self._idle:
             return self._idle.popitem()[0]
-        inbox: Inbox = SimpleQueue()
+        inbox: Inbox = queue.SimpleQueue()  # Eventlet may have replaced it since the import.
         start_thread(partial(_serve_calls, inbox))
         self._all.add(inbox)
         return inbox

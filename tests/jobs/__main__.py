@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from itertools import cycle
 from multiprocessing import get_context
 from pathlib import Path
-from signal import SIGTERM, signal
+from signal import SIGKILL, SIGTERM, signal
 
 import click
 import psutil
@@ -22,6 +22,8 @@ from tests.jobs.fleet import Fleet
 from tests.jobs.service import ATTEMPTS, QUEUES
 
 STYLES = "in_blocks", "until_exit", "on_a_loop"
+EXIT_CODES = {"in_blocks": 0, "until_exit": 128 + SIGTERM, "on_a_loop": 128 + SIGKILL}
+"""With a stream open."""
 SHORTEST_S = 0.001
 FULL_S = 15
 """The store stays full for longer than all attempts of a quick job take."""
@@ -41,8 +43,10 @@ def sound_jobs(longest_s):
 
 
 def deploys(fleet, *, rounds, longest, **_):
-    """Each deploy restarts the three replicas in turn, while they have jobs. Every job runs once, to its end."""
+    """Each deploy restarts the replicas in turn, while they have jobs and a stream. Every job runs once, to its end."""
     fleet.start(STYLES)
+    for replica in fleet.replicas:
+        fleet.open_stream(replica)
     fleet.supply = sound_jobs(longest)
     met, stops_s = 0, []
     for replica in fleet.replicas * rounds:
@@ -52,10 +56,11 @@ def deploys(fleet, *, rounds, longest, **_):
         replica.process.terminate()
         fleet.until(f"{replica.name} ends", replica.has_ended)
         stops_s.append(time.monotonic() - began)
-        code, right = replica.process.returncode, 128 + SIGTERM if replica.name == "until_exit" else 0
+        code, right = replica.process.returncode, EXIT_CODES[replica.name]
         fleet.expect(code == right, f"{replica.name} has ended with {code}, not {right}")
         replica.start()
         fleet.wait_ready(replica)
+        fleet.open_stream(replica)
     fleet.settle()
     fleet.expect_none("were cut or doubled", [job for job in fleet.jobs if fleet.story(job) != ["began", "done"]])
     fleet.expect_none("took effect twice", [job for job, count in fleet.effects.items() if count > 1])

@@ -1,6 +1,7 @@
 """Replicas of the job service under `quorate run` on loopback, the jobs that they get, and the record of their work."""
 
 import json
+import socket
 import subprocess
 import sys
 import time
@@ -24,19 +25,20 @@ Note = namedtuple("Note", "what job replica pid at")
 class Replica:
     """It keeps its address and its disk from start to start."""
 
-    def __init__(self, folder, name, address, arguments):
-        self.name, self.address = name, address
+    def __init__(self, folder, name, address, port, arguments):
+        self.name, self.address, self.port = name, address, port
         self._folder, self._arguments = folder, arguments
         self.start()
 
     def start(self):
         self.started_at = time.monotonic()
         line = [*PROGRAM, "run", "--bind", self.address, "--data-dir", self._folder / self.name, *self._arguments]
+        variables = {"JOBS_RECORD": str(self._folder / "record"), "JOBS_PORT": str(self.port)}
         with (self._folder / f"{self.name}.log").open("ab") as log:
             self.process = subprocess.Popen(
                 [*map(str, line)],
                 cwd=ROOT,
-                env=environment({"QUORATE_NAME": self.name, "JOBS_RECORD": str(self._folder / "record")}),
+                env=environment({"QUORATE_NAME": self.name, **variables}),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -78,9 +80,9 @@ class Fleet:
         line = ["--grace", GRACE_S, "--http", "off", "--profile", "lan", *options]
         if len(styles) > 1:
             line += ["--bootstrap-expect", len(styles), *(f"--peer={address}" for address in addresses)]
-        for style, address in zip(styles, addresses, strict=True):
+        for port, (style, address) in enumerate(zip(styles, addresses, strict=True), ports.first + len(styles)):
             application = [sys.executable, "-m", "tests.jobs.service", style, *filter(None, [time_limit_s])]
-            self.replicas.append(Replica(self._folder, style, address, [*line, "--", *application]))
+            self.replicas.append(Replica(self._folder, style, address, port, [*line, "--", *application]))
         for replica in self.replicas:
             self.wait_ready(replica)
         self.client = self._stack.enter_context(SyncClient(*addresses))
@@ -101,6 +103,11 @@ class Fleet:
             return self.worker_pid(replica) and replica.is_ready()
 
         self.until(f"{replica.name} is ready", is_ready)
+
+    def open_stream(self, replica):
+        """It stays open until the replica or the stage ends."""
+        visitor = self._stack.enter_context(socket.create_connection(("127.0.0.1", replica.port), GRACE_S))
+        assert visitor.recv(1), f"{replica.name} has closed its stream"
 
     def worker_pid(self, replica):
         starts = (one for one in self.notes[None] if one.replica == replica.name and one.at > replica.started_at)

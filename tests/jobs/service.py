@@ -7,9 +7,11 @@ import asyncio
 import json
 import os
 import signal
+import socket
 import sys
+import threading
 import time
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -18,8 +20,10 @@ from quorate import Queue, Replicated, Table, command, consume, hosted, query
 QUEUES = "first", "second"
 ATTEMPTS = 3
 IDLE_CONSUMERS = 500
+STREAM_WAIT_S = 10
 
 _has_begun = set()
+_streaming = threading.Lock()
 
 
 @dataclass
@@ -114,6 +118,15 @@ def consumer(client, queue, handler, **options):
     return consume(jobs.waiting, partial(handler, jobs), **{"concurrency": 8, "attempts": ATTEMPTS, **options})
 
 
+def stream(listener):
+    """Send events to one visitor after another, until each leaves."""
+    while True:
+        with listener.accept()[0] as visitor, _streaming, suppress(OSError):
+            while True:
+                visitor.sendall(b"data: news\n\n")
+                time.sleep(0.2)
+
+
 def serve():
     note("up")
     while True:
@@ -121,10 +134,12 @@ def serve():
 
 
 def in_blocks(**options):
+    """It waits some time for its stream before it stops its consumers."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with hosted() as client, ExitStack() as stack:
         for queue in QUEUES:
             stack.enter_context(consumer(client, queue, function, **options))
+        stack.callback(_streaming.acquire, timeout=STREAM_WAIT_S)
         serve()
 
 
@@ -137,6 +152,8 @@ def until_exit(**options):
 
 
 def on_a_loop(**options):
+    """It waits for its stream until it is killed, as uvicorn does by default."""
+
     async def main():
         stopping = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
@@ -145,6 +162,7 @@ def on_a_loop(**options):
                 await stack.enter_async_context(consumer(client, queue, coroutine, **options))
             note("up")
             await stopping.wait()
+            await asyncio.to_thread(_streaming.acquire)
 
     asyncio.run(main())
 
@@ -166,4 +184,6 @@ def soaking(**options):
 
 if __name__ == "__main__":
     style, *limit = sys.argv[1:]
+    listener = socket.create_server(("127.0.0.1", int(os.environ["JOBS_PORT"])))
+    threading.Thread(target=stream, args=[listener], daemon=True).start()
     globals()[style](**({"time_limit_s": float(limit[0])} if limit else {}))

@@ -133,6 +133,9 @@ class Claims:
                 await self._send(self.request(endings=endings[at : at + CLAIMS_MAX]), timeout_s)
         except ClientError as error:
             log.warning("a consumer of %s has stopped, and its claims have to run out: %s", self.queue, error)
+        except asyncio.CancelledError:
+            self.tokens.update(held)  # A cancelled call may never be sent, so the consumer tries again as it ends.
+            raise
 
     def _note_loss(self, job: Job) -> None:
         still_s, why = min(job.lost_at, monotonic()) - job.renewed_at, ""

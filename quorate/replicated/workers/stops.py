@@ -18,8 +18,9 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
+from quorate.client import Client
 from quorate.hosting.sigterm import delay_sigterm, end_delay_of_sigterm
-from quorate.internals import before_close
+from quorate.internals import before_close, finish_before_close
 from quorate.replicated.calls.client_loop import call_soon, make_future, wait_for
 from quorate.replicated.workers.background import until_stop
 from quorate.sync_client import AnyClient, SyncClient
@@ -190,16 +191,23 @@ def _running() -> list[Stop]:
     return [stop for stop in _stops.copy() if stop.pid == pid and not stop.loop.is_closed()]
 
 
-def _ask_to_close(client: AnyClient) -> list[Future[None]]:
+def _ask_to_close(client: AnyClient, *, is_hurried: bool = False) -> list[Future[None]]:
     stops = [stop for stop in _running() if stop.client is client]
     for stop in stops:
-        stop.is_closing, stop.is_hurried = True, stop.blocks_jobs()
+        stop.is_closing, stop.is_hurried = True, is_hurried or stop.blocks_jobs()
         stop.ask()
     return [stop.ended for stop in stops]
 
 
 async def _close(client: AnyClient) -> None:
-    await asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True)
+    assert isinstance(client, Client)
+    try:
+        await asyncio.shield(asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True))
+    except asyncio.CancelledError:
+        # That ends the jobs' time, but their items must still go back.
+        for ended in _ask_to_close(client, is_hurried=True):
+            finish_before_close(client, ended)
+        raise
     release_sigterm()
 
 

@@ -302,6 +302,12 @@ SECTIONS: Final = {
             "it takes no items",
         ),
         Limit(
+            "hung copies of one job in a process",
+            _count,
+            "quorate.replicated.workers.overdue COPIES_MAX",
+            "further attempts there fail",
+        ),
+        Limit(
             "quick items taken in one request",
             _count,
             "quorate.replicated.workers.consumers TAKEN_MAX",

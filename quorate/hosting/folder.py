@@ -2,18 +2,24 @@
 
 Each lock is one byte of the file `locks`.  It is an open file description lock (fcntl(2)): a forked child shares it, it
 can be passed to a new process, and it can be tested without being taken.
+
+A daemon closes all descriptors after its fork, and so loses its locks.  So a forked child also leaves a note, which
+keeps the server by itself.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import suppress
 from enum import IntEnum
+from itertools import count
 from pathlib import Path
 from typing import Final
 
 from quorate.hosting.manager import process_name
 from transport.system.disk import is_byte_locked, is_byte_shared, lock_byte, reopen, unlock_byte
+from transport.system.processes import is_forked
 
 SETTINGS: Final = "settings"
 """The note with the settings of the running server."""
@@ -31,6 +37,10 @@ FAILED: Final = "failed"
 """The note of a worker that ends for want of a leader.  The server removes it when no restore is under way."""
 MANAGER: Final = "manager-"
 """With a process's name, a note which says that this process may start more workers."""
+CHILD: Final = "child-"
+"""With a process's name, "-" and a number, a note which says that this forked child is a worker."""
+
+_offsets = count(1)
 
 
 class Flag(IntEnum):
@@ -75,6 +85,47 @@ class Locks:
         return is_byte_shared(self.descriptor, Flag.WORKERS)
 
 
+class WorkerLocks(Locks):
+    """An opening in a program that may close its descriptor at any time, and get the same number for another file."""
+
+    def __init__(self, descriptor: int, path: Path) -> None:
+        super().__init__(descriptor)
+        self._path = path
+        self._file = os.fstat(descriptor)
+        # Nobody reads the file, so the offset is free to tell this opening from the others.
+        self._offset = os.lseek(descriptor, next(_offsets), os.SEEK_SET)
+
+    def is_open(self) -> bool:
+        """Whether the descriptor still stands for this opening."""
+        try:
+            is_same_file = os.path.samestat(os.fstat(self.descriptor), self._file)
+            return is_same_file and os.lseek(self.descriptor, 0, os.SEEK_CUR) == self._offset
+        except OSError:
+            return False
+
+    def reopen_if_closed(self) -> None:
+        """Replace a closed opening by one that has no locks.  Raises OSError."""
+        if self.is_open():
+            return
+        if not os.path.samestat(os.stat(self._path), self._file):
+            raise FileNotFoundError(errno.ENOENT, "the file was replaced while it was in use", str(self._path))
+        self.descriptor = os.open(self._path, os.O_RDWR)
+        if os.path.samestat(os.fstat(self.descriptor), self._file):
+            os.lseek(self.descriptor, self._offset, os.SEEK_SET)
+
+    def is_taken(self, flag: Flag) -> bool:
+        """Whether another opening has the lock.  Raises OSError if this one was closed."""
+        is_taken = super().is_taken(flag)
+        if not self.is_open():
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        return is_taken
+
+    def close(self) -> None:
+        """Close the opening, unless the program has."""
+        if self.is_open():
+            super().close()
+
+
 class Folder:
     """Reads and writes the notes.  A failed write is ignored, since a server has to start on a full disk too."""
 
@@ -85,9 +136,9 @@ class Folder:
         """Open the lock file.  Raises OSError."""
         return Locks(os.open(self.path / "locks", os.O_RDWR | (os.O_CREAT if creates else 0), 0o600))
 
-    def reopen_locks(self, locks: Locks) -> Locks:
+    def reopen_locks(self, locks: Locks) -> WorkerLocks:
         """Another opening of the same lock file, on Linux even if that has been removed.  Raises OSError."""
-        return Locks(reopen(locks.descriptor, self.path / "locks"))
+        return WorkerLocks(reopen(locks.descriptor, path := self.path / "locks"), path)
 
     def read(self, note: str) -> str:
         """The text of a note; "" if there is none."""
@@ -115,6 +166,16 @@ class Folder:
         ids = self.read(RECOVERED).split()
         return ids[-1] if cluster_id in ids and cluster_id != ids[-1] else ""
 
+    def has_children(self) -> bool:
+        """Whether a forked worker runs.  The notes of those that have ended or run another program are removed."""
+        has_any = False
+        for note in self.path.glob(f"{CHILD}*"):
+            if _runs_as_forked(note.name.removeprefix(CHILD).rpartition("-")[0]):
+                has_any = True
+            else:
+                self.remove(note.name)
+        return has_any
+
     def expects_workers(self) -> bool:
         """Whether a manager runs that may start another worker.  The notes of ended managers are removed."""
         for note in self.path.glob(f"{MANAGER}*"):
@@ -122,4 +183,12 @@ class Folder:
             if process_name(name.partition("-")[0]) == name:
                 return True
             self.remove(note.name)
+        return False
+
+
+def _runs_as_forked(name: str) -> bool:
+    pid = name.partition("-")[0]
+    try:
+        return process_name(pid) == name and is_forked(int(pid))
+    except OSError:
         return False

@@ -43,6 +43,8 @@ DRAIN_S: Final = 10.0
 OVERTIME_S: Final = 11
 """A server that has not stopped so long after its `stop_timeout` hangs, and is killed."""
 _WORKERS_POLL_S: Final = 0.1
+_TIDY_S: Final = 10.0
+"""How often the notes of ended children are removed.  Most end by `os._exit`, and leave theirs behind."""
 _HEALTH_POLL_S: Final = 0.5
 _NO_DATA: Final = (
     "this server starts with a new, empty store in %s. If it should have data, set QUORATE_DATA_DIR to the absolute "
@@ -186,9 +188,12 @@ class _Hosted(ApplicationServer):
         self.node.request_stop()
 
     def _watch_workers(self, loop: asyncio.AbstractEventLoop) -> None:
-        needed_at = time.monotonic()
+        needed_at = tidied_at = time.monotonic()
         while (now := time.monotonic()) < self._signalled_at + DRAIN_S:
-            if self._locks.has_workers():
+            if now > tidied_at + _TIDY_S:
+                tidied_at = now
+                self.folder.has_children()
+            if self._locks.has_workers() or self.folder.has_children():
                 needed_at = now
             elif not self._lingers(now - needed_at) and self._locks.take(Flag.WORKERS):
                 break

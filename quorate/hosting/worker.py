@@ -20,8 +20,8 @@ from attrs import asdict, evolve
 from actors.config import ConfigError, NodeConfig
 from actors.gateway.operations.log_tap import spool_if_unhandled
 from quorate.hosting.advice import advise
-from quorate.hosting.folder import ERROR, FAILED, MANAGER, SETTINGS, Flag, Folder, Locks
-from quorate.hosting.manager import find_manager
+from quorate.hosting.folder import CHILD, ERROR, FAILED, MANAGER, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.manager import find_manager, process_name
 from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
 from storage.disk.data_dir import make_folder
 from storage.errors import DataDirError
@@ -95,8 +95,9 @@ class Worker:
             self.config = evolve(config, data_dir=config.data_dir.resolve())
             self._folder = Folder(self.config.data_dir)
             make_folder(self._folder.path)
-            self._hold = self._folder.open_locks()
-            self._locks = self._folder.reopen_locks(self._hold)
+            with closing(self._folder.open_locks()) as locks:
+                self._hold = self._folder.reopen_locks(locks)
+                self._locks = self._folder.reopen_locks(locks)
         except OSError as error:
             reason = f"cannot use data directory {config.data_dir}: {error.strerror}; choose another with --data-dir"
             raise QuorateError(advise(DataDirError(reason), config)) from None
@@ -130,7 +131,7 @@ class Worker:
             return
         self._folder.write(FAILED, "yes")
         deadline = time.monotonic() + _RESTORE_S
-        while self._folder.read(FAILED) and self._locks.is_taken(Flag.SERVING) and time.monotonic() < deadline:
+        while self._folder.read(FAILED) and self._sees(Flag.SERVING) and time.monotonic() < deadline:
             if self._manager and self._manager.is_stopping():
                 return
             yield _WATCH_S
@@ -142,18 +143,19 @@ class Worker:
             self._is_watching = False
         if self._manager and self._manager.is_stopping():
             self._folder.remove(f"{MANAGER}{self._manager.name}")
+        self._folder.remove(self._child_note())
         self._hold.close()
         deadline = time.monotonic() + self.config.stop_timeout + _LEAVE_S
         with closing(self._locks) as locks:
-            while locks.is_taken(Flag.ALIVE) and time.monotonic() < deadline:
-                if locks.has_workers() or self._folder.expects_workers():
+            while self._sees(Flag.ALIVE) and time.monotonic() < deadline:
+                if locks.has_workers() or self._folder.has_children() or self._folder.expects_workers():
                     return
                 yield _POLL_S
 
     def is_ready(self) -> bool:
         """Whether the server says that it is ready."""
         notice_fork()
-        return self._is_watching and self._locks.is_taken(Flag.READY)
+        return self._is_watching and self._sees(Flag.READY)
 
     def recovered_as(self, cluster_id: str) -> str:
         """The cluster that the server has moved to from this one by a recovery; "" if it has not."""
@@ -162,7 +164,22 @@ class Worker:
     def forked(self) -> None:
         """In a child: watch the server too, since the parent may end first."""
         self._manager = None
+        if self._is_watching:
+            self._folder.write(self._child_note())
         self._start_watching()
+
+    def _child_note(self) -> str:
+        return f"{CHILD}{process_name(os.getpid())}-{id(self)}"
+
+    def _sees(self, flag: Flag) -> bool:
+        """Whether a lock is known to be taken."""
+        try:
+            if not self._locks.is_open():
+                with _mutex:
+                    self._locks.reopen_if_closed()
+            return self._locks.is_taken(flag)
+        except OSError:
+            return False
 
     def _leave_now(self) -> None:
         for seconds in self.leave():
@@ -224,13 +241,22 @@ class Worker:
                 # A worker that was signalled alone has taken that for the end of the program.
                 self._note_manager()
                 try:
+                    self._renew_hold()
                     self._restart_if_due(time.monotonic())
                 except QuorateError as error:
                     self.failure = str(error)
+                except OSError:
+                    pass  # The program is closing its descriptors, or has become a user who may not open the locks.
             if self.failure not in ("", before) and not reporting.locked():
                 # The program's log may be stuck, and the next restart must not wait for it.
                 with suppress(RuntimeError):
                     original("_thread", "start_new_thread")(report, (self.failure,))
+
+    def _renew_hold(self) -> None:
+        self._locks.reopen_if_closed()
+        self._hold.reopen_if_closed()
+        if self._hold.is_open():
+            self._hold.take(Flag.WORKERS, shared=True)
 
     def _restart_if_due(self, now: float) -> None:
         if self._locks.is_taken(Flag.SERVING):

@@ -95,14 +95,14 @@ def _stat(pid: int | str) -> list[str]:
     return _read(f"/proc/{pid}/stat").rpartition(b")")[2].decode().split()
 
 
-def is_forked() -> bool:
-    """Whether this process was forked, and has run no other program since.  Raises OSError."""
+def is_forked(pid: int = 0) -> bool:
+    """Whether a process, by default this one, was forked, and has run no other program since.  Raises OSError."""
     if IS_LINUX:
-        return bool(int(_stat("self")[_FLAGS]) & _PF_FORKNOEXEC)
+        return bool(int(_stat(pid or "self")[_FLAGS]) & _PF_FORKNOEXEC)
     info = (ctypes.c_uint32 * (_BSDINFO_BYTES // 4))()
     ask = getattr(ctypes.CDLL(None), "proc_pidinfo", None)
-    if ask is None or ask(os.getpid(), _PROC_PIDTBSDINFO, ctypes.c_uint64(0), info, _BSDINFO_BYTES) <= 0:
-        raise OSError("the system does not say whether this process was forked")
+    if ask is None or ask(pid or os.getpid(), _PROC_PIDTBSDINFO, ctypes.c_uint64(0), info, _BSDINFO_BYTES) <= 0:
+        raise OSError("the system does not say whether the process was forked")
     return not info[0] & _PROC_FLAG_EXEC
 
 

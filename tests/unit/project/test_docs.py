@@ -31,7 +31,9 @@ LINES = [
 ]
 # Those of etcd, Patroni, gunicorn and uvicorn.
 OPTIONS_OF_OTHERS = {
+    "--detach",
     "--initial-cluster",
+    "--logfile",
     "--parallel",
     "--platform",
     "--preload",

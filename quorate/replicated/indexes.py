@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
 from heapq import merge
 from itertools import chain, compress, groupby, islice
-from operator import is_not, itemgetter
+from operator import is_not
 from types import FrameType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
@@ -20,14 +19,13 @@ from quorate.errors import Duplicate
 from quorate.replicated.containers import Container, Table, check_limit, open_view, results
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
-from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
 from quorate.replicated.transactions.loops import Bounds
 from quorate.replicated.transactions.prefetch import Origin, Reading
-from quorate.replicated.transactions.transaction import prefix_end
+from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
-from transport.telemetry.logs import logger
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -36,11 +34,6 @@ _Claim: TypeAlias = tuple[str, Any, str | None, bool]
 """A row's key, its value and entry in an index, and whether no other row has had that entry."""
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 _FEW_ROWS = 16
-
-
-@cache
-def _warn_once(index: str, trouble: str) -> None:
-    logger("quorate.calls").warning("%s %s; index a plain field that holds a copy", index, trouble)
 
 
 class _Changes:
@@ -110,7 +103,7 @@ class RunIndex:
     )
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
-        self.layout, self.stored = layout, stored_index(layout.definition, table)
+        self.layout, self.stored = layout, stored_index(layout, table)
         self._rows, self._keys, self._codec = rows, keys, codec
         self._own = Overlay(self.stored)
         self._values: dict[str, Any] = {}
@@ -126,8 +119,8 @@ class RunIndex:
         self._reuses = False
         """Whether it has checked a value that some row has had."""
 
-    def items(self, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
-        """The rows that are in a range both when the loop begins and when it gets to them."""
+    def items(self, span: Range, *, reverse: bool, wanted: int, value: Any = ABSENT) -> Iterator[tuple[Any, Any]]:
+        """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
         rows, table = self._rows, self.stored.table
         rows.note_scan(table, self._keys, self._codec)
         if rows.is_command:
@@ -135,14 +128,25 @@ class RunIndex:
         ranks, held, run = self._ranks, len(self._ranks), rows.reader()
         own = [(place, key, b"") for place, key in self._own.between(*span, reverse=reverse)]
         stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
-        others = (row for row in stored if ranks.get(row[1], held) >= held)
+        others = (row for row in stored if ranks.get(row[1], held) >= held) if held else stored
+        is_computed, skip = self.layout.is_computed and value is not ABSENT, len(table)
         for _, key, raw in merge(others, own, reverse=reverse) if own else others:
-            if rows.is_command and (rows.holds(key) or key in run.writes):
-                place = self.stored.place(key, self._entry(self._value(key)))
-                if place is None or not span[0] <= place < span[1]:
-                    continue
-            yield self._keys.decode(key, len(table)), rows.found(key, self._codec, raw)
-            rows.reader()
+            is_own = rows.is_command and (rows.holds(key) or key in run.writes)
+            if is_own and not self._is_in(span, key, rows.value(key)):
+                continue
+            item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
+            if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
+                yield item
+                if not rows.is_open:
+                    rows.reader()
+
+    def _is_in(self, span: Range, key: str, record: Any, sought: Any = ABSENT) -> bool:
+        """Whether a record's value puts it into a range, whatever is stored for it."""
+        value = self._value_of(record)
+        if sought is not ABSENT and value == sought:
+            return True
+        place = self.stored.place(key, self._entry(value))
+        return place is not None and span[0] <= place < span[1]
 
     def count(self, span: Range, limit: int | None, caller: FrameType) -> int:
         """How many rows `items` would yield, up to a limit."""
@@ -151,7 +155,10 @@ class RunIndex:
         if self._rows.is_command:
             self._follow_changes()
         count = reads.count(run, span)
-        if count is None:
+        # A command holds the missed rows that it has met, and counts them by their values below.
+        if self._rows.has_missed_rows and not self._rows.is_command and (count is None or 0 < count <= FULL_PAGE_ROWS):
+            count = sum(1 for _ in islice(self.items(span, reverse=False, wanted=limit or 0), limit))
+        elif count is None:
             others = (1 for row in reads.rows(run, span, wanted=limit or 0) if row[1] not in self._values)
             count = sum(islice(others, limit))
         elif self._values:
@@ -176,7 +183,7 @@ class RunIndex:
         """Where its rows come from."""
         return Origin(self.stored.table, self._keys, self._codec, self.stored)
 
-    def find_few(self, span: Range) -> Iterator[tuple[Any, Any]] | None:
+    def find_few(self, span: Range, value: Any) -> Iterator[tuple[Any, Any]] | None:
         """The same as `items` in far fewer steps, for a query whose rows fit into one page. Otherwise None."""
         rows = self._rows
         if rows.is_command:
@@ -186,13 +193,16 @@ class RunIndex:
         if not (run.guesses or self.layout.is_unique) or (found := run.lookup_few(self.stored, span)) is None:
             return None
         rows.note_scan(self.stored.table, self._keys, self._codec)
-        return self._decoded(found)
+        return self._decoded(found, span, value)
 
-    def _decoded(self, found: list[tuple[str, bytes]]) -> Iterator[tuple[Any, Any]]:
-        rows, skip = self._rows, len(self.stored.table)
+    def _decoded(self, found: list[tuple[str, bytes]], span: Range, value: Any) -> Iterator[tuple[Any, Any]]:
+        rows, skip, is_computed = self._rows, len(self.stored.table), self.layout.is_computed
         for key, raw in found:
-            rows.reader()
-            yield self._keys.decode(key, skip), rows.found(key, self._codec, raw)
+            if not rows.is_open:
+                rows.reader()
+            item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
+            if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
+                yield item
 
     def missing(self) -> Iterator[Any]:
         """The keys of the stored rows that have no entry, or not that of their value."""
@@ -214,8 +224,10 @@ class RunIndex:
             if entry is not None and self.layout.counts_as_unique(value):
                 first = firsts.setdefault(entry, key)
                 # Rows that came as duplicates stay free to change in all else.
-                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
-                    raise self._duplicate(first, value)
+                if first != key:
+                    if not (self._has_had(first, entry) and self._has_had(key, entry)):
+                        raise self._duplicate(first, value)
+                    self.layout.warn_of_duplicates()
                 if not run.knows_before(key) or stored.entry(run.before(key)) != entry:
                     is_alone = self._check_others(key, value, entry, records)
                 if self._reuses:
@@ -229,15 +241,25 @@ class RunIndex:
             return False
         rows, run, span = self._rows, self._rows.reader(), self.stored.span(entry)
         is_alone = True
-        others = map(itemgetter(1), chain(self._own.between(*span), run.reads_of(self.stored).holders(run, span)))
-        for other in others:
+        for _, other, *raw in chain(self._own.between(*span), run.reads_of(self.stored).holders(run, span)):
             is_alone, self._reuses = False, True
             is_own = rows.holds(other) or other in run.writes
-            if other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
+            if not is_own and raw and self._has_left(raw[0], entry):
+                rows.found(other, self._codec, raw[0])  # Reading the row reports it, and saves it as it is read.
+            elif other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
                 if not self._has_had(key, entry):
                     raise self._duplicate(other, value)
+                if not is_own or self._has_had(other, entry):
+                    self.layout.warn_of_duplicates()
                 break
         return is_alone
+
+    def _has_left(self, raw: bytes, entry: str) -> bool:
+        """Whether a row that is stored with an entry is read with another. An unreadable row keeps its entry."""
+        try:
+            return self.layout.may_miss and self.stored.entry(to_json(self._codec.decode(raw, ""))) != entry
+        except TypeError:
+            return False
 
     def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
         """A row may keep its stored value, but cannot take it back from a row that the run has given it to."""
@@ -295,7 +317,7 @@ class RunIndex:
             if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
                 raise self._duplicate(first, value)
             if entry != self._entry(value):
-                _warn_once(self.layout.label, "misses rows whose stored form does not follow from their value alone")
+                self._warn_of_form("misses rows whose stored form does not follow from their value alone")
                 for _, other, *_ in run.reads_of(stored).holders(run, stored.span(entry)):
                     if other not in run.writes and not self._has_had(key, entry):
                         raise self._duplicate(other, value)
@@ -305,7 +327,7 @@ class RunIndex:
     def _check_by_scan(self, values: dict[str, Any]) -> None:
         """Raise Duplicate for values, given by their entries, for whose stored form the servers have no entry."""
         run, table = self._rows.reader(), self.stored.table
-        _warn_once(self.layout.label, "misses rows of an unexpected stored form, and a large table takes duplicates")
+        self._warn_of_form("misses rows of an unexpected stored form, and a large table takes duplicates")
         if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             for key, raw in run.scan(table, prefix_end(table)):
                 if key not in run.writes and (entry := self.layout.entry_as_read(self._codec, raw)) in values:
@@ -321,8 +343,11 @@ class RunIndex:
         if not (is_too_new or self.layout.is_scanned) or run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             return False
         why = "until the cluster is at level 5" if is_too_new else "since servers cannot index its stored form"
-        _warn_once(self.layout.label, f"takes duplicates in a large table {why}")
+        self._warn_of_form(f"takes duplicates in a large table {why}")
         return True
+
+    def _warn_of_form(self, trouble: str) -> None:
+        self.layout.warn(f"{trouble}; index a plain field that holds a copy")
 
     def _note(self, key: str) -> None:
         """Move one of the run's rows to the place in the index that its present value has."""
@@ -391,9 +416,9 @@ class Index(Container, Generic[K, V]):
         span = self._foreseen(self._span_of_value, (value,), reverse, limit)
         if limit is None and not reverse and not index.layout.is_scanned:
             self._rows.note_lookup(value, index.stored.table, index.layout)
-            if few := index.find_few(span):
+            if few := index.find_few(span, value):
                 return results(few)
-        return self._items(span, reverse, limit)
+        return self._items(span, reverse, limit, value)
 
     def range(
         self,
@@ -477,10 +502,10 @@ class Index(Container, Generic[K, V]):
             if layout.counts_as_unique(value) and len(keys := [key for key, _ in items]) > 1:
                 yield keys
 
-    def _items(self, span: Range, reverse: bool, limit: int | None) -> Iterator[tuple[K, V]]:
+    def _items(self, span: Range, reverse: bool, limit: int | None, value: Any = ABSENT) -> Iterator[tuple[K, V]]:
         if span[0] >= span[1]:
             return results(())
-        return results(self._index.items(span, reverse=reverse, wanted=limit or 0), limit)
+        return results(self._index.items(span, reverse=reverse, wanted=limit or 0, value=value), limit)
 
 
 class IndexedTable(Table[K, V]):

@@ -6,8 +6,7 @@ run, the rows that have changed are checked and written to the transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice, repeat
 from types import CodeType, FrameType, MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
@@ -17,12 +16,12 @@ from msgspec import Struct
 from quorate.replicated.encoding.alignment import has_objects
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.unknown_fields import Draft, Part, UnknownFields
 from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
 from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
 from quorate.replicated.transactions.transaction import Transaction
-from transport.telemetry.logs import logger
 from transport.util.interrupts import is_from_signal
 
 if TYPE_CHECKING:
@@ -35,12 +34,6 @@ _QUERY_ROWS_KEPT = 10_000
 _MENDED_ROWS_MAX = 500
 _MENDED_BYTES_MAX = 200_000
 """A command that only reads many old rows must not become too large for a commit."""
-
-
-@cache
-def _warn_of_missing_rows(index: str) -> None:
-    form = "%s misses more old rows than a command could save unasked; assign the rows that its missing() names"
-    logger("quorate.calls").warning(form, index)
 
 
 class _Row(Struct, eq=False):
@@ -69,6 +62,8 @@ class Rows:
     """The indexes of each table that the run has used, by their attributes."""
     reassigned: list[str] | None = None
     """The keys whose objects were replaced or deleted, from the time at which an index has asked for them."""
+    has_missed_rows = False
+    """Whether the run has read a row that an index misses. Its lookups then check the value of each row."""
     _loops: dict[tuple[CodeType, int, str], Loop] | None = None
     _mended_bytes = 0
 
@@ -322,7 +317,7 @@ class Rows:
         return guesses is None or guesses.check_free()
 
     def _load(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
-        value = codec.decode(raw, key)
+        value, known = codec.decode(raw, key), None
         if type(value) not in SCALARS and (self.is_command or len(self._rows) < _QUERY_ROWS_KEPT):
             # The stored bytes cannot show a change: another process orders a set differently, or knows other fields.
             known = to_json(value)
@@ -334,6 +329,8 @@ class Rows:
                     row.saved = None
                 elif known != raw and self._mends(codec, raw, known):
                     row.saved = None
+        if known != raw and codec.indexes and (missed := missed_rows(codec)) and missed.report(raw, value, known):
+            self.has_missed_rows = True
         return value
 
     def _load_all(
@@ -344,8 +341,11 @@ class Rows:
             return None
         try:
             decoded, values = keys.decode_all([*stored], skip), codec.decode_all(stored.values())
+            known: Iterable[bytes] = map(to_json, values)
+            if codec.indexes and (missed := missed_rows(codec)) and (known := [*known]) != [*stored.values()]:
+                self.has_missed_rows |= sum(map(missed.report, stored.values(), values, known)) > 0
             if len(self._rows) < _QUERY_ROWS_KEPT and not SCALARS.issuperset(map(type, values)):
-                self._rows.update(zip(stored, map(_Row, repeat(codec), values, map(to_json, values)), strict=True))
+                self._rows.update(zip(stored, map(_Row, repeat(codec), values, known), strict=True))
         except Exception as error:  # The method may never get to that row.
             if is_from_signal(error):
                 raise
@@ -362,7 +362,7 @@ class Rows:
                 if may_mend and all(one.definition.entry(known) for one in codec.indexes if one.is_unique):
                     self._transaction.has_mended = True
                     return True
-                _warn_of_missing_rows(index.label)
+                index.warn_of_missed_rows()
         return False
 
     def _read_replaced(self) -> None:

@@ -23,6 +23,7 @@ from storage.kv.messages.commit_protocol import (
     Commit,
     CountedCommit,
     CountFetch,
+    DuplicateFetch,
     Fetch,
     Fetched,
     IndexFetch,
@@ -93,6 +94,7 @@ from storage.kv.state.read_views import LIST_VIEWS_MAX
 from storage.kv.state.records import found, revision_of, value_of
 from storage.kv.tables.catalog import browse
 from storage.kv.tables.commits import apply_commit, fetch
+from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
 from storage.state_machine import StateMachine, frozen_view
 from transport import frozen_texts
@@ -129,6 +131,7 @@ class KeyValueStore(StateMachine):
             ViewFetch: self._view_fetch,
             IndexFetch: self._index_fetch,
             CountFetch: self._count_fetch,
+            DuplicateFetch: lambda query: first_duplicates(self._keys, query),
             CloseView: self._close_view,
             Grant: self._grant,
             Renew: self._renew,

@@ -26,7 +26,7 @@ from quorate.replicated.calls.call import Call, Leave
 from quorate.replicated.calls.contention import Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import Cache, Fetcher
-from quorate.replicated.calls.index_builds import prepare_index
+from quorate.replicated.calls.index_builds import check_build, prepare_index
 from quorate.replicated.calls.links import NO_DEADLINES, CountsRefused, IndexUnready, Link, decoded, is_unknown_command
 from quorate.replicated.transactions.snapshot import Question, is_long_scan
 from quorate.replicated.transactions.transaction import Pending, Restart, encode_commit
@@ -161,7 +161,10 @@ class Batch:
 
     async def _attempt_or_wait(self) -> None:
         try:
-            await self._attempt()
+            if (first := self._calls[0]).new_index and len(self._calls) == 1:
+                await check_build(self._link, first, first.new_index)
+            else:
+                await self._attempt()
         except Compacted as error:
             if error.revision != BEING_DELETED:
                 raise

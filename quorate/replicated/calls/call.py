@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.transactions.guesses import Trail
+from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.prefetch import Habits, Opening, OpeningLookup
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
@@ -156,6 +157,8 @@ class Call:
     """Those of its losses that were to other writers: not to a wrong guess, a missing index or a compaction."""
     building_s: float = 0.0
     """How long it has waited for the build of an index."""
+    new_index: StoredIndex | None = None
+    """An index that it has defined, and checks after the build."""
     requests: int = 0
     """All requests of its batches."""
     running_s: float = 0.0

@@ -12,6 +12,7 @@ from typing import Final
 from quorate.errors import StoreFull
 from quorate.replicated.calls.call import Call, Leave
 from quorate.replicated.calls.links import IndexUnready, Link, decoded
+from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import prefix_end
@@ -19,7 +20,7 @@ from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, Unin
 from storage.kv.messages.index_entries import Definition, definition_in
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, Delete, List, Page, encode
 from storage.kv.state.indexes import INDEXES_MAX
-from transport.client.errors import NotFound, Refused
+from transport.client.errors import ClientError, NotFound, Refused
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger
 
@@ -30,6 +31,8 @@ _POLL_MAX_S: Final = 0.25
 async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answer: Unindexed) -> None:
     """Return once the calls that are still open can try again."""
     index = snapshot.indexes[answer.key]
+    users = [call for call in calls if call.runs and index.key in call.transaction.indexes]
+    is_only_foreseen = not users and index.key not in snapshot.unready
     snapshot.unready[index.key] = 0
     for call in calls:
         call.losses = call.conflicts = 0  # A commit that needed the index has lost to no rival.
@@ -37,15 +40,52 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
         if all(call.is_alone for call in calls):
             await _wait_for_build(link, calls, index, answer.done)
             return
-        for call in calls:
-            if call.runs and index.key in call.transaction.indexes:
-                call.end(error=Leave.ALONE)
+        for call in users:
+            call.end(error=Leave.ALONE)
+    elif answer.state == "missing" and is_only_foreseen:
+        return  # The runs will show which call needs the index, and may wait to check it.
     elif not await _provide(link, calls, index, answer):
         snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
         is_new = answer.state == "unavailable" and index.definition.level > 4
         with suppress(Refused):
             if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
                 snapshot.too_new.add(index.key)
+    elif await _check(link, calls, check_first_rows(index)) and users:
+        users[0].new_index = index
+        if not users[0].is_alone:
+            users[0].end(error=Leave.ALONE)
+
+
+async def check_build(link: Link, call: Call, index: StoredIndex) -> None:
+    """Wait for an index that a call has defined on a large table, and have the servers check its entries."""
+    call.new_index = None
+    await _wait_for_build(link, [call], index, 0)
+    await _check(link, [call], check_entries(index))
+
+
+async def _check(link: Link, calls: list[Call], check: Check) -> bool:
+    """Make the requests of a check; returns whether rows are left unchecked. Their time counts as the build's."""
+    answer = None
+    while _is_awaited(calls):
+        began = monotonic()
+        try:
+            answer = decoded(await link.read(ForStore(encode(check.send(answer)))), Fetched)
+            _allow_for_build(calls, monotonic() - began)
+        except (ClientError, IndexUnready):
+            answer = None
+        except StopIteration as end:
+            return bool(end.value)
+    return False
+
+
+def _is_awaited(calls: list[Call]) -> bool:
+    return any(not call.is_over and call.time_left > 0 for call in calls)
+
+
+def _allow_for_build(calls: list[Call], seconds: float) -> None:
+    for call in calls:
+        call.building_s += seconds
+        call.extend(seconds)
 
 
 async def _provide(link: Link, calls: list[Call], index: StoredIndex, answer: Unindexed) -> bool:
@@ -119,7 +159,7 @@ async def _wait_for_build(link: Link, calls: list[Call], index: StoredIndex, don
     """A scan would take as long, and no commit could validate it. So time counts only if the build stands still."""
     probe, pause_s = ForStore(encode(IndexFetch([], [(*index.span(), False, 1)], []))), _POLL_MIN_S
     moved_at = monotonic()
-    while any(not call.is_over and call.time_left > 0 for call in calls):
+    while _is_awaited(calls):
         await link.sleep(pause_s)
         pause_s = min(2 * pause_s, _POLL_MAX_S, calls[0].timeout_s / 4)
         try:
@@ -128,9 +168,7 @@ async def _wait_for_build(link: Link, calls: list[Call], index: StoredIndex, don
         except IndexUnready as unready:
             answer = unready.answer
         if answer is None or answer.done != done:
-            for call in calls:
-                call.building_s += monotonic() - moved_at
-                call.extend(monotonic() - moved_at)
+            _allow_for_build(calls, monotonic() - moved_at)
             moved_at = monotonic()
         if answer is None or answer.state != "building":
             return

@@ -23,7 +23,9 @@ from msgspec import inspect as described
 from quorate.replicated.encoding.layout import enum_base
 from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, has_entry, is_converted, order_of
 from quorate.replicated.encoding.values import ValueCodec, real_class, to_json
-from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part
+from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part, has_none
+from transport.telemetry.logs import logger
+from transport.util.interrupts import is_from_signal
 
 Declared = dict[tuple[str, ...], bool]
 """The attributes of each index of a table, and whether it is unique."""
@@ -44,6 +46,7 @@ _PYDANTIC_CLASSES: Final = {
     **dict.fromkeys(("AwareDatetime", "PastDatetime", "FutureDatetime"), _DATETIME),
 }
 _ORDERS: Final[dict[type, Any]] = {UUID: "uuid", _DATETIME: "datetime"}
+_NO_HOOK: Final = getattr_static(Enum, "_missing_")
 _RECORDS: Final = (described.StructType, described.DataclassType, described.TypedDictType, described.NamedTupleType)
 
 
@@ -89,6 +92,8 @@ class IndexLayout:
     def __init__(self, row_type: Any, names: tuple[str, ...], table: str, *, is_unique: bool) -> None:
         self.names, self.is_unique = names, is_unique
         self.label = f"{table}.by({', '.join(map(repr, names))})"
+        self._table, self._codec = table, ValueCodec(row_type, table)
+        self._warnings: set[str] = set()
         records = _options(described.type_info(row_type))
         attributes = [_attribute(records, name, table) for name in names]
         stored = [kept for one in attributes if (kept := _as_stored(one, records[0]))]
@@ -96,9 +101,7 @@ class IndexLayout:
         self._attributes = attributes if self.is_scanned else stored
         parts = [one.part for one in self._attributes]
         try:
-            self.definition = (
-                Scanned(parts, ValueCodec(row_type, table), self) if self.is_scanned else Definition(parts)
-            )
+            self.definition = Scanned(parts, self._codec, self) if self.is_scanned else Definition(parts)
         except ValueError as error:
             raise TypeError(f"{self.label}: {error}") from None
         self.is_computed = any(
@@ -106,6 +109,9 @@ class IndexLayout:
         )
         """Whether the program's own code stands between an attribute and its JSON, so that writes must be checked."""
         self.is_computed |= any(one.form for one in self._attributes)
+        is_converting = any(_converts(record, one) for record in records for one in attributes)
+        self.may_miss = not self.is_scanned and (self.is_computed or is_converting)
+        """Whether a row can be read with another value than the servers have indexed."""
         self.has_time = any(one.kind is _DATETIME for one in self._attributes)
         """Whether values that are equal to Python may differ here, as in the hour that repeats in autumn."""
         _, kind, (self._place, _, _), form = self._attributes[0]
@@ -150,6 +156,41 @@ class IndexLayout:
             return self.entry(self.values_of(codec.decode(row, "")))
         except (TypeError, ValueError):
             return None
+
+    def check_rows(self, rows: Iterable[bytes]) -> None:
+        """Warn if the index misses one of these stored rows, or if two of them are duplicates."""
+        entries: set[str] = set()
+        for row in rows:
+            entry = stored = self.definition.entry(row)
+            try:
+                if self.may_miss:
+                    entry = self.definition.entry(to_json(self._codec.decode(row, "")))
+            except Exception as error:  # The call has not asked for this row.
+                if is_from_signal(error):
+                    raise
+            if stored is None or entry != stored:
+                self.warn_of_missed_rows()
+            if self.is_unique and entry and not has_none(entry):
+                if entry in entries:
+                    self.warn_of_duplicates()
+                entries.add(entry)
+
+    def warn_of_missed_rows(self) -> None:
+        """Log that lookups miss rows, and how to repair that."""
+        self.warn(
+            "misses rows that are read with another value than they are stored with; "
+            f"save them again with quorate.change_rows(instance, {self._table}, name=None)"
+        )
+
+    def warn_of_duplicates(self) -> None:
+        """Log that rows share a unique value, and how to repair that."""
+        self.warn("is unique, but has duplicates; change or delete all but one row of each group in its duplicates()")
+
+    def warn(self, trouble: str) -> None:
+        """Log a warning about this index, once."""
+        if trouble not in self._warnings:
+            self._warnings.add(trouble)
+            logger("quorate.calls").warning("%s %s", self.label, trouble)
 
     def bound(self, value: Any) -> str:
         """The text of a range's start or stop, which may be the first parts of a tuple."""
@@ -212,6 +253,15 @@ def _is_computed(record: Any, name: str) -> bool:
     member = getattr_static(record, name, None)
     hooks = getattr(type(member), "__get__", None), record.__getattribute__
     return isinstance(member, property) or any(map(isfunction, hooks))
+
+
+def _converts(record: Any, attribute: _Attribute) -> bool:
+    """Whether decoding a record runs code that can set an attribute: a hook, a validator or a default factory."""
+    if not isinstance(record, _RECORDS) or getattr_static(attribute.kind, "_missing_", _NO_HOOK) is not _NO_HOOK:
+        return True
+    if any(hasattr(get_origin(record.cls) or record.cls, name) for name in ("__post_init__", "__attrs_attrs__")):
+        return True
+    return any(one.name == attribute.name and one.default_factory is not msgspec.NODEFAULT for one in record.fields)
 
 
 def _options(kind: Any) -> list[Any]:

@@ -2,6 +2,7 @@
 
 - transaction.py: the reads and writes of one run
 - index_reads.py: its lookups in an index
+- index_checks.py: looks for duplicates and missed rows in a new index
 - snapshot.py: cached rows of one revision
 - prefetch.py: foresees the keys and ranges that a run reads next
 - loops.py: foresees the arguments of a lookup, a range or a count in a loop

@@ -14,9 +14,9 @@ from functools import lru_cache
 from heapq import merge
 from typing import TYPE_CHECKING, Final
 
-from quorate.replicated.encoding.index_layout import Scanned
+from quorate.replicated.encoding.index_layout import IndexLayout, Scanned
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
-from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.index_entries import Definition, has_none
 from storage.kv.messages.protocol import Put, encode
 from transport.protocol import ForStore
 
@@ -34,6 +34,8 @@ class StoredIndex:
     table: str
     definition: Definition
     key: str
+    layout: IndexLayout | None = None
+    """What a class has declared. The command line knows no class."""
 
     def span(self, text: str = "") -> Range:
         """The places whose entries begin with the text of whole parts."""
@@ -52,11 +54,23 @@ class StoredIndex:
         """The key of the row at a place."""
         return self.table + place[len(self.key) + 1 :].split("#", len(self.definition.parts))[-1]
 
+    def report_duplicates(self, rows: Iterable[tuple[str, str, bytes]]) -> None:
+        """Warn if it is unique, and neighbours among these stored rows share an entry."""
+        if self.layout is None or not self.layout.is_unique:
+            return
+        skip, previous, other = len(self.table), "", b""
+        for place, key, raw in rows:
+            stem = place[: skip - len(key) or None]
+            if stem == previous and not has_none(stem[len(self.key) + 1 :]):
+                self.layout.check_rows([other, raw])
+                return
+            previous, other = stem, raw
+
 
 @lru_cache(maxsize=4_096)
-def stored_index(definition: Definition, table: str) -> StoredIndex:
+def stored_index(layout: IndexLayout, table: str) -> StoredIndex:
     """The index of the table with this prefix."""
-    return StoredIndex(table, definition, definition.key(table))
+    return StoredIndex(table, layout.definition, layout.definition.key(table), layout)
 
 
 def definition_put(index: StoredIndex) -> ForStore:
@@ -148,6 +162,8 @@ class IndexReads:
     def few(self, run: Transaction, span: Range, page: Rows) -> list[tuple[str, bytes]]:
         """Count a whole range as read, of which this page has all; returns the keys and values of its rows."""
         rows = [(self.index.row_key(place), value) for place, value in page[0]]
+        if len(rows) > 1 and (layout := self.index.layout) and layout.is_unique:
+            self.index.report_duplicates((place, self.index.row_key(place), value) for place, value in page[0][:2])
         self.spans.append((*span, len(rows)))
         run.scanned.update(dict(rows))
         run.note_found(rows)
@@ -210,12 +226,15 @@ class IndexReads:
 
     def _stored(self, run: Transaction, span: Range, wanted: int, *, reverse: bool) -> Iterator[tuple[str, str, bytes]]:
         (start, end), at, count, rest = span, len(self.spans), 0, span
-        scanned = run.scanned
+        scanned, last = run.scanned, None
         self.spans.append((start, start, 0))
         for page in [None] if self._scans else run.lookup_pages(self.index, span, wanted, reverse=reverse):
             if page is None:
                 yield from self._from_table(run, *rest)[:: -1 if reverse else 1]
                 return
+            if last or len(page) > 1:
+                self.index.report_duplicates(last + page if last else page)
+            last = page[-1:]
             for row in page:
                 count += 1
                 after = row[0] + "\0"
@@ -234,8 +253,11 @@ class IndexReads:
             for key, value in run.stored_rows(index.table):
                 if (place := index.place(key, index.entry(value))) and (is_whole or start <= place < end):
                     rows.append((place, key, value))
+                elif place is None and index.layout:
+                    index.layout.warn_of_missed_rows()
                 is_whole &= len(rows) <= ROWS_READ_MAX
             rows.sort()
+            index.report_duplicates(rows)
             self._whole = rows if is_whole else None
             self._scans |= is_whole
         return rows[bisect_left(rows, (start,)) : bisect_left(rows, (end,))]

@@ -102,7 +102,7 @@ class OpeningLookup:
             entry = self._layout.entry(arguments[self._position])
         except (IndexError, TypeError, ValueError):
             return None
-        index = stored_index(self._layout.definition, scope + self._table)
+        index = stored_index(self._layout, scope + self._table)
         return index, (*index.span(entry), False, FIRST_PAGE_ROWS)
 
 

@@ -83,6 +83,13 @@ class CountFetch(IndexFetch, tag="count_list", array_like=True, frozen=True, for
         return [guarded(*span) for span in super().named_spans]
 
 
+class DuplicateFetch(IndexFetch, tag="duplicate_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Search one page of virtual keys, in rising order and at the present revision, for rows that share an entry.
+
+    The answer's page has the first two such rows, or else the last row compared. Releases before 0.6.0 refuse it.
+    """
+
+
 class Unindexed(Struct, tag="unindexed", array_like=True, frozen=True):
     """The index with this definition's key cannot answer.
 

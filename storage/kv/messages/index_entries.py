@@ -157,6 +157,11 @@ def definition_in(value: bytes) -> Definition | None:
     return made if is_small and made.value == value else None
 
 
+def has_none(entry: str) -> bool:
+    """Whether a part of an entry is None. Rows that share such an entry are no duplicates."""
+    return "#a#" in "#" + entry
+
+
 def is_lookup(start: str) -> bool:
     """Whether a range that begins here is one of virtual keys."""
     return MARK in start and _LOOKUP(start) is not None

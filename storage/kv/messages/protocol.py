@@ -22,6 +22,7 @@ from storage.kv.messages.commit_protocol import (
     Commit,
     CountedCommit,
     CountFetch,
+    DuplicateFetch,
     Fetch,
     Fetched,
     IndexFetch,
@@ -379,6 +380,7 @@ Query: TypeAlias = (
     | ViewFetch
     | IndexFetch
     | CountFetch
+    | DuplicateFetch
     | CloseView
 )
 KvResult: TypeAlias = (

@@ -12,13 +12,13 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from storage.kv.messages.commit_protocol import Unindexed, Write
-from storage.kv.messages.index_entries import index_of, tree_of
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetched, Unindexed, Write
+from storage.kv.messages.index_entries import has_none, index_of, tree_of
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.indexes import Index
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import revision_of, value_of
+from storage.kv.state.records import revision_of, text_rows, value_of
 from storage.kv.state.timers import View, unless_overdue, view_of
 
 UNDONE_ROWS_MAX: Final = 4_096
@@ -142,6 +142,26 @@ def first_place(keys: Keyspace, start: str, end: str, *, reverse: bool) -> str |
         return None
     pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end), reverse=reverse)
     return next((key_text(index.key + b"/" + place) for place, _ in pairs), None)
+
+
+def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindexed | Failed:
+    """The first two rows of a page that share an entry without None, or else its last row."""
+    if len(query.pages) != 1:
+        return Failed("bad_request", "a search for duplicates takes exactly one page")
+    start, end, _, limit = query.pages[0]
+    index = _ready(keys, index_of(start))
+    if isinstance(index, Unindexed):
+        return index
+    pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end))
+    parts, previous, found = len(index.definition.parts), b"", list[tuple[bytes, bytes]]()
+    for place, record in islice(pairs, max(2, min(limit, ROWS_READ_MAX))):
+        entry = place.removesuffix(place.split(b"#", parts)[-1])
+        if entry == previous and not has_none(entry.decode()):
+            found.append((place, record))
+            break
+        previous, found = entry, [(place, record)]
+    rows = text_rows([(index.key + b"/" + place, record) for place, record in found])
+    return Fetched([], [(rows, any(islice(pairs, 1)))], [], keys.revision)
 
 
 def _ready(keys: Keyspace, name: str) -> Index | Unindexed:

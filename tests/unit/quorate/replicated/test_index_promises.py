@@ -15,7 +15,6 @@ import pytest
 from pydantic import BeforeValidator, PlainSerializer, WrapSerializer
 
 from quorate import Duplicate, Queue, Refused, StoreFull, TooLarge
-from quorate.replicated import indexes
 from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, ROWS_WRITTEN_MAX
@@ -156,7 +155,6 @@ async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
 
 @pytest.mark.parametrize("dump", [{41: 41.0, 42: 42.0}.__getitem__, lambda one: one if one < 40 else float(one)])
 def test_a_form_that_no_sample_shows_is_written_and_refuses_a_duplicate(dump, caplog):
-    indexes._warn_once.cache_clear()
     row = model(serialized(int, lambda one: dump(one)))  # noqa: PLW0108 - Pydantic needs a signature
     site = site_of(row, unique=["value"]).in_memory()
     for key in (41, 42, 42):
@@ -193,7 +191,6 @@ async def test_a_large_table_takes_writes_at_level_4_and_no_duplicate_from_the_r
     for key in range(ROWS_READ_MAX + 1):
         client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b"{}" if key else stored))
     site = site_of(row, unique=["value"]).on(client)
-    indexes._warn_once.cache_clear()
     await site.change.aio(put, 20_000, row(value=during))
     assert "until the cluster is at level 5" in caplog.text
 
@@ -275,7 +272,7 @@ def test_a_command_that_reads_many_missed_rows_stays_small_and_warns(caplog):
         site = site_of(Folded, unique=["folded"]).on(client)
         assert site.change(read_all) == 600
         assert site.ask(missing, "folded") == [*range(500, 600)]
-    assert "by('folded') misses more old rows" in caplog.text
+    assert "by('folded') misses rows" in caplog.text
 
 
 @pytest.mark.parametrize("refusal", [Refused, StoreFull])

@@ -1,0 +1,46 @@
+"""Finds the indexes that miss a row, because it is read with another value than it is stored with."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.values import ValueCodec, to_json
+from storage.kv.messages.index_entries import tree_of
+
+
+class MissedRows:
+    """Compares the rows of one table with their entries. Most old rows differ only in fields without an index."""
+
+    def __init__(self, layouts: list[IndexLayout]) -> None:
+        self._layouts = layouts
+        defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
+        last = max((place for place in defaults if isinstance(place, int)), default=None)
+        places = {f"f{at}": place for at, place in enumerate(defaults if last is None else range(last + 1))}
+        fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(place) or b"")) for name, place in places.items()]
+        indexed = msgspec.defstruct("Indexed", fields, rename=lambda one: str(places[one]), array_like=last is not None)
+        self._indexed_fields = msgspec.json.Decoder(indexed).decode
+
+    def report(self, raw: bytes, value: Any, known: bytes | None = None) -> bool:
+        """Warn of each index that misses a stored row; returns whether any does. known: the JSON of its value."""
+        known = known or to_json(value)
+        try:
+            if known == raw or self._indexed_fields(raw) == self._indexed_fields(known):
+                return False
+        except msgspec.DecodeError:  # A validator has made a record of other JSON.
+            pass
+        old, new = tree_of(raw), tree_of(known)
+        missing = [one for one in self._layouts if len({*map(one.definition.entry_of_tree, (old, new))}) > 1]
+        for layout in missing:
+            layout.warn_of_missed_rows()
+        return bool(missing)
+
+
+@lru_cache(maxsize=1_024)
+def missed_rows(codec: ValueCodec) -> MissedRows | None:
+    """The comparison for a table; None if its indexed fields are always read as they are stored."""
+    layouts = [one for one in codec.indexes if one.may_miss]
+    return MissedRows(layouts) if layouts else None

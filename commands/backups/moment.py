@@ -1,4 +1,4 @@
-"""The TIME of `restore --at`, as people type it or copy it from a log.
+"""The TIME of `--at` and `--deleted-since`, as people type it or copy it from a log.
 
 A time without a zone is refused: the operator's machine, the servers and their logs often have three different ones.
 """
@@ -20,11 +20,25 @@ from quorate.settings.option_types import seconds_of
 from storage.backup.chain import moment_text
 from transport.util.text import shortened
 
-_EXAMPLES: Final = "write it as '10min ago', '2026-03-01 14:05 UTC' or 2026-03-01T15:05:30+01:00"
+_EXAMPLES: Final = "write it as '10min ago', '2026-03-01 14:05 UTC' or 2026-03-01T15:05:30+01:00 (`date -Iseconds`)"
 _ZONE: Final = re.compile(r"(?<=\d) ?(?:z|utc|gmt)$| ([a-z_]+(?:/[\w+-]+)+)$", re.ASCII | re.IGNORECASE)
 _DAY: Final = re.compile(r"(today |yesterday )?(?:at )?(\d\d?)(:\d\d.*)", re.IGNORECASE)
-_FORMS: Final = ("%a %b %d %H:%M:%S %z %Y", "%a, %d %b %Y %H:%M:%S %z", "%d/%b/%Y:%H:%M:%S %z")
-"""Of `date -u`, of mail and HTTP, and of a web server's log."""
+_ISO: Final = re.compile(
+    r"""\d{4}-?(\d\d-?\d\d|W\d\d-?\d)
+    ([^\d+] \d\d (?!-\d\d$)                     # 14-05 is hardly an hour with an offset
+        (:?\d\d (:?\d\d ([.,]\d+)?)?)?
+        (Z|[+-]\d\d(:?[0-5]\d){0,2})?
+    )?""",
+    re.ASCII | re.VERBOSE,
+)
+"""`fromisoformat` alone takes more, and reads 14.05 as a fraction of a second after 14:00."""
+_FORMS: Final = [
+    f"{day} {rest}"
+    for day in ("%a %b %d", "%a %d %b", "%A %d %B", "%A %B %d")
+    for clock in ("%H:%M:%S", "%I:%M:%S %p")
+    for rest in (f"{clock} %z %Y", f"%Y {clock} %z", f"{clock} %Y %z")
+] + ["%d/%b/%Y:%H:%M:%S %z"]
+"""Of `date` in English locales, of git, mail and HTTP, and of a web server's log."""
 
 
 class Moment(StringParamType):
@@ -53,7 +67,7 @@ def moment_of(text: str, now: float) -> float:
         except click.BadParameter:
             raise ValueError("has no known unit: use s, min, h or d") from None
     else:
-        at = _with_zone(text, now).timestamp()
+        at = (_with_month_name(text) or _with_zone(text, now)).timestamp()
     if at > now + CLOCK_SKEW_S:
         raise ValueError(f"is in the future, since it is {moment_text(now)} here: check the date and the zone")
     if at < 0:
@@ -61,28 +75,44 @@ def moment_of(text: str, now: float) -> float:
     return at
 
 
-def _with_zone(text: str, now: float) -> datetime:
+def _with_month_name(text: str) -> datetime | None:
+    text = re.sub("UTC|GMT", "+0000", text.replace(", ", " "))
     for form in _FORMS:
+        try:
+            found = datetime.strptime(text, form)
+        except ValueError:
+            continue
+        if text[0].isalpha() and text[:3].lower() != f"{found:%a}".lower():
+            raise ValueError(f"has the wrong weekday, since {found:%Y-%m-%d} is a {found:%A}: check the date")
+        return found
+    return None
+
+
+def _from_iso(text: str) -> datetime:
+    if _ISO.fullmatch(text):
         with suppress(ValueError):
-            return datetime.strptime(re.sub("UTC|GMT", "+0000", text), form)
-    zone: tzinfo | None = None
+            return datetime.fromisoformat(text)
+    raise ValueError(f"is not a time: {_EXAMPLES}")
+
+
+def _with_zone(text: str, now: float) -> datetime:
+    named_zone: tzinfo | None = None
     if named := _ZONE.search(text):
         try:
-            text, zone = text[: named.start()], ZoneInfo(named[1]) if named[1] else UTC
+            text, named_zone = text[: named.start()], ZoneInfo(named[1]) if named[1] else UTC
         except (ZoneInfoNotFoundError, OSError):
             raise ValueError("names a zone that this machine does not know: write its offset, as +01:00") from None
     text = re.sub(r" (?=[+-]\d)", "", text)
     day = _DAY.fullmatch(text)
-    try:
-        found = datetime.fromisoformat(f"2000-01-01 {day[2]:0>2}{day[3]}" if day else text)
-    except ValueError:
-        raise ValueError(f"is not a time: {_EXAMPLES}") from None
-    if (zone := found.tzinfo or zone) is None:
+    found = _from_iso(f"2000-01-01 {day[2]:0>2}{day[3]}" if day else text)
+    if (zone := found.tzinfo or named_zone) is None:
         raise ValueError(f"has no zone: add UTC, an offset such as this machine's {time.strftime('%z')}, or a name")
     if day:
         date = datetime.fromtimestamp(now, zone) - timedelta(days=text.lower().startswith("yesterday"))
         found = datetime.combine(date, found.time())
     found = found.replace(tzinfo=zone)
+    if named_zone and all(found.replace(tzinfo=named_zone, fold=n).utcoffset() != found.utcoffset() for n in (0, 1)):
+        raise ValueError("has an offset and a zone that disagree: write only one of them")
     if found.utcoffset() != found.replace(fold=1).utcoffset():
         raise ValueError("is in the hour in which the clocks there were changed: write its offset, as +01:00")
     return found

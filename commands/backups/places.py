@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,11 +18,12 @@ from attrs import evolve
 from actors.backups.mark import NAME as MARK
 from actors.backups.mark import Mark, MarkRefusedError, decode
 from commands.common.printing import say
-from quorate.settings.option_types import PLACE, NonEmptyPath, OutputPath
+from quorate.settings.option_types import PLACE, STDIO, NonEmptyPath, OutputPath
 from storage.backup.bucket_target import BucketTarget
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.chain import bases_until, moment_text
 from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket, is_url, parse_location
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, replayed
 from storage.backup.segments import FOLDER
@@ -53,6 +55,13 @@ def split(bucket: Bucket) -> tuple[Target, str]:
     if not name.endswith(SUFFIX):
         return BucketTarget(bucket), ""
     return BucketTarget(evolve(bucket, prefix=prefix, typed_prefix="")), name
+
+
+def target_at(place: str | Bucket) -> Target | None:
+    """The folder or the bucket; None if the place is one file."""
+    if isinstance(place, Bucket):
+        return None if place.prefix.endswith(SUFFIX) else BucketTarget(place)
+    return FolderTarget(Path(place)) if place != STDIO and os.path.isdir(place) else None
 
 
 @contextmanager

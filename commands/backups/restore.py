@@ -16,7 +16,7 @@ import click
 from commands.backups.backup import report_of, summary, warn_of_marks
 from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.moment import Moment
-from commands.backups.places import SUFFIX, InputPlace, downloaded, mark_at, split, state_at
+from commands.backups.places import InputPlace, downloaded, mark_at, split, state_at, target_at
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
@@ -109,15 +109,12 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 def backup_at(place: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
     """The name of the backup that is meant, and its content."""
     with ExitStack() as opened:
-        if isinstance(place, Bucket) and not place.prefix.endswith(SUFFIX):
-            target = with_key(split(place)[0], key)
+        if target := target_at(place):
+            target = with_key(target, key)
             name, file = opened.enter_context(state_at(target, at))
-            yield f"{target}/{name}", file or opened.enter_context(downloaded(target, name))
-        elif isinstance(place, str) and place != STDIO and os.path.isdir(place):
-            target = with_key(FolderTarget(Path(place)), key)
-            name, file = opened.enter_context(state_at(target, at))
-            path = os.path.join(place, name)
-            yield path, file or opened.enter_context(downloaded(target, name) if key else _read(path, None))
+            path = os.path.join(place, name) if isinstance(place, str) else f"{target}/{name}"
+            is_plain_file = isinstance(place, str) and not key
+            yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))
         elif at is not None:
             raise click.UsageError("--at needs the folder or the URL that the servers back up to, not one file")
         elif isinstance(place, Bucket):

@@ -3,7 +3,8 @@
 - command.py: both commands
 - rows.py: what a key and the stored shapes say about a row, without the application's code
 - source.py: reading some prefixes of a cluster at one revision
-- lines.py, database.py: the .jsonl and the .sqlite file
+- deleted.py: reading the rows that were deleted in a span of time from backups
+- lines.py, database.py: the .jsonl and the .sqlite file; sql_values.py: its Decimals, times and absent fields
 - checked_file.py: the rows of a file that was read to its end
 - importer.py, unique.py: writing them beside traffic, and keeping unique values unique; store.py: their requests
 """

@@ -16,15 +16,16 @@ from msgspec.structs import asdict
 
 from commands.backups.backup import warn_of_marks
 from commands.backups.backup_source import Progress
-from commands.backups.key import backup_key_option
+from commands.backups.key import backup_key_option, with_key
 from commands.backups.moment import Moment
-from commands.backups.places import InputPlace, scratch_file
+from commands.backups.places import InputPlace, scratch_file, target_at
 from commands.backups.restore import backup_at
 from commands.common.atomic_file import draft_of, whole_file
 from commands.common.printing import is_terminal, say
 from commands.common.remote import Remote, remote_command
 from commands.exports.checked_file import CheckedFile
 from commands.exports.database import Database
+from commands.exports.deleted import deleted_rows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import LineError, line_of, rows_in
 from commands.exports.rows import Row, Shapes, check_server, counts_as_row, is_passing, shape_keys
@@ -41,10 +42,11 @@ from storage.kv.messages.keys import key_bytes
 from storage.kv.state.timers import is_claim, moves
 from transport.errors import QuorateError
 from transport.keys import Grant, load
-from transport.util.text import counted
+from transport.util.text import counted, escaped
 
 _TIMEOUT_S: Final = 30.0
 """Both commands should outlast an election."""
+_NEEDS_TARGET: Final = "needs --from, with the folder or the URL that the servers back up to"
 
 
 def _checked_prefixes(_ctx: click.Context, _param: click.Parameter, prefixes: tuple[str, ...]) -> tuple[str, ...]:
@@ -78,10 +80,11 @@ class _EmptyPrefixes:
         if key.startswith(self._left):
             self._left = tuple(prefix for prefix in self._left if not key.startswith(prefix))
 
-    def warn(self) -> None:
+    def warn(self, rows: str = "rows") -> None:
         hint = "a table's is like replicated/CLASS/default/TABLE/, with its old name if it has stored_as="
         for prefix in self._left:
-            say("warning: there are no rows" + (f" with the prefix {prefix!r}; {hint}" if prefix else ""), err=True)
+            where = f" with the prefix {prefix!r}; {hint}" if prefix else ""
+            say(f"warning: there are no {rows}{where}", err=True)
 
 
 # --- export -----------------------------------------------------------------------------------------------------------
@@ -98,6 +101,11 @@ class _EmptyPrefixes:
     help="Read a backup, or the latest state of a folder or a bucket.  That needs no server.",
 )
 @click.option("--at", type=Moment(), help="With --from: the last state up to this time, such as '10min ago'.")
+@click.option(
+    "--deleted-since",
+    type=Moment(),
+    help="With --from: only the rows that were deleted since this time, each as it last was.  --at ends the span.",
+)
 @backup_key_option
 @remote_command(timeout_s=_TIMEOUT_S)
 def export(
@@ -106,6 +114,7 @@ def export(
     prefixes: tuple[str, ...],
     place: str | Bucket | None,
     at: float | None,
+    deleted_since: float | None,
     backup_key: BackupKey | None,
 ) -> None:
     """Write the rows of one revision as JSON lines or for SQL.
@@ -119,29 +128,44 @@ def export(
     if not (is_sql or file == STDIO or file.lower().endswith(".jsonl")):
         raise click.UsageError("FILE must end in .jsonl or .sqlite, or be - for stdout")
     if at is not None and place is None:
-        raise click.UsageError("--at needs --from, with the folder or the URL that the servers back up to")
+        raise click.UsageError(f"--at {_NEEDS_TARGET}")
+    if at is not None and deleted_since is not None and at < deleted_since:
+        raise click.UsageError("--deleted-since must be before --at, which ends the span")
     if is_sql and any(os.path.exists(file + end) for end in ("-wal", "-journal")):
         # SQLite would apply that journal to the new file.
         raise QuorateError(f"{file} has a journal, so a program may have it open: close that, or choose another name")
     # `closing` keeps the output's errors from the temporary files, which would take them for their own.
     with _tidy_stop(), whole_file(file) as output, closing(ExitStack()) as opened:
-        if place is None:
+        shapes = Shapes()
+        if deleted_since is not None:
+            if not (target := place and target_at(place)):
+                raise click.UsageError(f"--deleted-since {_NEEDS_TARGET}")
+            deleted = deleted_rows(with_key(target, backup_key), deleted_since, at, prefixes or ("",), shapes)
+            name, backup = "the copy of the deleted rows", opened.enter_context(deleted)
+        elif place is None:
             name, backup = "the cluster's copy", opened.enter_context(_copy_of_cluster(remote, prefixes))
         else:
             name, backup = opened.enter_context(backup_at(place, at, backup_key))
-        state = _State(backup, name, prefixes or ("",))
+        state = _State(backup, name, prefixes or ("",), shapes)
         if is_sql:
-            database = Database(state.shapes)
-            database.survey(state.rows("surveyed"), state.prefixes)
-            database.write(draft_of(Path(file)), state.rows("written"))
+            _write_database(draft_of(Path(file)), state)
         elif file == STDIO and is_terminal():
             for row in state.rows("written"):
                 say(line_of(row).decode().rstrip())
         else:
             output.writelines(map(line_of, state.rows("written")))
-    state.empty.warn()
+    state.empty.warn("rows" if deleted_since is None else "deleted rows")
     report = {"file": file, "rows": state.count, "leased": state.leased, "revision": state.head.revision}
-    remote.show(report, _exported, err=file == STDIO)
+    relation = "of" if deleted_since is None else "deleted up to"
+    remote.show(report, lambda done: _exported(done, relation), err=file == STDIO)
+
+
+def _write_database(path: Path, state: _State) -> None:
+    database = Database(state.shapes)
+    database.survey(state.rows("surveyed"), state.prefixes)
+    database.write(path, state.rows("written"))
+    for warning in database.warnings():
+        say(f"warning: {escaped(warning)}", err=True)
 
 
 @contextmanager
@@ -171,7 +195,7 @@ def _copy_of_cluster(remote: Remote, prefixes: tuple[str, ...]) -> Iterator[Bina
 class _State:
     """The rows of a backup that an export has. The counts are known after a pass."""
 
-    def __init__(self, backup: BinaryIO, name: str, prefixes: tuple[str, ...]) -> None:
+    def __init__(self, backup: BinaryIO, name: str, prefixes: tuple[str, ...], shapes: Shapes) -> None:
         self._backup, self._name, self.prefixes = backup, name, prefixes
         self.count = self.leased = 0
         self.empty = _EmptyPrefixes(prefixes)
@@ -179,7 +203,7 @@ class _State:
         if self.head.app:
             raise QuorateError(f"{name} has the state of {self.head.app}, which has no rows: use `restore`")
         warn_of_marks(self.head)
-        self.shapes = Shapes()
+        self.shapes = shapes
         for pairs in reader.pairs():  # This also finds damage before a pipe gets its first line.
             for key, value in pairs:
                 self.shapes.add(key, value)
@@ -208,10 +232,10 @@ class _State:
                 progress.show(self.count, reader.bytes)
 
 
-def _exported(report: dict[str, Any]) -> str:
+def _exported(report: dict[str, Any], relation: str) -> str:
     where = "" if report["file"] == STDIO else f" to {report['file']}"
     leased = f"; left out {counted(report['leased'], 'key')} with a lease" if report["leased"] else ""
-    return f"exported {counted(report['rows'], 'row')} of revision {report['revision']}{where}{leased}"
+    return f"exported {counted(report['rows'], 'row')} {relation} revision {report['revision']}{where}{leased}"
 
 
 # --- import -----------------------------------------------------------------------------------------------------------

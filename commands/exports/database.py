@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from decimal import Decimal
-from itertools import chain, count, groupby
+from itertools import chain, count, groupby, starmap
 from pathlib import Path
+from types import NoneType
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
 import msgspec
 
 from commands.exports.lines import time_text
-from commands.exports.rows import Declared, Row, Shapes, place_of
+from commands.exports.rows import Declared, Place, Row, Shapes, place_of
+from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
 from transport.util.decoding import UNDECODABLE
 
@@ -23,14 +25,19 @@ FIELD_COLUMNS_MAX: Final = 1_000
 """SQLite allows 2,000 columns, and PostgreSQL 1,600."""
 _KEY_PARTS: Final = 16
 _KEY_COLUMNS: Final = tuple(f"_key{at + 1}" for at in range(_KEY_PARTS))
-_OWN_COLUMNS: Final = ("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires", "_value", "_rest")
+_OWN_COLUMNS: Final = ("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires", "_value", "_rest", "_absent")
 _TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 _INT_KEY: Final = re.compile("(-(?!0{20}))?[0-9]{20}").fullmatch
 _INTS: Final = KeyCodec(int, "a table")
+_NUMBER: Final = re.compile(rb"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?").fullmatch
+_ADVICE: Final[dict[Pitfall, tuple[str, str]]] = {
+    "absent": ("is NULL in rows that lack the field, whatever its DEFAULT in the class", "coalesce({}, DEFAULT)"),
+    "number": ("has numbers that stay text, so that none is rounded", "CAST({} AS REAL)"),
+    "time": ("has times that do not sort as text", "julianday({})"),
+    "duration": ("has durations, which do not sort as text", "(SELECT _seconds FROM _durations WHERE _text = {})"),
+}
 
 _Cell: TypeAlias = int | float | str | bytes | None
-_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_items: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode: Final = msgspec.json.Decoder().decode
 
 
@@ -64,6 +71,12 @@ class _Table:
         """For each part of the keys, whether all are written as ints."""
         self._has_wide_keys = False
         self._insert = ""
+        self.notes = Notes()
+        self._positions: list[str] = []
+        """The fields of a record that is stored as an array."""
+        self._in_all_rows: set[str] | None = None
+        self._ambiguous: list[str] = []
+        """The columns in which NULL stands both for None and for an absent field."""
 
     def column(self, field: str) -> str | None:
         """The column of a field; None if there is no room for it."""
@@ -77,19 +90,33 @@ class _Table:
         try:
             value.decode()
             if declared and declared.is_array:
+                self._positions = declared.fields
                 names = chain(declared.fields, map(str, count(len(declared.fields))))
-                members = dict(zip(names, _items(value), strict=False))
+                members = dict(zip(names, items_of(value), strict=False))
             else:
-                members = _members(value)
+                members = members_of(value)
         except UNDECODABLE:
-            return {"_value": _cell(value)}
+            return {"_value": self.cell(value)}
         cells, rest = dict[str, _Cell](), {}
         for field, raw in members.items():
             if column := self.column(field):
-                cells[column] = _cell(bytes(raw))
+                cells[column] = self.cell(bytes(raw), field)
             else:
                 rest[field] = raw
         return cells | {"_rest": msgspec.json.encode(rest).decode()} if rest else cells
+
+    def cell(self, raw: bytes, *steps: str) -> _Cell:
+        """The cell of a field, or of the whole value."""
+        cell = _cell(raw)
+        if type(cell) is str and _NUMBER(raw):
+            self.notes.pitfalls.add((steps, "number"))
+        return cell
+
+    def note_instance(self, cells: dict[str, _Cell]) -> None:
+        """Learn which plain fields some instance has not written."""
+        self._in_all_rows = cells.keys() & (self._in_all_rows or cells)
+        absent = (field for field, column in self.columns.items() if column not in self._in_all_rows)
+        self.notes.pitfalls.update(((field,), "absent") for field in absent)
 
     def note(self, cells: dict[str, _Cell]) -> None:
         """Learn the types of a row."""
@@ -122,6 +149,9 @@ class _Table:
             self._types["_key"] = {str}
             for column, is_int in zip(_KEY_COLUMNS if self._is_int[1:] else ["_key"], self._is_int, strict=False):
                 self._types[column] = {str} if not is_int else {int, str} if self._has_wide_keys else {int}
+        absent = (self._locate(steps) for steps, pitfall in self.notes.pitfalls if pitfall == "absent")
+        self._ambiguous = sorted(column for column, rest in absent if not rest and NoneType in self._types[column])
+        self.note({"_absent": ""} if self._ambiguous else {})
         self._types = {own: self._types[own] for own in _OWN_COLUMNS if own in self._types} | self._types
         columns = []
         for column, types in self._types.items():
@@ -132,7 +162,42 @@ class _Table:
 
     def insert(self, database: sqlite3.Connection, cells: dict[str, _Cell]) -> None:
         """Add a row."""
+        if absent := [column for column in self._ambiguous if column not in cells]:
+            cells["_absent"] = msgspec.json.encode(absent).decode()
         database.execute(self._insert, [*map(cells.get, self._types)])
+        while self.notes.durations:
+            database.execute("INSERT OR IGNORE INTO _durations VALUES (?, ?)", self.notes.durations.popitem())
+
+    def warnings(self) -> list[str]:
+        """A line for each place where plain SQL would not answer as the application does."""
+        found = {(*self._locate(steps), pitfall) for steps, pitfall in self.notes.pitfalls}
+        found |= {(one, (), "number") for one in ("_key", *_KEY_COLUMNS) if self._types.get(one) == {int, str}}
+        return sorted(starmap(self._warning, found))
+
+    def _warning(self, column: str, steps: Steps, pitfall: Pitfall) -> str:
+        name, holder, where = f"{self.name}.{column}{_json_path(steps)}", _quoted(column), ""
+        while None in steps:
+            holder, where, steps = "value", "for each item of json_each, ", steps[steps.index(None) + 1 :]
+        arguments = f"{holder}, {_literal('$' + _json_path(steps))}"
+        value = f"json_extract({arguments})" if steps else holder
+        why, form = _ADVICE[pitfall]
+        if pitfall == "absent" and steps:
+            sql = f"iif(json_type({arguments}) IS NULL, DEFAULT, {value})"
+        elif pitfall == "absent" and column in self._ambiguous:
+            sql = f"iif({_literal(column)} IN (SELECT value FROM json_each(_absent)), DEFAULT, {value})"
+        else:
+            sql = form.format(value)
+        return f"{name} {why}: {where}write {sql}"
+
+    def _locate(self, steps: Steps) -> tuple[str, Steps]:
+        """The column that has a part of a value, and the way on from there."""
+        first = steps[0] if steps else None
+        if isinstance(first, int) and first < len(self._positions):
+            first = self._positions[first]
+        if isinstance(first, str):
+            return (self.columns[first], steps[1:]) if first in self.columns else ("_rest", steps)
+        # Each key of a dict has a column of its own.
+        return ("COLUMN", steps[1:]) if steps[:1] == (None,) and self.columns else ("_value", steps)
 
 
 class Database:
@@ -140,18 +205,22 @@ class Database:
 
     def __init__(self, shapes: Shapes) -> None:
         self._shapes = shapes
-        self._names = _Names(("_keys", "_names"))
+        self._names = _Names(("_keys", "_names", "_durations"))
         self._tables: dict[tuple[str, str], _Table] = {}
         """By class and field. The plain fields of a class share the table with the field ""."""
         self._keys = _Table("_keys", "_key", "_expires", "_value")
+        self._converters: dict[tuple[str, str, _Table], Converter | None] = {}
+        """By class, field and table; None without a shape."""
 
     def survey(self, rows: Iterable[Row], prefixes: tuple[str, ...]) -> None:
         """The first pass."""
-        for row in rows:
-            table, key, cells = self._placed(row)
+        for table, key, cells in self._sql_rows(rows):
             table.note(cells)
+            table.notes.durations.clear()
             if key is not None:
                 table.note_key(key)
+            elif table is not self._keys:
+                table.note_instance(cells)
         for name, field, declared in self._shapes.tables_within(prefixes):
             table = self._table(name, field)
             for one in declared.fields:
@@ -167,32 +236,44 @@ class Database:
             with closing(sqlite3.connect(path, isolation_level=None)) as database:
                 database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")
                 self._create(database)
-                self._fill(database, rows)
+                for table, key, cells in self._sql_rows(rows):
+                    table.insert(database, cells if key is None else cells | table.key_cells(key))
                 database.execute("COMMIT")
         except sqlite3.OperationalError as error:
             raise OSError(str(error)) from None
 
+    def warnings(self) -> Iterator[str]:
+        """What to know before querying the written file."""
+        for table in self._tables.values():
+            yield from table.warnings()
+        if unknown := [f"{unquote(name)}.{field}" for (name, field, _), one in self._converters.items() if not one]:
+            yield (
+                f"no stored shape gives the types of {', '.join(unknown)}: write CAST(COLUMN AS REAL) for a Decimal, "
+                "julianday(COLUMN) for a time, and coalesce(COLUMN, DEFAULT) for a field that old rows lack"
+            )
+
     def _create(self, database: sqlite3.Connection) -> None:
         database.execute("CREATE TABLE _names (sql_table TEXT, sql_column TEXT, class TEXT, field TEXT, member TEXT)")
         self._keys.create(database)
+        if any(pitfall == "duration" for table in self._tables.values() for _, pitfall in table.notes.pitfalls):
+            database.execute("CREATE TABLE _durations (_text TEXT PRIMARY KEY, _seconds REAL)")
         for (name, field), table in self._tables.items():
             table.create(database)
             columns = [(None, None), *table.columns.items()]
             names = [(table.name, column, unquote(name), field or None, member) for member, column in columns]
             database.executemany("INSERT INTO _names VALUES (?, ?, ?, ?, ?)", names)
 
-    def _fill(self, database: sqlite3.Connection, rows: Iterable[Row]) -> None:
+    def _sql_rows(self, rows: Iterable[Row]) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
+        """Each row as `_placed` gives it, but with the plain fields of an instance joined."""
         for _, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
             plain: dict[_Table, dict[str, _Cell]] = {}
             for table, key, cells in map(self._placed, of_instance):
-                if key is not None:
-                    table.insert(database, cells | table.key_cells(key))
-                elif table is self._keys:
-                    table.insert(database, cells)
+                if key is not None or table is self._keys:
+                    yield table, key, cells
                 else:
                     plain.setdefault(table, {}).update(cells)
             for table, cells in plain.items():
-                table.insert(database, cells)
+                yield table, None, cells
 
     def _placed(self, row: Row) -> tuple[_Table, str | None, dict[str, _Cell]]:
         """The table of a row, its key there if it has one, and its other cells."""
@@ -200,15 +281,25 @@ class Database:
         expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
         if place and place.row is not None and place.state != "errors":
             table = self._table(place.name, place.field)
-            cells = table.cells(row.value, self._shapes.of(place)) | expiry | {"_instance": unquote(place.instance)}
+            cells = table.cells(self._converted(place, row.value, table), self._shapes.of(place))
+            cells |= expiry | {"_instance": unquote(place.instance)}
             if self._shapes.is_job(place):
                 cells["_state"] = place.state or "ready"
             return table, place.row, cells
         if place and place.row is None and not expiry:
             table = self._table(place.name, "")
             if column := table.column(place.field):
-                return table, None, {"_instance": unquote(place.instance), column: _cell(row.value)}
+                cell = table.cell(self._converted(place, row.value, table, place.field), place.field)
+                return table, None, {"_instance": unquote(place.instance), column: cell}
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
+
+    def _converted(self, place: Place, value: bytes, table: _Table, *steps: str) -> bytes:
+        key = place.name, place.field, table
+        if key not in self._converters:
+            shape = self._shapes.latest(place)
+            self._converters[key] = shape and Converter(shape, shape.fields[place.field].of[-1:], table.notes, steps)
+        converter = self._converters[key]
+        return converter.convert(value) if converter else value
 
     def _table(self, name: str, field: str) -> _Table:
         if (name, field) not in self._tables:
@@ -245,6 +336,20 @@ def _text_or_blob(raw: bytes) -> str | bytes:
 
 def _key_cell(text: str, *, is_int: bool) -> _Cell:
     return _exact(_INTS.decode(text)) if is_int else text.replace("\ufffd!", "\ufffd")
+
+
+def _json_path(steps: Steps) -> str:
+    path = ""
+    for step in steps:
+        if isinstance(step, str):
+            path += f".{step}" if step.isidentifier() else f'."{step}"'
+        else:
+            path += "[*]" if step is None else f"[{step}]"
+    return path
+
+
+def _literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
 
 
 def _quoted(name: str) -> str:

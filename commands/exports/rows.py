@@ -130,6 +130,7 @@ class Shapes:
         """The latest, by class and field."""
         self._unique: defaultdict[tuple[str, str], dict[str, list[IndexParts]]] = defaultdict(dict)
         """The same, for each of the Python classes that share a name."""
+        self._latest: dict[tuple[str, str], Shape] = {}
         self._was_unique: defaultdict[tuple[str, str, IndexParts], bool] = defaultdict(bool)
 
     def add(self, key: str, value: bytes) -> None:
@@ -140,6 +141,7 @@ class Shapes:
         with suppress(*UNDECODABLE):
             for entry in msgspec.json.decode(value, type=list[StoredShape]):
                 for field, kind in entry.shape.fields.items():
+                    self._latest[name, field] = entry.shape
                     if kind.kind in ("Table", "Queue"):
                         self._declared[name, field] = _declared(entry.shape, kind)
                         indexes = entry.indexes.get(field, [])
@@ -150,6 +152,10 @@ class Shapes:
     def of(self, place: Place) -> Declared | None:
         """The declaration of a key's field."""
         return self._declared.get((place.name, place.field))
+
+    def latest(self, place: Place) -> Shape | None:
+        """The latest shape that has a key's field."""
+        return self._latest.get((place.name, place.field))
 
     def is_job(self, place: Place) -> bool:
         """Whether a key belongs to a queue. A field may have changed its kind, so the key must also look like it."""

@@ -7,6 +7,7 @@
 - retention.py: which backups and segments are merged, kept and deleted
 - segments.py: the log of changes at a target; chain.py: how far it leads on from a backup
 - replay.py, overlay.py: a backup and the log, made into the backup of a later moment
+- timeline.py: each step that a target knows in a span of time
 - inspection.py: verifying a whole target
 - upload.py: a backup file as the parts of a restore
 - staging.py: a backup on its way through the log

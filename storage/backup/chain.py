@@ -20,6 +20,7 @@ from typing import Final
 from storage.backup.catalog import Backup
 from storage.backup.file_format import Head
 from storage.backup.segments import Frame, Part
+from storage.kv.state.keyspace import Sweep
 
 NOTHING: Final = Head(0, "", 0.0, "")
 """The state before the first takeover. A log that begins with an empty store needs no base."""
@@ -32,6 +33,8 @@ class Walk:
         self.cluster_id, self.revision = head.cluster_id, head.revision
         self.moment = head.made_at
         """When the store was as it is here."""
+        self.sweeps: list[Sweep] = []
+        """The large deletes that are in progress here."""
         self.has_moved = False
         self.next_at: float | None = None
         """The time of the first frame that is too late. The walk has ended if it is set."""
@@ -58,13 +61,17 @@ class Walk:
             return False
         if is_heir or (is_own and frame.kind == "changes" and frame.after <= self.revision):
             self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)
-            self.has_moved, self._is_cut = True, False
+            self.has_moved, self._is_cut, self.sweeps = True, False, frame.sweeps
             self.broken_at = self.other_base = None
             return True
         self._is_cut |= is_own and frame.kind == "break"
         self.broken_at = frame.at if self.broken_at is None else self.broken_at
         self.other_base = frame.base if frame.kind == "takeover" else self.other_base
         return False
+
+    def extend(self, until: float) -> None:
+        """Let the walk go on to a later time."""
+        self._until, self.next_at = until, None
 
     def _has(self, frame: Frame) -> bool:
         if frame.kind == "changes":

@@ -28,7 +28,7 @@ READS_MAX: Final = 12
 AHEAD_BYTES_MAX: Final = 32 << 20
 TRIES: Final = 3
 _RETRY_S: Final = 0.25
-_SAME_MOMENT_S: Final = 0.002
+SAME_MOMENT_S: Final = 0.002
 """Moments are shown rounded up to a millisecond."""
 
 Scratch: TypeAlias = Callable[[], AbstractContextManager[BinaryIO]]
@@ -61,6 +61,7 @@ class Found:
     next_at: the time of the first change that was left out as too late.
     last_number: of the log's last segment.
     read: begins to read the state, without the need for a file of it.
+    walk: the way to it, which can go on with the segment `next_number`.
     """
 
     file: BinaryIO | None
@@ -71,6 +72,8 @@ class Found:
     next_at: float | None
     last_number: int
     read: Callable[[], BackupReader | Overlaid]
+    walk: Walk
+    next_number: int
 
     @property
     def source(self) -> str:
@@ -215,7 +218,8 @@ class _Replay:
         walk = Walk(base, head, self._until)
         overlay = Overlay(files.enter_context(self._scratch()))
         is_alone = head.app or head.doubt or head.stale
-        lacks = "" if is_alone else await self._follow(walk, overlay, first_number(base, self._backups))
+        number = first_number(base, self._backups)
+        lacks, number = ("", number) if is_alone else await self._follow(walk, overlay, number)
         if walk.other_base is not None and walk.other_base in self._bases:
             return walk.other_base
         head = Head(walk.revision, walk.cluster_id, walk.moment, __version__) if walk.has_moved else head
@@ -224,10 +228,10 @@ class _Replay:
             reader = read_base()
             return reader if reader and not walk.has_moved else Overlaid(head, reader, overlay)
 
-        return Found(file, head, base, walk.has_moved, lacks, walk.next_at, self._last, read)
+        return Found(file, head, base, walk.has_moved, lacks, walk.next_at, self._last, read, walk, number)
 
-    async def _follow(self, walk: Walk, overlay: Overlay, number: int) -> str:
-        """Take the frames from a segment on; returns what the state lacks."""
+    async def _follow(self, walk: Walk, overlay: Overlay, number: int) -> tuple[str, int]:
+        """Take the frames from a segment on; returns what the state lacks, and the segment to go on with."""
 
         def take(part: Part, data: bytes) -> None:
             nonlocal number
@@ -247,14 +251,15 @@ class _Replay:
                     if walk.next_at is not None:
                         break
         except LogError as error:
-            if self._until > walk.moment + _SAME_MOMENT_S:
+            if self._until > walk.moment + SAME_MOMENT_S:
                 may_be_pruned = self._until < inf and self._log.parts and number < self._log.parts[0].first
                 hint = ", perhaps as older than --backup-retain" if may_be_pruned else ""
                 raise BrokenLogError(f"at {self._target}, {error}{hint}", number, walk.moment) from None
-            return f"later changes cannot be restored: {error}"
+            return f"later changes cannot be restored: {error}", number
         if walk.broken_at is None:
-            return ""
-        return f"the log breaks off at {moment_text(walk.broken_at)}, and the changes from then on need a later base"
+            return "", number
+        when = moment_text(walk.broken_at)
+        return f"the log breaks off at {when}, and the changes from then on need a later base", number
 
 
 @contextmanager

@@ -371,6 +371,38 @@ def test_encrypted_backups_are_read_at_a_time_without_a_server(cluster, tmp_path
     assert "key" in typed(*line).error
 
 
+def test_deleted_rows_come_back_across_a_restore_and_the_deletion_of_their_instance(cluster, tmp_path, file):
+    (target := tmp_path / "backups").mkdir()
+    key = "--backup-key", str(generate(tmp_path / "backup.key"))
+    server = started(cluster, "--backup-to", str(target), *key)
+    many = {n: f"u{n}" for n in range(10, 5_000)}
+    with connected(server) as client:
+        shop = Shop.on(client)
+
+        def step(how):
+            shop.change(how)
+            return shipped(server)
+
+        for half in (0, 1):
+            set_emails(shop, dict([*many.items()][half::2]))
+        set_emails(shop, {1: "withdrawn", 2: "draft"})
+        step(lambda it: it.mail.append("job"))
+        since = step(lambda it: it.users.pop(1))
+        step(lambda it: it.users.update({2: User("edited")}))
+        middle = step(lambda it: it.users.pop(2))
+        step(lambda it: it.users.update({3: User("dropped by the restore")}))
+        counts(server, "restore", target, "--at", middle, "--replace", *key)
+        step(lambda it: it.users.update({4: User("added")}))
+        line = "export", file, "--from", target, "--deleted-since", since, *key
+        assert counts(server, *line)["rows"] == 2
+        delete_instance(shop)
+        shipped(server)
+        assert counts(server, *line, "--at", middle)["rows"] == 1
+        assert attempt(server, *line).err.count("warning") == 1
+        assert counts(server, "import", file, "--jobs") == {"added": len(many) + 3}
+        assert shop.emails() == many | {2: "edited", 3: "dropped by the restore", 4: "added"}
+
+
 def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
     (target := tmp_path / "backups").mkdir()
     server, terminal = started(cluster, "--backup-to", str(target)), Terminal(tmp_path / "home", cluster)

@@ -1,0 +1,160 @@
+"""The rows that were deleted in a span of time, as a temporary backup.
+
+The log says only that a key is gone. So a temporary database holds the last record of each key while the log is read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import BinaryIO, Final
+
+from commands.backups.backup_source import Progress
+from commands.backups.places import backups_at, mark_at, scratch_file, why_latest_is_gone
+from commands.common.printing import say
+from commands.exports.rows import Shapes, is_passing, is_schema, place_of
+from storage.backup.chain import moment_text
+from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
+from storage.backup.overlay import Overlaid
+from storage.backup.replay import BrokenLogError
+from storage.backup.segments import Frame
+from storage.backup.target import Target
+from storage.backup.timeline import Gap, Timeline, TooEarlyError
+from storage.kv.messages.keys import Span, key_bytes, key_text
+from storage.kv.state.records import deadline_of, key_value, revision_of
+from transport.util.text import counted, escaped
+
+_SCHEMA: Final = """
+PRAGMA journal_mode = OFF;
+CREATE TABLE live (key BLOB PRIMARY KEY, value BLOB, deadline INTEGER, revision INTEGER, load INTEGER);
+CREATE TABLE deleted (key BLOB PRIMARY KEY, value BLOB, deadline INTEGER);
+CREATE TABLE unseen (key TEXT PRIMARY KEY) WITHOUT ROWID;
+"""
+_PUT: Final = "REPLACE INTO live VALUES (?, ?, ?, ?, ?)"
+_LEASED: Final = 1
+"""The deadline of a key with a lease. It is long past, so the end of that key counts as an expiry."""
+
+
+@contextmanager
+def deleted_rows(
+    target: Target, since: float, until: float | None, prefixes: tuple[str, ...], shapes: Shapes
+) -> Iterator[BinaryIO]:
+    """A backup of these rows. It adds their shapes to `shapes`, and warns of what the target does not know."""
+    mark = mark_at(target)
+    if why := why_latest_is_gone(mark, backups_at(target)):
+        say(f"warning: {why}", err=True)
+    with scratch_file() as file:
+        try:
+            with closing(sqlite3.connect("")) as database:
+                with closing(Progress("read")) as progress:
+                    ledger = _Ledger(database, prefixes, shapes, progress)
+                    timeline = Timeline(target, scratch_file, ledger, until, mark.shipped if mark else 0)
+                    head = asyncio.run(timeline.run(since))
+                ledger.write(file, head)
+                say(f"read the changes up to {moment_text(head.made_at)} at {escaped(str(target))}", err=True)
+                for warning in (*map(_gap_text, timeline.gaps), *ledger.warnings()):
+                    say(f"warning: {warning}", err=True)
+        except sqlite3.OperationalError as error:
+            raise OSError(str(error)) from None
+        except TooEarlyError as error:
+            hint = f"try --deleted-since {moment_text(error.moment)}" if error.moment else "check the name"
+            raise BackupError(f"{error}: {hint}") from None
+        except BrokenLogError as error:
+            hint = f"put a good copy there, or end before it with --at {moment_text(error.moment)}"
+            raise BackupError(f"{error}: {hint}") from None
+        yield file
+
+
+def _gap_text(gap: Gap) -> str:
+    changes = f"the changes after {moment_text(gap.start)} are unknown"
+    if gap.end is None:
+        return f"{changes} ({gap.why}, and no base follows), so rows that were deleted later are missing"
+    return (
+        f"{changes} until {moment_text(gap.end)} ({gap.why}): rows that vanished in that time are exported as they "
+        "were before, and rows that lived only then are missing"
+    )
+
+
+class _Ledger:
+    """Observes a timeline, and keeps the last deletion of each key with one of the prefixes."""
+
+    def __init__(
+        self, database: sqlite3.Connection, prefixes: tuple[str, ...], shapes: Shapes, progress: Progress
+    ) -> None:
+        database.executescript(_SCHEMA)
+        self._database, self._prefixes, self._shapes, self._progress = database, prefixes, shapes, progress
+        self._run = database.execute
+        self._loads = self._bytes = 0
+
+    async def load(self, state: BackupReader | Overlaid) -> None:
+        """Take a whole state. The keys that it lacks were deleted."""
+        head = state.head
+        if head.app:
+            raise BackupError(f"the backups have the state of {head.app}, which has no rows: use `restore`")
+        self._loads += 1
+        for pairs in state.pairs():
+            revisions = [*map(revision_of, state.heads)] or [head.revision] * len(pairs)
+            for (key, value), revision in zip(pairs, revisions, strict=True):
+                self._note(key, value)
+                if key.startswith(self._prefixes):
+                    deadline = _LEASED if key in state.ttls_ms else state.deadlines.get(key, 0)
+                    self._run(_PUT, (key_bytes(key), value, deadline, revision, self._loads))
+            self._progress.show(0, self._bytes)
+            await asyncio.sleep(0)  # for Ctrl-C
+        self._delete(head.made_at, "load < ?", self._loads)
+
+    def apply(self, frame: Frame, repeated: list[Span]) -> None:
+        """Take the next frame."""
+        for key, record in frame.changes.items():
+            text = key_text(key)
+            is_wanted = text.startswith(self._prefixes)
+            if record:
+                kv = key_value(key, record)
+                self._note(text, kv.value)
+                if is_wanted:
+                    if kv.create_revision > frame.after:  # It may have been deleted and made again within the frame.
+                        self._delete(frame.at, "key = ? AND revision < ?", key, kv.create_revision)
+                    deadline = _LEASED if kv.lease else deadline_of(record)
+                    self._run(_PUT, (key, kv.value, deadline, kv.mod_revision, self._loads))
+            elif is_wanted and not self._delete(frame.at, "key = ?", key):
+                is_news = not any(start <= key < end for start, end in repeated)
+                # A key outside of classes may have been a lock.
+                if is_news and place_of(text) and self._comes_back(text):
+                    self._run("REPLACE INTO unseen VALUES (?)", (text,))
+        for sweep in frame.sweeps:
+            self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
+        self._progress.show(0, self._bytes)
+
+    def _note(self, key: str, value: bytes) -> None:
+        self._shapes.add(key, value)
+        self._bytes += len(key) + len(value)
+
+    def _delete(self, at: float, where: str, *arguments: object) -> int:
+        """Remove some live keys, and keep those that had not expired. Returns how many were removed."""
+        unexpired = f"SELECT key, value, deadline FROM live WHERE {where} AND deadline NOT BETWEEN 1 AND ?"
+        self._run(f"REPLACE INTO deleted {unexpired}", (*arguments, round(at * 1000)))
+        return self._run(f"DELETE FROM live WHERE {where}", arguments).rowcount
+
+    def _comes_back(self, key: str) -> bool:
+        """A deleted job looks like a finished one. A dropped index must stay away, and programs define their own."""
+        if place := place_of(key):
+            return not self._shapes.is_job(place)
+        return not is_passing(key) and (not is_schema(key) or "/~shape" in key)
+
+    def write(self, file: BinaryIO, head: Head) -> None:
+        """Write the deleted rows as a backup."""
+        writer = BackupWriter(file, head)
+        for key, value, deadline in self._run("SELECT * FROM deleted ORDER BY key"):
+            if self._comes_back(text := key_text(key)):
+                writer.add([(text, value)], deadlines={text: deadline} if deadline else None)
+        writer.end()
+        file.flush()
+
+    def warnings(self) -> Iterator[str]:
+        """The line about rows of which the log has only the end, if there are any."""
+        count, first = self._run("SELECT count(*), min(key) FROM unseen").fetchone()
+        if count:
+            rows = counted(count, "row")
+            yield f"the log has no value for {rows} that lived for less than one shipment, such as {escaped(first)}"

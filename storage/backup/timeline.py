@@ -1,0 +1,199 @@
+"""All that a target knows of a span of time: the state at its start, and each step from there.
+
+A restore begins with the last base and skips what came before. A timeline follows the log as far as it leads, and
+crosses a gap to the first state that is known after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from math import inf
+from typing import NamedTuple, Protocol
+
+from storage.backup.catalog import Backup, backups_in
+from storage.backup.chain import NOTHING, Walk, bases_until, first_number
+from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.overlay import Overlaid
+from storage.backup.replay import SAME_MOMENT_S, BrokenLogError, Found, LogReader, Scratch, fetched
+from storage.backup.segments import Frame, LogError, Segment, segments_in
+from storage.backup.target import Target
+from storage.kv.messages.keys import ALL_KEYS, Span
+from transport.version import __version__
+
+
+class TooEarlyError(BackupError):
+    """The target does not know the state at the start. moment: a time that it knows; 0 if there is none."""
+
+    def __init__(self, text: str, moment: float) -> None:
+        super().__init__(text)
+        self.moment = moment
+
+
+class Observer(Protocol):
+    """Takes the steps of a timeline in order."""
+
+    async def load(self, state: BackupReader | Overlaid) -> None:
+        """Take the first state, or the one after a gap."""
+
+    def apply(self, frame: Frame, repeated: list[Span]) -> None:
+        """Take the next frame. repeated: where it may remove keys that an earlier step has removed."""
+
+
+class Gap(NamedTuple):
+    """A time in which the changes are unknown. end: None if no later state is known."""
+
+    start: float
+    end: float | None
+    why: str
+
+
+class Timeline:
+    """One pass over a target. reaches: the last segment that the mark names."""
+
+    def __init__(self, target: Target, scratch: Scratch, observer: Observer, until: float | None, reaches: int) -> None:
+        self._target, self._scratch, self._observer, self._reaches = target, scratch, observer, reaches
+        self._until = inf if until is None else until
+        self.gaps: list[Gap] = []
+        self._log = LogReader(target)
+        self._backups: list[Backup] = []
+        self._bases: list[Backup] = []
+        """Those that may still lead across a gap, the earliest first."""
+        self._walk = Walk(None, NOTHING)
+        self._number = self._taken = self._last = 0
+        """The segment to read next, the last one with a frame that was taken, and the log's last."""
+        self._damage = ""
+        self._takeover: Segment | None = None
+        """The first one that does not lead on from the walk."""
+
+    async def run(self, since: float) -> Head:
+        """Show the observer each step; returns the last state's head. Raises BackupError, and the files' OSError."""
+        await self._begin(since)
+        await self._follow()
+        while await self._cross_gap():
+            await self._follow()
+        walk = self._walk
+        if self._damage and self._until > walk.moment + SAME_MOMENT_S:
+            raise BrokenLogError(f"at {self._target}, {self._damage}", self._number, walk.moment)
+        if walk.broken_at is not None:
+            self.gaps.append(Gap(walk.moment, None, "the log has a break"))
+        return Head(walk.revision, walk.cluster_id, walk.moment, __version__)
+
+    async def _begin(self, since: float) -> None:
+        self._backups = backups_in(await self._target.entries())
+        try:
+            async with fetched(self._target, self._scratch, since, self._reaches) as found:
+                await self._resume(found)
+        except BrokenLogError as error:
+            raise (TooEarlyError(str(error), error.moment) if error.moment else self._too_early()) from None
+        self._last = found.last_number
+        await self._log.list()
+        # A backup that was made by hand has no place in the log.
+        bases = bases_until([one for one in self._backups if one.number] or self._backups, self._until)
+        self._bases = bases[bases.index(found.base) + 1 :] if found.base in bases else bases
+
+    def _too_early(self) -> TooEarlyError:
+        # A name has only the whole seconds of its time.
+        first_at = min((one.made_at + 1 for one in self._backups if one.is_good), default=0)
+        why = "does not reach back so far" if first_at else "has no backup"
+        return TooEarlyError(f"{self._target} {why}", first_at)
+
+    async def _resume(self, found: Found) -> None:
+        await self._observer.load(found.read())
+        self._walk, self._number = found.walk, found.next_number
+        self._walk.extend(self._until)
+
+    async def _follow(self) -> None:
+        """Take frames as far as the log leads."""
+        self._damage, self._takeover = "", None
+        try:
+            async with aclosing(self._segments()) as segments:
+                async for segment in segments:
+                    if not all(self._step(segment, frame) for frame in segment.frames):
+                        break
+        except LogError as error:
+            self._damage = str(error)
+        if not self._walk.cluster_id:
+            raise self._too_early()
+
+    async def _segments(self) -> AsyncGenerator[Segment]:
+        async with aclosing(self._log.read(self._number, self._last)) as parts:
+            async for part, data in parts:
+                for segment in segments_in(part.name, data):
+                    if segment.number == self._number <= self._last:
+                        yield segment
+                        self._number += 1
+
+    def _step(self, segment: Segment, frame: Frame) -> bool:
+        """Look at a frame; returns False if it is too late."""
+        walk = self._walk
+        repeated = [ALL_KEYS] if frame.after < walk.revision else [(one.start, one.end) for one in walk.sweeps]
+        if walk.takes(segment.cluster_id, frame):
+            self._observer.apply(frame, repeated)
+            self._taken = segment.number
+        if walk.next_at is not None:
+            return False
+        if walk.other_base is None:
+            self._takeover = None
+        elif frame.kind == "takeover" and segment.number > self._taken:
+            self._takeover = self._takeover or segment
+        return True
+
+    async def _cross_gap(self) -> bool:
+        """Go to the first state that is known after the walk's; returns False if there is none."""
+        while self._bases or self._takeover:
+            takeover = self._takeover
+            if takeover and not (self._bases and self._bases[0].log_from <= takeover.number):
+                self._takeover = None
+                if await self._cross_to_takeover(takeover):
+                    return True
+            elif await self._cross_to_base(self._bases.pop(0)):
+                return True
+        return False
+
+    async def _cross_to_takeover(self, takeover: Segment) -> bool:
+        try:
+            async with fetched(self._target, self._scratch, takeover.frames[0].at, self._reaches) as found:
+                if found.head.cluster_id != takeover.cluster_id:
+                    return False
+                self._note_gap(found.head)
+                await self._resume(found)
+        except BrokenLogError:
+            return False  # A later base may lead on.
+        self._taken = takeover.number
+        return True
+
+    async def _cross_to_base(self, base: Backup) -> bool:
+        if 0 < base.log_from <= self._taken:
+            return False
+        with self._scratch() as file:
+            async with self._target.transfer_of(base.entry.size):
+                await self._target.download(base.name, file)
+            file.seek(0)
+            state = BackupReader(file, f"{base.name} at {self._target}")
+            if state.head.made_at > self._until or not self._is_ahead(base, state.head):
+                return False
+            self._note_gap(state.head)
+            await self._observer.load(state)
+        self._walk, self._number = Walk(base, state.head, self._until), first_number(base, self._backups)
+        return True
+
+    def _is_ahead(self, base: Backup, head: Head) -> bool:
+        walk = self._walk
+        is_own = head.cluster_id == walk.cluster_id
+        if is_own and head.revision > walk.revision:
+            return True
+        # After a break the revisions prove nothing. A cluster that ships nothing leaves no break.
+        is_cut_off = bool(self._damage) or walk.broken_at is not None or not (is_own or base.log_from)
+        return is_cut_off and head.made_at >= walk.moment
+
+    def _note_gap(self, head: Head) -> None:
+        walk = self._walk
+        if (head.cluster_id, head.revision) == (walk.cluster_id, walk.revision) and not self._is_past_break(head):
+            return
+        why = "the log has a break" if self._is_past_break(head) else self._damage or "they were not shipped"
+        is_joined = self.gaps and self.gaps[-1][1:] == (walk.moment, why)
+        self.gaps.append(Gap(self.gaps.pop().start if is_joined else walk.moment, head.made_at, why))
+
+    def _is_past_break(self, head: Head) -> bool:
+        return self._walk.broken_at is not None and head.made_at >= self._walk.broken_at

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from decimal import Decimal
 from itertools import chain, count, groupby, starmap
 from pathlib import Path
@@ -221,6 +221,8 @@ class Database:
                 table.note_key(key)
             elif table is not self._keys:
                 table.note_instance(cells)
+        for converter in filter(None, self._converters.values()):
+            converter.end_survey()
         for name, field, declared in self._shapes.tables_within(prefixes):
             table = self._table(name, field)
             for one in declared.fields:
@@ -296,8 +298,9 @@ class Database:
     def _converted(self, place: Place, value: bytes, table: _Table, *steps: str) -> bytes:
         key = place.name, place.field, table
         if key not in self._converters:
-            shape = self._shapes.latest(place)
-            self._converters[key] = shape and Converter(shape, shape.fields[place.field].of[-1:], table.notes, steps)
+            self._converters[key] = None
+            if shape := self._shapes.latest(place):
+                self._converters[key] = Converter(shape, shape.fields[place.field].of[-1:], table.notes, steps)
         converter = self._converters[key]
         return converter.convert(value) if converter else value
 
@@ -312,7 +315,7 @@ class Database:
 
 def _cell(raw: bytes) -> _Cell:
     """A JSON value. What SQLite has no exact type for stays as it was written."""
-    with suppress(*UNDECODABLE, ArithmeticError):
+    try:
         value = _decode(raw)
         if value is None or type(value) is str:
             return value
@@ -320,6 +323,8 @@ def _cell(raw: bytes) -> _Cell:
             return _exact(int(value))
         if type(value) is float and Decimal(repr(value)) == Decimal(raw.decode()):
             return value
+    except (*UNDECODABLE, ArithmeticError):
+        pass
     return _text_or_blob(raw)
 
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Hashable, Iterable
 from decimal import Decimal
 from typing import Final, Literal, TypeAlias
 
@@ -30,7 +29,8 @@ _TIMES: Final = frozenset({"datetime", "time", "AwareDatetime", "NaiveDatetime",
 _TIME_END: Final = re.compile(r":\d\d(\.\d+|)(Z|[+-][\d:]+|)\Z").search
 _DURATION: Final = re.compile(r"(-?)P(?:(\d+)Y)?(?:(\d+)D)?T?(?:(\d+)H)?(?:(\d+)M)?(?:([\d.]+)S)?").fullmatch
 _UNITS_S: Final = (365 * 86_400, 86_400, 3_600, 60, 1)
-_FLOAT_DIGITS: Final = 15
+_SHORT_INT: Final = re.compile(rb"-?[0-9]{1,15}").fullmatch
+"""A float holds each of these exactly."""
 
 
 class Notes:
@@ -68,27 +68,36 @@ class Converter:
         self._is_needed = any(map(_needs_care, self._options))
         self._objects = [one for one in self._options if one.kind in _HOLDERS and not self._is_array(one)]
         self._arrays = [one for one in self._options if one.kind in _HOLDERS and self._is_array(one)]
-        self._plans: dict[tuple[tuple[str, str], ...], _Plan] = {}
+        self._plans: dict[Hashable, _Plan] = {}
 
     def convert(self, raw: bytes) -> bytes:
         """The JSON with numbers for its Decimals. A value that does not fit its type stays as it is."""
-        if self._is_needed:
-            with suppress(*UNDECODABLE, ArithmeticError):
-                first = raw.lstrip()[:1]
-                if first == b'"':
-                    return self._convert_text(json.decode(raw)) or raw
-                if first == b"{" and self._convert_parts(members := members_of(raw), self._objects):
-                    return json.encode(members)
-                if first == b"[":
-                    items = {str(at): one for at, one in enumerate(items_of(raw))}
-                    return json.encode([*items.values()]) if self._convert_parts(items, self._arrays) else raw
+        first = raw.lstrip()[:1] if self._is_needed else b""
+        try:
+            if first == b'"':
+                return self._convert_text(json.decode(raw)) or raw
+            if first == b"{" and self._convert_parts(members := members_of(raw), self._objects):
+                return json.encode(members)
+            if first == b"[":
+                items = {str(at): one for at, one in enumerate(items_of(raw))}
+                return json.encode([*items.values()]) if self._convert_parts(items, self._arrays) else raw
+        except (*UNDECODABLE, ArithmeticError):
+            pass
         return raw
+
+    def end_survey(self) -> None:
+        """All pitfalls are noted, so from now on look only where there are Decimals or durations."""
+        self._is_needed = bool(self._text_kinds & {"Decimal", "timedelta"})
+        for converters, _ in self._plans.values():
+            for one in converters.values():
+                one.end_survey()
+                self._is_needed |= one._is_needed
 
     def _convert_text(self, text: str) -> bytes | None:
         if self._text_kinds == {"Decimal"} and (number := Decimal(text)).is_finite():
             # SQL divides integers without a remainder.
-            is_short_int = number.as_tuple().exponent == 0 and number.adjusted() < _FLOAT_DIGITS
-            return f"{number}{'.0' * is_short_int}".encode()
+            digits = str(number).encode()
+            return digits + b".0" if _SHORT_INT(digits) else digits
         if "Decimal" in self._text_kinds:
             self._notes.pitfalls.add((self._steps, "number"))
         elif self._text_kinds & _TIMES:
@@ -99,9 +108,10 @@ class Converter:
 
     def _convert_parts(self, parts: dict[str, Raw], holders: list[Type]) -> bool:
         """Convert them in place; returns whether any has changed."""
+        key: Hashable = holders is self._arrays
         if len(holders) > 1:
             holders = [one for one in holders if self._fits(one, parts)]
-        key = tuple((one.kind, one.name) for one in holders)
+            key = tuple((one.kind, one.name) for one in holders)
         if key not in self._plans:
             self._plans[key] = self._plan(holders)
         converters, expected = self._plans[key]

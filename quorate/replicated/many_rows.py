@@ -4,6 +4,11 @@ A change with a name has a *bookmark* in the store.  Each batch checks it and mo
 rows.  So no row is changed twice, whichever process dies or joins, and also if a commit's outcome is unknown.
 
     replicated/NAME/INSTANCE/~changes/TABLE/CHANGE    the bookmark, as JSON
+    .../CHANGE/DIGEST                                 a mark
+
+A row that the function inserts into the remaining range gets a *mark*, and is skipped.  The batch lists its marks in
+the bookmark, since it may have no room for more writes.  The next commit gives each a key, so any number fits.
+A change without a name keeps its marks in memory.
 
 A process that finds the bookmark moved by another only follows it, and takes over when it stands still.
 """
@@ -12,9 +17,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from hashlib import sha256
+from itertools import islice
 from time import perf_counter, sleep
 from typing import Any, Final, NamedTuple, TypeVar, get_origin
 
@@ -27,10 +34,12 @@ from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.calls.costs import RequestCount, count_requests
 from quorate.replicated.classes import Replicated
 from quorate.replicated.containers import Table, stored_items, stored_range
+from quorate.replicated.encoding.alignment import is_record
 from quorate.replicated.encoding.layout import path_segment
 from quorate.replicated.fields import Field
 from quorate.replicated.methods import BoundMethod, Method, command, is_method_running, query
-from quorate.replicated.transactions.transaction import Transaction
+from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from storage.kv.messages.protocol import LIST_LIMIT_MAX
 from transport.client.errors import (
     ClusterReplaced,
@@ -42,6 +51,7 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
+from transport.telemetry.logs import logger
 
 T = TypeVar("T", bound=Replicated)
 K = TypeVar("K")
@@ -56,6 +66,8 @@ _PAUSE_S: Final = 0.25
 _STILL_LOOKS: Final = 8
 """A follower takes over after so many pauses in which the bookmark has not moved."""
 _ATTEMPTS: Final = 10
+_ONLY_MARKS: Final = ("", "")
+"""The range that remains while a change removes the marks of rows that were deleted before it came to them."""
 
 _PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, RequestFailed, Unreachable, Conflict, Compacted)
 _OF_BATCH: Final = (TooLarge, Duplicate, TypeError)
@@ -76,6 +88,7 @@ class _ChangeRows:
     From asyncio, write `await change_rows.aio(...)`.  Each batch is a command, and other calls go on between them.
 
     change: it may do what a command may, and returns nothing.  Without it each row is saved as the class reads it.
+    It is not called for the rows that it inserts.
     name: the change is made once under this name: a further call goes on where the last one stopped, in any process.
     With None nothing is stored, and a row may be changed again; that suits a purge.
     start, stop, prefix: only these keys, as for `Table.range`.
@@ -127,7 +140,7 @@ class _ChangeRows:
 change_rows: Final = _ChangeRows()
 
 
-class _Bookmark(Struct, frozen=True):
+class _Bookmark(Struct, frozen=True, omit_defaults=True):
     """How far a change has come.  This is a stored format."""
 
     bounds: str
@@ -136,10 +149,14 @@ class _Bookmark(Struct, frozen=True):
     total: int
     left: tuple[str, str] | None
     """The range that remains, without the table's prefix.  Its end is fixed, or inserts could outrun the change."""
+    salt: str = ""
+    """Goes into each mark, so those of an abandoned change of this name match no row.  Empty if it has none."""
+    marks: tuple[str, ...] = ()
+    """The marks that have no key yet."""
 
 
 class _Answer(NamedTuple):
-    """What a call has found or left in the store, and how many rows it has changed."""
+    """What a call has found or left in the store, and how many rows it has passed."""
 
     bookmark: _Bookmark | None
     rows: int = 0
@@ -164,6 +181,61 @@ class _Size:
 
     def halve(self, rows: int) -> None:
         self.rows, self._growth = max(1, rows // 2), _SLOW_GROWTH
+
+
+class _Inserts:
+    """Tells the function's own rows from the others, in one run of a batch.
+
+    folder: the prefix of the stored marks.  If it is None, `kept` has the marks.
+    """
+
+    def __init__(self, rows: Rows, prefix: str, salt: str, folder: str | None, kept: set[str]) -> None:
+        self._rows, self._prefix, self._salt, self._folder, self._kept = rows, prefix, salt, folder, kept
+        self._moved: dict[int, object] = {}
+        """The records that the function has taken from their keys, by `id`."""
+        self.passed: list[str] = []
+        """The marks that have served."""
+        self.added: list[str] = []
+        """The marks of the rows whose keys were free before the batch."""
+
+    def note_gone(self, row: object) -> None:
+        """Note that the function has removed or replaced the row that it was given."""
+        if is_record(row) or isinstance(row, list | set):  # Equal numbers or texts may be one object.
+            self._moved[id(row)] = row
+
+    def skips(self, key: str) -> bool:
+        """Whether the function has put this row here, in this batch or an earlier one."""
+        return (bool(self._folder or self._kept) and self._take_mark(key)) or self._is_replaced(key)
+
+    def marks(self, start: str, after: str, end: str) -> tuple[str, ...]:
+        """The new marks of a batch that has come from `start` to `after`."""
+        rows, scanned = self._rows, self._rows.reader().scanned
+        others = (key for key in rows.keys_after(0) if key >= after or key not in scanned)
+        keys = [key for key in others if start <= key < end and rows.value(key) is not ABSENT]
+        added = {key: self._mark(key) for key in rows.reader().absent_before(keys)}
+        self.added = [*added.values()]
+        ahead = (key for key in keys if key >= after)
+        return tuple(added.get(key) or self._mark(key) for key in ahead if key in added or self._is_replaced(key))
+
+    def _is_replaced(self, key: str) -> bool:
+        return self._rows.was_deleted(key) or (bool(self._moved) and id(self._rows.value(key)) in self._moved)
+
+    def _take_mark(self, key: str) -> bool:
+        run, folder, mark = self._rows.reader(), self._folder, self._mark(key)
+        if folder is None:
+            if is_marked := mark in self._kept:
+                self.passed.append(mark)
+            return is_marked
+        if run.pages and run.lacks(folder + mark):
+            page = (other for other in run.pages.rows if other >= key and other.startswith(self._prefix))
+            run.require(folder + self._mark(other) for other in islice(page, LIST_LIMIT_MAX))
+        if is_marked := run.has(folder + mark):
+            run.delete(folder + mark)
+        return is_marked
+
+    def _mark(self, key: str) -> str:
+        """A digest, since a key may be personal data, or too long to be a part of another."""
+        return sha256((self._salt + key.removeprefix(self._prefix)).encode()).hexdigest()[:32]
 
 
 class _Walk:
@@ -195,8 +267,14 @@ class _Walk:
         self._size = _Size()
         self._looks_left = self._failures = 0
         self._tried: list[Any] = []
-        """The keys that the latest run has passed to the function."""
+        """The keys that the latest run has come to."""
         self._is_in_change = False
+        self._salt = secrets.token_hex(8)
+        self._marks: set[str] = set()
+        """Those of a change without a name."""
+        self._inserts: _Inserts | None = None
+        """Those of the latest run."""
+        self._saves_defaults = change is not None
 
     def _bound(self, method: Method[[], _Answer], instance: Replicated) -> BoundMethod[[], _Answer]:
         method.label = self._label
@@ -206,7 +284,7 @@ class _Walk:
     def step(self) -> Iterator[BoundMethod[[], _Answer]]:
         """Surround the next call, whose result the caller puts into `answer`."""
         is_look = self._bookmark is None or self._looks_left > 0
-        self._tried, self._is_in_change = [], False
+        self._tried, self._is_in_change, self._inserts = [], False, None
         try:
             # A counted call runs alone, so this process's other calls neither queue behind it nor share its losses.
             with count_requests() if isinstance(self.backend, ClusterBackend) else nullcontext(RequestCount()) as cost:
@@ -222,13 +300,17 @@ class _Walk:
         before, (bookmark, rows, is_foreign) = self._bookmark, self.answer
         if rows:
             self._size.note_commit(rows, losses)
+        if bookmark and self._inserts and self._name is None:
+            self._marks.difference_update(self._inserts.passed)
+            self._marks.update(bookmark.marks)
+            bookmark = replace(bookmark, marks=())
         has_rival = is_foreign and before is not None and bookmark not in (None, before)
         self._looks_left = _STILL_LOOKS if has_rival else max(0, self._looks_left - 1)
         self._bookmark, self._failures, self.pause_s = bookmark, 0, _PAUSE_S if self._looks_left else 0
         if bookmark is None or (is_look and not is_foreign):
             return  # Only a batch stores it, also for an empty table: later rows need no migration.
         self.is_done, self.rows_done = bookmark.left is None, bookmark.done
-        if self._progress and (bookmark != before or self.is_done):
+        if self._progress and (before is None or bookmark.done != before.done or self.is_done):
             self._progress(bookmark.done, bookmark.total)
 
     def _recovers_from(self, error: Exception) -> bool:
@@ -236,8 +318,15 @@ class _Walk:
         if isinstance(error, _OF_BATCH) and len(self._tried) > 1:
             self._size.halve(len(self._tried))
             return True
+        if isinstance(error, StoreFull) and self._name is None and self._saves_defaults:
+            form = "%s finds the store full, and stores no defaults in the rows that its function leaves as they are"
+            logger("quorate.calls").warning(form, self._label)
+            self._saves_defaults = False
+            return True
         if not isinstance(error, _PASSING) or isinstance(error, TurnedAway | ClusterReplaced):
             return False
+        if self._inserts and self._name is None:
+            self._marks.update(self._inserts.added)  # The commit may have taken effect.
         if self._tried:
             self._size.halve(len(self._tried))
         self._failures, self.pause_s = self._failures + 1, _PAUSE_S
@@ -273,35 +362,62 @@ class _Walk:
         stored = self._stored(run, prefix, bookmark.bounds)
         if self._segment and stored != (bookmark if bookmark.done else None):
             return _Answer(stored, is_foreign=True)
-        rows, left = self._change_some(state, table, prefix, bookmark.left) if bookmark.left else (0, None)
-        done = bookmark.done + rows
-        bookmark = replace(bookmark, done=done, total=max(bookmark.total, done + 1) if left else done, left=left)
+        self._tried, self._is_in_change = [], False
+        folder = self._key(prefix) + "/"
+        if bookmark.marks:
+            for mark in bookmark.marks[:LIST_LIMIT_MAX]:
+                run.put(folder + mark, b"1")
+            bookmark = replace(bookmark, marks=bookmark.marks[LIST_LIMIT_MAX:])
+        elif bookmark.left == _ONLY_MARKS:
+            unused = [*islice(run.scan(folder, prefix_end(folder), wanted=LIST_LIMIT_MAX), LIST_LIMIT_MAX)]
+            for key, _ in unused:
+                run.delete(key)
+            if len(unused) < LIST_LIMIT_MAX:
+                bookmark = replace(bookmark, left=None, salt="")
+        elif bookmark.left:
+            bookmark = self._change_some(state, table, prefix, bookmark)
         if self._segment:
             run.put(self._key(prefix), json.encode(bookmark))
-        return _Answer(bookmark, rows)
+        return _Answer(bookmark, len(self._tried))
 
-    def _change_some(
-        self, state: Any, table: Table[Any, Any], prefix: str, left: tuple[str, str]
-    ) -> tuple[int, tuple[str, str] | None]:
-        """Returns how many rows it has changed, and the range that remains."""
-        change, wanted, room = self._change, int(self._size.rows), _BATCH_BYTES
-        tried = self._tried = []
-        due, self._is_in_change = 0.0, False
-        for stored, size, key, row in stored_items(table, prefix + left[0], prefix + left[1], wanted):
+    def _change_some(self, state: Any, table: Table[Any, Any], prefix: str, bookmark: _Bookmark) -> _Bookmark:
+        """Returns the bookmark after the batch."""
+        assert bookmark.left
+        start, end = (prefix + bound for bound in bookmark.left)
+        salt, folder = bookmark.salt or self._salt, self._key(prefix) + "/" if self._segment and bookmark.salt else None
+        rows: Rows = state._quorate_rows
+        inserts = self._inserts = _Inserts(rows, prefix, salt, folder, self._marks)
+        wanted, room, due = int(self._size.rows), _BATCH_BYTES, 0.0
+        done, after = bookmark.done, end
+        for stored, size, key, row in stored_items(table, start, end, wanted):
+            is_own = inserts.skips(stored)
             due = due or perf_counter() + _BATCH_S
-            tried.append(key)
-            self._is_in_change = True
-            if change is None:
-                table[key] = row
-            # `table.pop(key)` returns the row.  Any other result was most likely meant to replace it.
-            elif (result := change(state, key, row)) is not None and result is not row and result != row:
-                raise TypeError(f"{self._label} does not store what its function returns; assign it to the table")
-            self._is_in_change = False
+            self._tried.append(key)
+            if not is_own:
+                self._change_row(state, table, key, row)
+                done += 1
+                if rows.value(stored) is not row:
+                    inserts.note_gone(row)
+                elif self._saves_defaults:  # The function may have assigned a default, which shows as no change.
+                    rows.save_if_incomplete(stored)
             room -= size
-            if len(tried) >= wanted or room <= 0 or perf_counter() > due:
-                after = stored[len(prefix) :] + "\0"
-                return len(tried), None if after == left[1] else (after, left[1])
-        return len(tried), None
+            if len(self._tried) >= wanted or room <= 0 or perf_counter() > due:
+                after = stored + "\0"
+                break
+        marks = inserts.marks(start, after, end)
+        if after == end:
+            return replace(bookmark, done=done, total=done, left=_ONLY_MARKS if folder else None)
+        total, left = max(bookmark.total, done + 1), (after[len(prefix) :], bookmark.left[1])
+        return _Bookmark(bookmark.bounds, done, total, left, salt if marks else bookmark.salt, marks)
+
+    def _change_row(self, state: Any, table: Table[Any, Any], key: Any, row: Any) -> None:
+        self._is_in_change = True
+        if self._change is None:
+            table[key] = row
+        # `table.pop(key)` returns the row.  Any other result was most likely meant to replace it.
+        elif (result := self._change(state, key, row)) is not None and result is not row and result != row:
+            raise TypeError(f"{self._label} does not store what its function returns; assign it to the table")
+        self._is_in_change = False
 
     def _key(self, prefix: str) -> str:
         scope = self.backend.prefix

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from quorate.replicated.encoding.alignment import is_dump_of, parse
 from quorate.replicated.encoding.values import SCALARS, nested, to_json
 from quorate.replicated.rows import ABSENT, Rows
 
@@ -33,7 +34,12 @@ class NestedQuery:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         rows = self._rows
         rows.on_read = None
-        changed = {at for at, (value, before) in self._before.items() if _json_of(value) != before}
+        changed = {
+            at
+            for at, (value, before) in self._before.items()
+            if (now := _json_of(value)) != before
+            and not (now and before and is_dump_of(value, parse(before), parse(now)))
+        }
         if not changed:
             return
         for label, value in rows.held():

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from quorate.replicated.encoding.alignment import has_objects
+from quorate.replicated.encoding.alignment import has_objects, lacks_fields, parse
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.unknown_fields import Draft, Part, UnknownFields
-from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
+from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_json
 from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
 from quorate.replicated.transactions.transaction import Transaction
@@ -48,6 +48,13 @@ class _Row(Struct, eq=False):
     displaced: list[Any] | None = None
     """The values that the run has overwritten at this key."""
     was_deleted: bool = False
+    varies: bool = False
+    """Whether each dump of the value differs, as with an encrypted field."""
+    must_be_whole: bool = False
+
+    def means_saved(self, raw: bytes) -> bool:
+        """Whether a dump that differs from `saved` stands for the same value."""
+        return self.saved is not None and self.codec.reads_alike(raw, self.saved)
 
 
 class Rows:
@@ -222,6 +229,15 @@ class Rows:
         row = self._rows.get(key)
         return ABSENT if row is None else row.value
 
+    def was_deleted(self, key: str) -> bool:
+        """Whether the run has deleted a row, and has then assigned its key."""
+        row = self._rows.get(key)
+        return row is not None and row.was_deleted
+
+    def save_if_incomplete(self, key: str) -> None:
+        """Save a row that the run holds, even if it stays unchanged, if its stored form lacks a field."""
+        self._rows[key].must_be_whole = True
+
     def keys_after(self, first: int) -> list[str]:
         """The keys of the run's rows in the order of their first use, skipping the first `first`."""
         return [*islice(reversed(self._rows), len(self._rows) - first)][::-1]
@@ -288,7 +304,7 @@ class Rows:
         """
         if not self.is_command:
             for row in self._rows.values():
-                if to_json(row.value) != row.saved:
+                if to_json(row.value) != row.saved and not (row.saved and row.codec.reads_back(row.value, row.saved)):
                     raise self.query_error(row.codec.label)
             return True
         self._read_replaced()
@@ -299,8 +315,13 @@ class Rows:
             self._save_with_unknown_fields()
         else:
             for key, row in self._rows.items():
-                if row.value is not ABSENT and (raw := row.codec.encode(row.value)) != row.saved:
-                    self._transaction.put(key, row.codec.without_dropped(raw))
+                if row.value is ABSENT:
+                    continue
+                codec = row.codec
+                raw, gaps = codec.dump(row.value)
+                is_same = raw == row.saved or (row.varies and row.means_saved(raw))
+                if not is_same or (row.must_be_whole and self._is_incomplete(key, row, raw, gaps)):
+                    self._transaction.put(key, codec.without_dropped(codec.fill(row.value, raw, gaps) if gaps else raw))
         return not self.indexes or self._check_indexes()
 
     def query_error(self, label: str) -> TypeError:
@@ -324,7 +345,8 @@ class Rows:
             row = self._rows[key] = _Row(codec, value, known)
             if self.is_command:
                 row.objects, row.before = self._unknown.read(value, codec.without_dropped(raw), known)
-                if known != raw and to_json(codec.decode(raw, key)) != known:
+                row.varies = known != raw and (again := to_json(codec.decode(raw, key))) != known
+                if row.varies and not (to_json(value) != known and row.means_saved(again)):
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.
                     row.saved = None
                 elif known != raw and self._mends(codec, raw, known):
@@ -365,6 +387,11 @@ class Rows:
                 index.warn_of_missed_rows()
         return False
 
+    def _is_incomplete(self, key: str, row: _Row, raw: bytes, gaps: Gaps) -> bool:
+        """Whether the stored form of an unchanged row lacks a field that a write would store."""
+        stored, whole = self._transaction.before(key), row.codec.fill(row.value, raw, gaps) if gaps else raw
+        return stored != whole and isinstance(stored, bytes) and lacks_fields(parse(stored), parse(whole))
+
     def _read_replaced(self) -> None:
         """Find the unknown fields of the rows that were assigned without being read."""
         if not self._unread:
@@ -385,11 +412,14 @@ class Rows:
         for key, row in self._rows.items():
             if row.value is ABSENT:
                 continue
-            raw = row.codec.encode(row.value)
+            raw, gaps = row.codec.dump(row.value)
+            is_same = raw == row.saved or (row.varies and row.means_saved(raw))
+            is_same = is_same and not (row.must_be_whole and self._is_incomplete(key, row, raw, gaps))
             # Two records that look alike may have changed places, which the JSON does not show.
-            if raw == row.saved and row.objects is not None and has_objects(row.value, row.objects):
+            if is_same and row.objects is not None and has_objects(row.value, row.objects):
                 unchanged.append(row.objects)
             else:
-                drafts.append(Draft(key, row.codec, row.value, raw, row.before, row.displaced or [], row.was_deleted))
+                displaced = row.displaced or []
+                drafts.append(Draft(key, row.codec, row.value, raw, gaps, row.before, displaced, row.was_deleted))
         for key, raw in self._unknown.merge(drafts, unchanged):
             self._transaction.put(key, self._rows[key].codec.without_dropped(raw))

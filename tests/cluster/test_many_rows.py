@@ -94,6 +94,27 @@ def test_three_processes_change_hot_rows_once_although_two_of_them_and_the_leade
         assert bank.balances() == [BONUS + paid[number] for number in range(ROWS)]
 
 
+@pytest.mark.slow
+def test_rows_move_once_although_the_leader_dies_and_another_client_resumes(cluster):
+    def move(bank, number, _balance):
+        bank.accounts[number * 7_919 % ROWS | 1] = bank.accounts.pop(number) + 1
+
+    def crash(done, _total):
+        if done > 1_000:
+            os.kill(leader.pid, signal.SIGKILL)
+            raise EOFError
+
+    addresses, leader = [one.address for one in cluster.form().running], cluster.leader()
+    with SyncClient(*addresses, timeout_s=60) as client:
+        Bank.on(client).open(range(0, ROWS, 2))
+        with pytest.raises(EOFError):
+            change_rows(Bank.on(client), Bank.accounts, move, name="move", progress=crash)
+    assert leader.wait_exit() == -9
+    with SyncClient(*addresses, timeout_s=60) as client:
+        assert change_rows(Bank.on(client), Bank.accounts, move, name="move") == ROWS // 2
+        assert Bank.on(client).balances() == [1] * (ROWS // 2)
+
+
 async def test_a_key_for_one_instance_changes_it_and_purges_a_full_store(cluster, tmp_path):
     cluster.key = generate(tmp_path / "cluster.key")
     rights = "--client-of", str(cluster.key), "--role", "write", "--prefix", "replicated/bank/acme/"

@@ -6,7 +6,7 @@ A *tree* is parsed JSON.  A *place* is a name in a JSON object or an index in an
 from __future__ import annotations
 
 import operator
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -50,10 +50,15 @@ def has_surplus(stored: Any, known: Any) -> bool:
     return not set(_paths(stored, ())) <= set(_paths(known, ()))
 
 
+def lacks_fields(stored: Any, known: Any) -> bool:
+    """Whether a stored tree has fewer values of some name, or in some array, than this code writes."""
+    return not Counter(_paths(known, ())) <= Counter(_paths(stored, ()))
+
+
 def _paths(tree: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    yield path
     if isinstance(tree, dict):
         for name, item in tree.items():
-            yield (*path, name)
             yield from _paths(item, (*path, name))
     elif isinstance(tree, list):
         for item in tree:
@@ -239,8 +244,8 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
     # A tree may give no item when it is read alone: it is generic, has a random default, or a validator changes it.
     readings = [{(kind, read_as(kind, tree)) for kind in kinds} & contents for tree in stored]
     if in_order and all(
-        own[index] in reading if reading else _agree(stored[index], known[index])
-        for index, reading in enumerate(readings)
+        own[at] in reading if reading else _agree(stored[at], known[at]) or is_dump_of(items[at], stored[at], known[at])
+        for at, reading in enumerate(readings)
     ):
         return stored
     sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
@@ -251,6 +256,22 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
     if any(not trees or any(tree != trees[0] for tree in trees) for trees in found):
         return None
     return [trees[0] for trees in found]
+
+
+def is_dump_of(value: Any, tree: Any, known: Any) -> bool:
+    """Whether a tree means the same as `known`, the value's JSON.  A model's serializer may encrypt each dump anew."""
+    kind: Any = type(value)
+    if hasattr(kind, "model_fields"):
+        try:
+            return to_json(tree) == to_json(known) or _codec(kind).reads_back(value, to_json(tree))
+        except Exception:  # A validator may raise anything for a tree that was meant for another class.
+            return False
+    if not (isinstance(known, dict | list) and type(tree) is type(known) and len(tree) == len(known)):
+        return to_json(tree) == to_json(known)
+    inner = children(value, known)
+    if inner is None or (isinstance(known, dict) and [*tree] != [*known]):
+        return False
+    return all(is_dump_of(item, tree[place], known[place]) for place, item in inner.items())
 
 
 def read_as(kind: Any, tree: Any) -> bytes | None:

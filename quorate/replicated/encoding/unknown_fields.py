@@ -35,7 +35,7 @@ from quorate.replicated.encoding.alignment import (
     unwrapped,
     wire_names,
 )
-from quorate.replicated.encoding.values import SCALARS, ValueCodec, to_json
+from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_json
 
 
 @dataclass(slots=True, eq=False)
@@ -72,6 +72,8 @@ class Draft:
     codec: ValueCodec
     value: Any
     raw: bytes
+    gaps: Gaps
+    """They are filled last, since the rows that were read have them too."""
     before: Part | None
     """What the store has at the key."""
     displaced: list[Any]
@@ -473,8 +475,11 @@ def _is_interned(item: Any) -> bool:
 
 def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
     """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
+    whole = draft.codec.fill(draft.value, draft.raw, draft.gaps) if draft.gaps else draft.raw
     if not additions:
-        return draft.raw
+        return whole
+    if draft.gaps:
+        _add_defaults(tree, parse(whole))
     plain = [addition.tree.copy() for addition in additions]
 
     def encode(keeps: Callable[[tuple[type, Any]], bool]) -> bytes:
@@ -483,21 +488,31 @@ def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
         return to_json(tree)
 
     raw = encode(lambda _: True)
-    if _reads_back(draft, raw):
+    if draft.codec.reads_back(draft.value, raw):
         return raw
     # A field that changes what this code reads is not unknown: a validator turns it into fields that are written.
     owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
     kept: set[tuple[type, Any]] = set()
-    if not _reads_back(draft, encode(kept.__contains__)):
+    if not draft.codec.reads_back(draft.value, encode(kept.__contains__)):
         raise _refusal(draft, _opaque(draft.value))
     for name, part in owners.items():
         raw = encode({*kept, name}.__contains__)
-        if _reads_back(draft, raw):
+        if draft.codec.reads_back(draft.value, raw):
             kept.add(name)
         elif not (_has_same_classes(draft, raw) or _was_used(part, name[1])):
             why = f"{name[0].__name__} cannot be read here with {name[1]!r:.80}"
             raise _refusal(draft, f"{why}; run this command with code that knows that field")
     return encode(kept.__contains__)
+
+
+def _add_defaults(tree: Any, whole: Any) -> None:
+    """Give a tree the names that a later dump of the same value has."""
+    if isinstance(tree, dict) and isinstance(whole, dict):
+        for name, item in whole.items():
+            _add_defaults(tree.setdefault(name, item), item)
+    elif isinstance(tree, list) and isinstance(whole, list):
+        for own, item in zip(tree, whole, strict=False):
+            _add_defaults(own, item)
 
 
 def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]], bool]) -> None:
@@ -515,14 +530,6 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
         values = msgspec.structs.astuple(value)
         missing = _array_length(value) - len(tree)
         tree.extend((*values[len(values) - missing :], *fields.values()))
-
-
-def _reads_back(draft: Draft, raw: bytes) -> bool:
-    try:
-        draft.codec.check_reads_back(draft.value, raw)
-    except TypeError:
-        return False
-    return True
 
 
 def _has_same_classes(draft: Draft, raw: bytes) -> bool:

@@ -37,7 +37,13 @@ _MISSING = msgspec.UNSET
 _Place = tuple[Any, Any, Any]
 """Where a part of a value is: the place of its holder, the holder as it reads back, and the part's name, key or index.
 
-The place of a whole value is `(None, None, annotation)`.
+The place of a whole value is `(None, gaps, annotation)`.
+"""
+Gaps = list[tuple[Any, str]]
+"""The fields that a value's JSON lacks, each after its record.
+
+msgspec writes a dataclass's `__dict__`.  A constant default is only in the class if the record was decoded without
+that field, or if the field has `init=False`.
 """
 _KEY = object()
 """Stands for the index of a dict's key or a set's member."""
@@ -91,7 +97,9 @@ class ValueCodec:
         """The indexes of the field, if it is a table."""
         self.dropper: Callable[[bytes], bytes] | None = None
         """Takes the dropped fields out of a row, if the class has any here."""
-        self._whole: _Place = (None, None, annotation)
+        self._annotation = annotation
+        self._unfit: set[tuple[type, str]] = set()
+        """The fields whose default cannot be stored, as in `name: str = None`.  It reads back if it is left out."""
         try:
             self._decode = msgspec.json.Decoder(annotation, dec_hook=_load_model).decode
         except TypeError as error:
@@ -116,24 +124,55 @@ class ValueCodec:
         return [*map(self._decode, raws)]
 
     def encode(self, value: Any) -> bytes:
-        """The value's JSON.  Raises TypeError unless that reads back as the value."""
+        """The value's JSON, with all its fields.  Raises TypeError unless that reads back as the value."""
+        raw, gaps = self.dump(value)
+        return self.fill(value, raw, gaps) if gaps else raw
+
+    def dump(self, value: Any) -> tuple[bytes, Gaps]:
+        """`to_json` of the value, and what that lacks.  Raises TypeError unless it reads back as the value."""
+        gaps: Gaps = []
         try:
             raw = to_json(value)
-            _check_same(value, self._decode(raw), self._whole)
+            _check_same(value, self._decode(raw), (None, gaps, self._annotation))
         except _FAILURES as error:
             raise self._refusal(error) from None
+        return raw, gaps
+
+    def fill(self, value: Any, raw: bytes, gaps: Gaps) -> bytes:
+        """Give the records of a dump the defaults that they lack, and return the value's JSON with those."""
+        gaps = [(record, name) for record, name in gaps if (type(record), name) not in self._unfit]
+        for record, name in gaps:
+            vars(record)[name] = getattr(record, name)
+        with suppress(TypeError):
+            return self.dump(value)[0] if gaps else raw
+        by_field: dict[tuple[type, str], Gaps] = {}
+        for record, name in gaps:
+            vars(record).pop(name, None)
+            by_field.setdefault((type(record), name), []).append((record, name))
+        if len(by_field) == 1:
+            self._unfit.update(by_field)
+        for of_field in by_field.values():
+            raw = self.fill(value, raw, of_field)
         return raw
 
     def without_dropped(self, raw: bytes) -> bytes:
         """A row's JSON without the fields that the class has dropped."""
         return self.dropper(raw) if self.dropper else raw
 
-    def check_reads_back(self, value: Any, raw: bytes) -> None:
-        """Raises TypeError unless these bytes decode to this value."""
+    def reads_back(self, value: Any, raw: bytes) -> bool:
+        """Whether these bytes decode to this value."""
         try:
-            _check_same(value, self._decode(raw), self._whole)
-        except _FAILURES as error:
-            raise self._refusal(error) from None
+            _check_same(value, self._decode(raw), (None, [], self._annotation))
+        except _FAILURES:
+            return False
+        return True
+
+    def reads_alike(self, raw: bytes, other: bytes) -> bool:
+        """Whether two rows decode to exactly the same.  An encrypted field has another text in each dump."""
+        try:
+            return _are_alike(self.decode(raw, ""), self.decode(other, ""))
+        except _FAILURES:
+            return False
 
     def _refusal(self, error: Exception) -> TypeError:
         hint = " (JSON has null for None, NaN and infinity)" if MSGSPEC_NULL_FOR_FLOAT in str(error) else ""
@@ -158,11 +197,12 @@ def field_names(kind: Any) -> tuple[str, ...] | None:
 
 @lru_cache(maxsize=1024)
 def _shape_of(kind: Any) -> tuple[tuple[str, ...], frozenset[str] | None] | None:
-    """The fields of a record's class, and the same as a set if only its `__dict__` can hold anything else."""
+    """The fields of a record's class, and those in its `__dict__` if only that can hold anything else."""
     if (names := field_names(kind)) is None:
         return None
     fields, slots = _fields_and_other_slots(kind)
-    return names, None if slots or _is_model(kind) else fields
+    in_slots = {name for name in names if isinstance(inspect.getattr_static(kind, name, None), MemberDescriptorType)}
+    return names, None if slots or _is_model(kind) else fields - in_slots
 
 
 def _check_same(value: Any, back: Any, place: _Place) -> None:
@@ -180,19 +220,56 @@ def _check_same(value: Any, back: Any, place: _Place) -> None:
     if kind is list:
         _check_sequence(value, back, place)
     elif (shape := _shape_of(kind)) is not None:
-        names, all_attributes = shape
+        names, usual = shape
         for name in names:
             mine, theirs = getattr(value, name, _MISSING), getattr(back, name, _MISSING)
             # Most fields are settled here, without a call.
             is_plain = (own := type(mine)) is type(theirs) and (own in _EXACT or (own is float and mine))
             if not (is_plain and mine == theirs):
                 _check_same(mine, theirs, (place, back, name))
-        if all_attributes is None or not all_attributes.issuperset(getattr(value, "__dict__", ())):
-            _check_attributes(value, back, place)
+        held = getattr(value, "__dict__", None)
+        if usual is None or (held is not None and not (len(held) == len(usual) and usual.issuperset(held))):
+            _check_unusual(value, back, place, held, usual)
     elif isinstance(value, COLLECTIONS):
         _check_collection(value, back, place)
     elif not _is_same_leaf(value, back):
         raise _changed(value, back, place)
+
+
+def _check_unusual(value: Any, back: Any, place: _Place, held: Any, usual: frozenset[str] | None) -> None:
+    """Check a record that may hold more than its fields, and note the gaps of one that holds less."""
+    kind: Any = type(value)
+    if usual is None or not usual.issuperset(held):
+        _check_attributes(value, back, place)
+    for name in _class_defaults(kind):
+        if held is not None and name not in held:
+            while place[0] is not None:
+                place = place[0]
+            place[1].append((value, name))
+
+
+@lru_cache(maxsize=1024)
+def _class_defaults(kind: Any) -> tuple[str, ...]:
+    """The fields for which a record falls back on a constant of its class."""
+    found = {name: inspect.getattr_static(kind, name, _MISSING) for name in field_names(kind) or ()}
+    return tuple(name for name, one in found.items() if one is not _MISSING and not hasattr(type(one), "__get__"))
+
+
+def _are_alike(one: Any, other: Any) -> bool:
+    """Compare two decoded values.  Unlike `_check_same` this allows no difference, since a write depends on it."""
+    kind: Any = type(one)
+    if kind is not type(other):
+        return False
+    if (names := field_names(kind)) is not None:
+        names = (*names, "__pydantic_extra__", "__pydantic_private__")  # A serializer may write these too.
+        return all(_are_alike(getattr(one, name, None), getattr(other, name, None)) for name in names)
+    if isinstance(one, dict):
+        return _are_alike([*one.items()], [*other.items()])
+    if isinstance(one, COLLECTIONS):
+        return len(one) == len(other) and all(map(_are_alike, one, other))
+    if kind is float:
+        return str(one) == str(other)
+    return _is_same_leaf(one, other) or (_is_opaque(one) and not callable(one))
 
 
 def _check_conversion(value: Any, back: Any, place: _Place) -> None:
@@ -315,7 +392,7 @@ def _is_inside(holder: Any, place: _Place) -> bool:
 
 def _is_same_leaf(value: Any, back: Any) -> bool:
     if isinstance(value, datetime | time) and isinstance(back, datetime | time):
-        if value.tzinfo is back.tzinfo and value.fold == back.fold:
+        if value.tzinfo is back.tzinfo and (value.tzinfo is None or value.fold == back.fold):
             return value == back
         # An offset says all that `fold` does.  `==` would ignore it, and fail in the hour that repeats in autumn.
         has_offset = value.utcoffset() is not None
@@ -367,8 +444,6 @@ def _part_types(described: Any, step: Any) -> list[Any]:
 
 
 def _changed(value: Any, back: Any, place: _Place, hint: str = "") -> TypeError:
-    if isinstance(value, datetime | time) and value.fold and value.tzinfo is None:
-        hint = "; a time in the hour that repeats needs a time zone"
     path = ""
     while place[0] is not None:
         place, holder, step = place

@@ -370,6 +370,14 @@ class Transaction:
             self.guessed.update(self.guesses.snapshot.guess_absent([*filter(self.lacks, keys)]))
         return {key: self.get(key) for key in keys if key not in self.guessed}
 
+    def absent_before(self, keys: Sequence[str]) -> list[str]:
+        """Those of these keys that are absent without its own writes. A remote source may guess, as for `replaced`."""
+        keys = [key for key in keys if key not in self.scanned or key in self.pending.writes]
+        if self.guesses:
+            unknown = [key for key in keys if not self.knows_before(key)]
+            self.guessed = {*self.guessed, *self.guesses.snapshot.guess_absent(unknown)}
+        return [key for key in keys if key in self.guessed or self.before(key) is None]
+
     def scan(self, start: str, end: str, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, bytes]]:
         """The rows of a range that exist both when the scan begins and when it gets to them, in order.
 

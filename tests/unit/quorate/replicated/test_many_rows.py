@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from itertools import count, pairwise
+from uuid import uuid4
 
 import pytest
 
@@ -14,6 +17,7 @@ from quorate import (
     NoLeader,
     OutcomeUnknown,
     Replicated,
+    StoreFull,
     Table,
     TooLarge,
     change_rows,
@@ -37,6 +41,7 @@ class Club(Replicated, name="club"):
     users: Table[int, User] = Table(unique=["email"], index=["points"])
     pages: Table[int, str]
     notes: Table[tuple[str, int], int]
+    logins: Table[str, int]
     rewards: Counter
 
     @command
@@ -242,6 +247,111 @@ async def test_commits_without_an_answer_change_no_row_twice(is_applied):
     deaf.is_open = True
     assert await change_rows.aio(Club.on(deaf), Club.users, Club.reward, name="gift") == 100
     assert await club.points.aio() == [1] * 100
+
+
+def hashed(token):
+    return sha256(token.encode()).hexdigest()
+
+
+def store_by_hash(club, token, _user):
+    club.logins[hashed(token)] = club.logins.pop(token)
+
+
+TOKENS = {hashed(str(user)): user for user in range(600)}
+HASHED = {hashed(token): user for token, user in TOKENS.items()}
+CHANGES = "replicated/club/default/~changes/"
+
+
+@pytest.mark.parametrize("name", ["move", None])
+@pytest.mark.parametrize("new_key", [hashed, lambda _: uuid4().hex, lambda token: hashed(token).ljust(2_015, "x")])
+async def test_rows_that_get_new_keys_are_changed_once_in_few_requests(name, new_key):
+    def move(club, token, _user):
+        club.logins[new_key(token)] = club.logins.pop(token) + 1_000
+
+    club = Club.on(Local())
+    await club.do.aio(lambda club: club.logins.update(TOKENS))
+    with count_requests() as cost:
+        assert await change_rows.aio(club, Club.logins, move, name=name) == 600
+    assert cost.requests < 50
+    assert await club.do.aio(lambda club: sorted(club.logins.values())) == [*range(1_000, 1_600)]
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize(("name", "error"), [("move", EOFError), ("move", OutcomeUnknown), (None, OutcomeUnknown)])
+async def test_moved_rows_are_skipped_after_any_commit_has_failed(name, error, is_applied):
+    """EOFError ends the call, so the next one knows only what is stored."""
+    commits = count()
+
+    class Failing(Local):
+        async def propose(self, command, *, timeout_s=None):
+            if next(commits) not in (1, 2, 4, 7, 10):
+                return await super().propose(command)
+            if is_applied:
+                await super().propose(command)
+            raise error("no answer")
+
+    club, done = Club.on(client := Local()), None
+    await club.do.aio(lambda club: club.logins.update(TOKENS))
+    while done is None:
+        failing = Failing(client.store)
+        failing.is_open = True
+        with suppress(EOFError):
+            done = await change_rows.aio(Club.on(failing), Club.logins, store_by_hash, name=name)
+    assert await club.do.aio(lambda club: dict(club.logins.items())) == HASHED
+
+
+def test_one_row_may_insert_as_many_as_a_command_and_no_mark_stays(client, club):
+    def spread(club, key, _text):
+        if key == 0:
+            club.pages.update(dict.fromkeys(range(10, 5_009), "new"))
+        elif key == 1:
+            for other in range(10, 1_500):
+                del club.pages[other]
+            club.pages.update(dict.fromkeys(range(-9, 0), ""))
+
+    club.do(lambda club: club.pages.update(dict.fromkeys([0, 1, 9_000], "")))
+    assert change_rows(club, Club.pages, spread, name="spread") == 3
+    assert [item.key for item in client.kv.list(CHANGES).items] == [CHANGES + "pages/spread"]
+
+
+@pytest.mark.parametrize("ahead", [1, 150])
+async def test_a_row_ahead_is_visited_after_an_update_but_not_after_it_was_replaced(ahead):
+    def change(club, number, user):
+        user.points += 1
+        if number == 0:
+            club.users[ahead] = club.users.pop(0)
+            del club.users[ahead + 1]
+            club.users[ahead + 1] = User("inserted", 10)
+            club.users[ahead + 2] = User("updated", 20)
+
+    club = Club.on(Local())
+    await club.join.aio(range(200))
+    assert await change_rows.aio(club, Club.users, change, name="x") == 198
+    assert await club.points.aio() == [1] * ahead + [10, 21] + [1] * (197 - ahead)
+
+
+def test_a_change_whose_bookmark_was_deleted_begins_anew_with_all_rows(client, club):
+    club.do(lambda club: club.logins.update(TOKENS))
+    with pytest.raises(KeyboardInterrupt):
+        change_rows(club, Club.logins, store_by_hash, name="x", progress=lambda *at: at[0] > 100 and interrupt(*at))
+    client.kv.delete(CHANGES + "logins/x")
+    assert client.kv.list(CHANGES).items
+    assert change_rows(club, Club.logins, store_by_hash, name="x") == 600
+    assert len(client.kv.list(CHANGES).items) == 1
+
+
+async def test_a_purge_of_a_full_store_leaves_the_old_rows_without_their_defaults():
+    class Full(Local):
+        async def propose(self, command, *, timeout_s=None):
+            if b'"points":0' in command:
+                raise StoreFull("the store is full")
+            return await super().propose(command)
+
+    club = Club.on(client := Full())
+    for number in range(3):
+        await client.kv.put(f"replicated/club/default/users/{number:020}", f'{{"email":"{number}@x"}}')
+    await change_rows.aio(club, Club.users, lambda club, key, _: club.users.pop(key) if key else None, name=None)
+    assert await club.points.aio() == [0]
 
 
 async def test_a_lasting_outage_ends_it():

@@ -21,14 +21,22 @@ class MissedRows:
         last = max((place for place in defaults if isinstance(place, int)), default=None)
         places = {f"f{at}": place for at, place in enumerate(defaults if last is None else range(last + 1))}
         fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(place) or b"")) for name, place in places.items()]
-        indexed = msgspec.defstruct("Indexed", fields, rename=lambda one: str(places[one]), array_like=last is not None)
+        indexed = msgspec.defstruct(
+            "Indexed", fields, rename=lambda one: str(places[one]), array_like=last is not None, gc=False
+        )
         self._indexed_fields = msgspec.json.Decoder(indexed).decode
+        self._harmless_end = b"}"
+        """The fields that reading has added to an old row, without changing an entry. Most rows get the same."""
 
     def report(self, raw: bytes, value: Any, known: bytes | None = None) -> bool:
         """Warn of each index that misses a stored row; returns whether any does. known: the JSON of its value."""
         known = known or to_json(value)
+        if known == raw[:-1] + self._harmless_end:
+            return False
         try:
             if known == raw or self._indexed_fields(raw) == self._indexed_fields(known):
+                if raw.endswith(b"}") and known.startswith(raw[:-1] + b","):
+                    self._harmless_end = known[len(raw) - 1 :]
                 return False
         except msgspec.DecodeError:  # A validator has made a record of other JSON.
             pass

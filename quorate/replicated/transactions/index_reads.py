@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from heapq import merge
 from typing import TYPE_CHECKING, Final
@@ -27,7 +27,7 @@ FIRST_PAGE_ROWS: Final = 32
 """The size of every unlimited lookup's first page, so that one answer serves a `find` and a check of uniqueness."""
 
 
-@dataclass(frozen=True, eq=False, slots=True)
+@dataclass(eq=False, slots=True)
 class StoredIndex:
     """An index of the table with this prefix. key: where its definition is stored."""
 
@@ -36,6 +36,11 @@ class StoredIndex:
     key: str
     layout: IndexLayout | None = None
     """What a class has declared. The command line knows no class."""
+    _marks: int = field(init=False)
+    """How many "#" a place has before its row's name."""
+
+    def __post_init__(self) -> None:
+        self._marks = self.key.count("#") + len(self.definition.parts)
 
     def span(self, text: str = "") -> Range:
         """The places whose entries begin with the text of whole parts."""
@@ -52,7 +57,7 @@ class StoredIndex:
 
     def row_key(self, place: str) -> str:
         """The key of the row at a place."""
-        return self.table + place[len(self.key) + 1 :].split("#", len(self.definition.parts))[-1]
+        return self.table + place.split("#", self._marks)[-1]
 
     def report_duplicates(self, rows: Iterable[tuple[str, str, bytes]]) -> None:
         """Warn if it is unique, and neighbours among these stored rows share an entry."""
@@ -237,12 +242,12 @@ class IndexReads:
             last = page[-1:]
             for row in page:
                 count += 1
-                after = row[0] + "\0"
-                self.spans[at] = (row[0], end, count) if reverse else (start, after, count)
-                rest = (start, row[0]) if reverse else (after, end)
+                self.spans[at] = (row[0], end, count) if reverse else (start, row[0] + "\0", count)
                 if len(scanned) <= ROWS_READ_MAX:
                     scanned.add(row[1])
                 yield row
+            if page:
+                rest = (start, page[-1][0]) if reverse else (page[-1][0] + "\0", end)
         self.spans[at] = start, end, count
 
     def _from_table(self, run: Transaction, start: str, end: str) -> list[tuple[str, str, bytes]]:

@@ -88,6 +88,22 @@ async def test_a_read_names_the_step_that_repairs_a_missed_row(read, caplog):
     assert await site.ask.aio(found, "email", "ann") == [1, 2]
 
 
+async def test_an_added_field_is_reported_only_in_a_row_where_it_leaves_its_default(caplog):
+    @dataclass
+    class Flagged(User):
+        is_admin: bool = False
+
+        def __post_init__(self):
+            self.is_admin = self.age == 2
+
+    client = Local()
+    await site_of(User).on(client).change.aio(fill, people(3))
+    site = site_of(Flagged, index=["is_admin"]).on(client)
+    for key in range(3):
+        await site.ask.aio(lambda state, one: state.users[one], key)
+        assert (MISSES in caplog.text) == (key == 2)
+
+
 async def test_an_enum_that_maps_an_old_value_is_reported(caplog):
     class Box(Enum):
         WORK = "work"

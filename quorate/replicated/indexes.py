@@ -241,11 +241,12 @@ class RunIndex:
             return False
         rows, run, span = self._rows, self._rows.reader(), self.stored.span(entry)
         is_alone = True
-        for _, other, *raw in chain(self._own.between(*span), run.reads_of(self.stored).holders(run, span)):
+        own = [(place, other, b"") for place, other in self._own.between(*span)]
+        for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
             is_alone, self._reuses = False, True
             is_own = rows.holds(other) or other in run.writes
-            if not is_own and raw and self._has_left(raw[0], entry):
-                rows.found(other, self._codec, raw[0])  # Reading the row reports it, and saves it as it is read.
+            if not is_own and self._has_left(raw, entry):
+                rows.found(other, self._codec, raw)  # Reading the row reports it, and saves it as it is read.
             elif other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
                 if not self._has_had(key, entry):
                     raise self._duplicate(other, value)

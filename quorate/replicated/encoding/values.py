@@ -142,12 +142,12 @@ class ValueCodec:
         """Give the records of a dump the defaults that they lack, and return the value's JSON with those."""
         gaps = [(record, name) for record, name in gaps if (type(record), name) not in self._unfit]
         for record, name in gaps:
-            vars(record)[name] = getattr(record, name)
+            record.__dict__[name] = getattr(record, name)
         with suppress(TypeError):
             return self.dump(value)[0] if gaps else raw
         by_field: dict[tuple[type, str], Gaps] = {}
         for record, name in gaps:
-            vars(record).pop(name, None)
+            record.__dict__.pop(name, None)
             by_field.setdefault((type(record), name), []).append((record, name))
         if len(by_field) == 1:
             self._unfit.update(by_field)
@@ -258,7 +258,7 @@ def _class_defaults(kind: Any) -> tuple[str, ...]:
 def _are_alike(one: Any, other: Any) -> bool:
     """Compare two decoded values.  Unlike `_check_same` this allows no difference, since a write depends on it."""
     kind: Any = type(one)
-    if kind is not type(other):
+    if type(one) is not type(other):
         return False
     if (names := field_names(kind)) is not None:
         names = (*names, "__pydantic_extra__", "__pydantic_private__")  # A serializer may write these too.

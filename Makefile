@@ -83,7 +83,8 @@ clean:          ## Remove the virtual environment and what the tools left
 slow: $(READY) ## The stories that take too long for make test (15 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
 
-recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes
+recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes (Debian: postgresql)
+	@$(RUN) -c 'from bench.needs import postgres_programs; postgres_programs()'
 	@$(RUN) -m pytest tests/recipes -m "recipes and not long" -n auto
 
 etcd: $(ETCD_READY) ## etcd's API beside a real etcd, under etcdctl and the suites of its clients (Debian: etcd-server, etcd-client)

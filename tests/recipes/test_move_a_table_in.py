@@ -1,0 +1,92 @@
+"""The programs of docs/how-to/move-a-table-in.md, with a PostgreSQL of the test's own."""
+
+import os
+import shutil
+import signal
+import subprocess
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from bench.needs import postgres_programs
+from tests.support.pages import commands, programs
+from tests.support.terminal import Terminal
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.recipes
+
+PAGE = "docs/how-to/move-a-table-in.md"
+SHOP = "replicated/shop/default/"
+TABLE = """
+CREATE TABLE products (id bigserial, sku text, price numeric, added timestamptz, note text);
+INSERT INTO products (sku, price, added) SELECT n, 19.90, now() FROM generate_series(1, 1100) n;
+INSERT INTO products VALUES (9007199254740993, '007', 0.12345678901234567890, '2026-10-25 01:30Z', E'thé\\n;');
+"""
+LAST_ID = 9007199254740993
+LAST = (
+    '{"id":9007199254740993,"sku":"007","price":"0.12345678901234567890",'
+    '"added":"2026-10-25T01:30:00Z","note":"thé\\n;"}'
+).encode()
+
+
+@pytest.fixture
+def database_url():
+    """A server with the table. It listens only in its own folder."""
+    tools, user = postgres_programs(), "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
+    with TemporaryDirectory(dir="/tmp") as folder:
+        if user:
+            shutil.chown(folder, user)
+        how = {"user": user, "cwd": folder, "env": {"TZ": "Europe/Berlin", "PGCLIENTENCODING": "UTF8"}}
+        url = f"host={folder} port=5432 user=shop dbname=postgres"
+        subprocess.run([tools / "initdb", "-Ddata", "-Ushop", "-Atrust", "-EUTF8", "--no-sync"], check=True, **how)
+        server = subprocess.Popen([tools / "postgres", "-Ddata", "-F", "-h", "", "-k", folder, "-p5432"], **how)
+        try:
+            wait_until("PostgreSQL is ready", lambda: subprocess.call([tools / "pg_isready", "-d", url], **how) == 0)
+            subprocess.run([tools / "psql", "-X", "-c", TABLE, url], check=True, **how)
+            yield url
+        finally:
+            server.send_signal(signal.SIGINT)
+            server.wait(DEADLINE_S)
+
+
+@pytest.fixture
+def server(cluster):
+    one = cluster.add()
+    one.start()
+    one.wait_status("it has indexes", lambda status: status["level"] >= 4)
+    return one
+
+
+@pytest.fixture
+def terminal(cluster, server, tmp_path):
+    terminal = Terminal(tmp_path / "home", cluster)
+    terminal.variables |= {"QUORATE_CLIENT_ONLY": "true", "QUORATE_PEER": server.address}
+    for program in programs(PAGE):
+        (terminal.folder / program.split()[1]).write_text(program, "utf-8")
+    return terminal
+
+
+def assert_moved(server):
+    rows = [value for key, (value, _) in sorted(server.state().items()) if key.startswith(SHOP + "products/")]
+    assert (len(rows), rows[-1], int(server.get(SHOP + "last_id"))) == (1_101, LAST, LAST_ID)
+    assert all(b'"price":"19.90"' in row and b'"note":null' in row for row in rows[:-1])
+
+
+def test_a_table_moves_in_from_postgres_also_twice(server, terminal, database_url):
+    terminal.variables["DATABASE_URL"] = database_url
+    terminal.type(*commands(PAGE, "From PostgreSQL") * 2)
+    assert_moved(server)
+
+
+def test_a_spreadsheet_moves_in_once_its_bad_cell_is_mended(server, terminal):
+    lines = ["ID;SKU;Price;Added;Note", *(f"{n};{n};19.90;2026-03-01 14:05:00Z;" for n in range(1_100)), ";;;;"]
+    text = "\r\n".join([*lines, f'{LAST_ID};007;0.12345678901234567890;2026-10-25 01:30:00Z;"thé\n;"'])
+    file, (line,) = terminal.folder / "products.csv", commands(PAGE, "From CSV")
+    file.write_bytes(text.replace(";900;19.90", ";900;19,90").encode("utf-8-sig"))
+    assert terminal.type(f"{line} 2>&1", code=1) == "line 902: Invalid decimal string - at `$.price`\n"
+    assert server.state() == {}
+    file.write_bytes(text.encode("utf-16"))
+    terminal.type(line)
+    file.write_bytes(text.replace(";900;", ";other;").encode())
+    assert "another product has the id 900" in terminal.type(f"{line} 2>&1", code=1)
+    assert_moved(server)

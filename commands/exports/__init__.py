@@ -6,5 +6,6 @@
 - deleted.py: reading the rows that were deleted in a span of time from backups
 - lines.py, database.py: the .jsonl and the .sqlite file; sql_values.py: its Decimals, times and absent fields
 - checked_file.py: the rows of a file that was read to its end
+- row_check.py: whether a class can read a row; shape_reader.py: reading it by one stored shape
 - importer.py, unique.py: writing them beside traffic, and keeping unique values unique; store.py: their requests
 """

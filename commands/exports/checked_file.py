@@ -9,13 +9,14 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from itertools import starmap
 
-from commands.exports.lines import LineError
-from commands.exports.rows import Row
+from commands.exports.lines import Line, LineError
+from commands.exports.rows import Row, place_of
 from storage.kv.messages.protocol import shown
 
 _SCHEMA = """
 PRAGMA journal_mode = OFF;
-CREATE TABLE rows (key TEXT PRIMARY KEY, value BLOB, deadline INTEGER, line INTEGER);
+CREATE TABLE rows (key TEXT PRIMARY KEY, value BLOB, deadline INTEGER, line INTEGER, is_verbatim INTEGER);
+CREATE TABLE warnings (text TEXT);
 CREATE TABLE blocked (key TEXT PRIMARY KEY, holder TEXT, why TEXT, round INTEGER);
 CREATE TABLE entries (of_index TEXT, key TEXT, entry TEXT, PRIMARY KEY (of_index, key)) WITHOUT ROWID;
 CREATE INDEX by_entry ON entries (of_index, entry);
@@ -36,12 +37,38 @@ class CheckedFile:
         """Remove the database."""
         self._database.close()
 
-    def add(self, line: int, row: Row) -> None:
+    def add(self, line: Line) -> None:
         """Keep a row. Raises LineError if the file has said something else of its key."""
-        if not self._run("INSERT OR IGNORE INTO rows VALUES (?, ?, ?, ?)", (*row, line)).rowcount:
-            *first, first_line = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
+        number, row, is_verbatim = line
+        if not self._run("INSERT OR IGNORE INTO rows VALUES (?, ?, ?, ?, ?)", (*row, number, is_verbatim)).rowcount:
+            *first, first_line, _ = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
             if Row(*first) != row:
-                raise LineError(line, f"line {first_line} has another row for {shown(row.key)}; remove one of them")
+                raise LineError(number, f"line {first_line} has another row for {shown(row.key)}; remove one of them")
+
+    def lines(self) -> Iterator[Line]:
+        """The rows in the order of the file."""
+        for key, value, deadline, number, is_verbatim in self._run("SELECT * FROM rows ORDER BY rowid"):
+            yield Line(number, Row(key, value, deadline), is_verbatim)
+
+    def set_value(self, key: str, value: bytes) -> None:
+        """Give a row another value."""
+        self._run("UPDATE rows SET value = ? WHERE key = ?", (value, key))
+
+    def instances(self) -> Iterator[str]:
+        """The prefix of each instance that has rows. It skips from one to the next."""
+        query, start = "SELECT min(key) FROM rows WHERE key >= ? AND key < 'replicated0'", "replicated/"
+        while key := self._run(query, (start,)).fetchone()[0]:
+            if place := place_of(key):
+                yield place.folder
+            start = place.folder[:-1] + "0" if place else key + "\0"
+
+    def warn(self, text: str) -> None:
+        """Keep a warning until the progress is no longer shown."""
+        self._run("INSERT INTO warnings VALUES (?)", (text,))
+
+    def warnings(self) -> Iterator[str]:
+        """What `warn` was told."""
+        return (text for (text,) in self._run("SELECT text FROM warnings ORDER BY rowid"))
 
     def rows(self, folder: str = "") -> Iterator[Row]:
         """The rows in the order of their keys: all, or those of a prefix that ends in a slash."""

@@ -6,7 +6,7 @@ import os
 import signal
 import sqlite3
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -28,6 +28,7 @@ from commands.exports.database import Database
 from commands.exports.deleted import deleted_rows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import LineError, line_of, rows_in
+from commands.exports.row_check import RowCheck
 from commands.exports.rows import Row, Shapes, check_server, counts_as_row, is_passing, shape_keys
 from commands.exports.source import PrefixSource
 from commands.exports.store import Store
@@ -150,10 +151,10 @@ def export(
         if is_sql:
             _write_database(draft_of(Path(file)), state)
         elif file == STDIO and is_terminal():
-            for row in state.rows("written"):
-                say(line_of(row).decode().rstrip())
+            for line in state.lines():
+                say(line.decode().rstrip())
         else:
-            output.writelines(map(line_of, state.rows("written")))
+            output.writelines(state.lines())
     state.empty.warn("rows" if deleted_since is None else "deleted rows")
     report = {"file": file, "rows": state.count, "leased": state.leased, "revision": state.head.revision}
     relation = "of" if deleted_since is None else "deleted up to"
@@ -164,8 +165,7 @@ def _write_database(path: Path, state: _State) -> None:
     database = Database(state.shapes)
     database.survey(state.rows("surveyed"), state.prefixes)
     database.write(path, state.rows("written"))
-    for warning in database.warnings():
-        say(f"warning: {escaped(warning)}", err=True)
+    _warn(database.warnings())
 
 
 @contextmanager
@@ -211,6 +211,11 @@ class _State:
     def _reader(self) -> BackupReader:
         self._backup.seek(0)
         return BackupReader(self._backup, self._name)
+
+    def lines(self) -> Iterator[bytes]:
+        """The rows as JSON lines. An import takes them all, also one that its class cannot read."""
+        check = RowCheck(self.shapes)
+        return (line_of(row, is_verbatim=check.is_unreadable(row)) for row in self.rows("written"))
 
     def rows(self, verb: str) -> Iterator[Row]:
         """One pass, which shows its progress."""
@@ -264,17 +269,31 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
     """
     destination = remote.peers or Destination((remote.address,), remote.key_file)
     with closing(CheckedFile()) as checked, ExitStack() as opened:
-        with _failing_with("nothing was imported"):
+        with _failing_with("nothing was imported"), _naming(file):
             shapes = _read(file, prefixes, checked)
             check_server(remote.ask("status"))
             client = opened.enter_context(sync_client_to(destination, remote.timeout_s))
             importer = Importer(Store(client, _grant_of(remote)), checked, shapes, Options(**options))
-            importer.check()
+            _warn(importer.check())
         with _failing_with("nothing was imported" if options["dry_run"] else "the rows so far stay, so run it again"):
             importer.run()
+        _warn(checked.warnings())
         for key, holder, why in checked.blocked():
             say(f"warning: skipped {key}: {holder} has its value of {why}", err=True)
     remote.show(asdict(importer.counts) | {"dry_run": options["dry_run"]}, _imported)
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        say(f"warning: {escaped(warning)}", err=True)
+
+
+@contextmanager
+def _naming(file: str) -> Iterator[None]:
+    try:
+        yield
+    except LineError as error:
+        raise QuorateError(f"{'stdin' if file == STDIO else file}, {error}") from None
 
 
 @contextmanager
@@ -299,17 +318,16 @@ def _read(name: str, prefixes: tuple[str, ...], checked: CheckedFile) -> Shapes:
             nullcontext(sys.stdin.buffer) if name == STDIO else open(name, "rb") as file,
             closing(Progress("checked")) as progress,
         ):
-            for line, row in rows_in(file):
+            for line in rows_in(file):
+                row = line.row
                 shapes.add(row.key, row.value)
                 if row.key.startswith(prefixes or ""):
-                    checked.add(line, row)
+                    checked.add(line)
                     empty.note(row.key)
                     count, size = count + counts_as_row(row.key), size + len(row.key) + len(row.value)
                 progress.show(count, size)
     except OSError as error:
         raise QuorateError(f"cannot read {shown}: {error.strerror or error}") from None
-    except LineError as error:
-        raise QuorateError(f"{shown}, {error}") from None
     empty.warn()
     return shapes
 

@@ -6,30 +6,37 @@ and a running call that has read one of the rows runs again.
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
 
 from commands.backups.backup_source import Progress
 from commands.exports.checked_file import CheckedFile
+from commands.exports.lines import Line, LineError
+from commands.exports.row_check import Misfit, RowCheck, path_in
 from commands.exports.rows import Place, Row, Shapes, counts_as_row, is_passing, is_schema, place_of, shape_keys
 from commands.exports.store import Store
 from commands.exports.unique import UniqueValues
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
 from storage.kv.messages.keys import key_bytes
-from storage.kv.messages.protocol import encode, shown
+from storage.kv.messages.protocol import encode, put_error, shown
 from storage.kv.state.claims import Name, state_prefix
 from storage.kv.state.timers import EXPIRY_MAX_MS, moves
 from storage.kv.tables.reservations import RESERVATIONS_KEY
 from transport.client.errors import Refused
 from transport.limits import COMMAND_BYTES_MAX
+from transport.util.text import counted
 
 _BATCH_ROWS: Final = 500
 _BATCH_BYTES: Final = 256 << 10
+_IS_INTEGER: Final = re.compile(rb"-?[0-9]{1,20}").fullmatch
 _HOLD_MS: Final = 500
 _SAME_DEADLINE_MS: Final = 2_000
 """A commit says how long a row has left, so the deadline moves by the time that the commit takes."""
@@ -66,16 +73,43 @@ class Importer:
         self._unique = UniqueValues(store, file, shapes, options.not_unique, is_dry=options.dry_run)
         self._owner = secrets.randbits(53)
 
-    def check(self) -> None:
-        """Read the store's shapes, and raise Refused unless the key file allows the whole import."""
-        for rows in _batches([row] for row in self._file.rows()):
-            keys = {key for folder in {_instance_of(row.key) for row in rows} for key in shape_keys(folder)}
+    def check(self) -> list[str]:
+        """Returns a warning for each kind of row that its class may not read.
+
+        Raises LineError for a row that it cannot read, and Refused unless the key file allows the whole import.
+        """
+        self._read_shapes()
+        check, first, counts = RowCheck(self._shapes), dict[object, str](), Counter[object]()
+        for line in self._file.lines():
+            if self._store.is_limited and (row := self._as_written(line.row)):
+                self._check_rights(row)
+            if (place := place_of(line.row.key)) and (misfit := self._check_fit(check, line, place)):
+                kind = place.name, place.field, path_in(misfit.why), misfit.doubt
+                first.setdefault(kind, f"line {line.number}: {line.row.key}: {misfit.why:.300}; {misfit.doubt}")
+                counts[kind] += 1
+        return [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
+
+    def _read_shapes(self) -> None:
+        instances = self._file.instances()
+        while keys := {key for folder in islice(instances, _BATCH_ROWS) for key in shape_keys(folder)}:
             allowed = [key for key in sorted(keys) if not self._store.why_not("read", key)]
             for key, value in zip(allowed, self._store.values(allowed), strict=True):
                 if value:
                     self._shapes.add(key, value)
-            for row in filter(None, map(self._as_written, rows)) if self._store.is_limited else ():
-                self._check_rights(row)
+
+    def _check_fit(self, check: RowCheck, line: Line, place: Place) -> Misfit | None:
+        number, (key, value, _), is_verbatim = line
+        if not (field := check.of(place)):
+            return None
+        if not is_verbatim and (value := field.with_exact_decimals(value)) != line.row.value:
+            if refusal := put_error(key, value):
+                raise LineError(number, refusal.message)
+            self._file.set_value(key, value)
+        if not (misfit := field.misfit(place.row or "", value)) or not self._as_written(line.row):
+            return None
+        if not (misfit.doubt or is_verbatim):
+            raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.220}; correct or remove the line")
+        return Misfit(misfit.why, misfit.doubt or "the class cannot read it, but the line gives it as it was stored")
 
     def _check_rights(self, row: Row) -> None:
         if why := self._store.why_not("read" if self._options.dry_run else "write", row.key):
@@ -163,10 +197,25 @@ class Importer:
         for key, why in verdict.blocked.items():
             self._file.block(key, *why)
             fates[key] = "taken"
-        for key, fate in fates.items():
-            if counts_as_row(key):
-                setattr(self.counts, fate, getattr(self.counts, fate) + 1)
+        for row in rows:
+            self._count(row, fates[row.key], before[row.key])
         return True
+
+    def _count(self, row: Row, fate: str, stored: bytes | None) -> None:
+        if counts_as_row(row.key):
+            setattr(self.counts, fate, getattr(self.counts, fate) + 1)
+        if stored is None or stored == row.value or not (place := place_of(row.key)) or place.row is not None:
+            return
+        # The larger number is right for an id and wrong for a balance, so the user has to choose.
+        advice = "; if it counts ids, raise it to {}, or new rows overwrite others"
+        if _IS_INTEGER(stored) and _IS_INTEGER(row.value):
+            old, new = int(stored), int(row.value)
+            if fate == "kept":
+                self._file.warn(f"{row.key} stays {old}, and the file has {new}" + advice.format(new) * (old < new))
+            elif fate == "overwritten" and new < old:
+                self._file.warn(f"{row.key} goes back from {old} to {new}" + advice.format(old))
+        elif fate == "kept":
+            self._file.warn(f"{row.key} stays as it is, and the file has another value")
 
     def _fate(self, row: Row, value: bytes | None, deadline: int) -> str:
         """The field of `Counts` for a row, given what the store has."""

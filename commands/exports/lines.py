@@ -13,8 +13,9 @@ from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from math import isfinite
-from typing import Annotated, Any, BinaryIO, Final, TypeAlias
+from typing import Annotated, Any, BinaryIO, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -52,10 +53,11 @@ class LineError(ValueError):
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def line_of(row: Row) -> bytes:
-    """The line, with its end."""
+def line_of(row: Row, *, is_verbatim: bool = False) -> bytes:
+    """The line, with its end. is_verbatim: see `Line`."""
+    value = _verbatim_members(row.value) if is_verbatim else _value_members(row.value)
     expiry = {"expires": time_text(row.deadline)} if row.deadline else {}
-    line = _encode({"key": row.key, **_value_members(row.value), **expiry}) + b"\n"
+    line = _encode({"key": row.key, **value, **expiry}) + b"\n"
     return line if line.isascii() else _LINE_ENDS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), line)
 
 
@@ -72,6 +74,10 @@ def _value_members(value: bytes) -> dict[str, Any]:
             if _NEEDS_CARE(value) or value.count(b"[") + value.count(b"{") > _DEEPEST:
                 tree = _protected(tree, (), floats)
             return {"value": tree, "floats": floats} if floats else {"value": tree}
+    return _verbatim_members(value)
+
+
+def _verbatim_members(value: bytes) -> dict[str, Any]:
     try:
         return {"text": value.decode()}
     except UnicodeDecodeError:
@@ -97,7 +103,16 @@ def _protected(tree: Any, path: _Path, floats: list[_Path]) -> Any:
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-class _Line(msgspec.Struct, forbid_unknown_fields=True):
+class Line(NamedTuple):
+    """A row of a file, and the number of its first line."""
+
+    number: int
+    row: Row
+    is_verbatim: bool
+    """Whether it gives the stored bytes, as "text" or "base64". An import takes those even if the class cannot."""
+
+
+class _Members(msgspec.Struct, forbid_unknown_fields=True):
     """jq gives null for a member that a line lacks, as in `{key, value, expires}`."""
 
     key: str
@@ -128,24 +143,30 @@ def _make_float(holder: Any, path: _Path) -> None:
             holder[path[-1]] = float(holder[path[-1]])
 
 
-def rows_in(file: BinaryIO) -> Iterator[tuple[int, Row]]:
-    """Each row with the number of its first line. Raises LineError."""
+def rows_in(file: BinaryIO) -> Iterator[Line]:
+    """The rows of a file. Raises LineError."""
     for number, tree in _Reader(file).objects():
         try:
-            line = msgspec.convert(tree, _Line)
+            line = msgspec.convert(tree, _Members)
             row = Row(line.key, line.stored(), max(1, (line.expires - _EPOCH) // _MS) if line.expires else 0)
             row.key.encode()  # refuses half a surrogate pair
         except (*UNDECODABLE, OverflowError) as error:
             raise LineError(number, f'{error}; a line looks like {{"key": "a", "value": 1}}') from None
         if refusal := put_error(row.key, row.value):
             raise LineError(number, refusal.message)
-        yield number, row
+        yield Line(number, row, line.text is not None or line.base64 is not None)
 
 
-def _finite(text: str) -> float:
+def exact_number(text: str) -> float | msgspec.Raw:
+    """A float if that keeps all digits, so that jq's 1e+17 is stored as it was. Otherwise the text, as for 19.90."""
     if not isfinite(number := float(text)):
         raise ValueError(f"{text:.40} is no number that can be stored")
-    return number
+    if repr(number) == text:
+        return number
+    with suppress(ArithmeticError):
+        if not text.lower().partition("e")[0].endswith("0") and Decimal(text) == Decimal(repr(number)):
+            return number
+    return msgspec.Raw(text.encode())
 
 
 def _object_of(pairs: list[tuple[str, Any]]) -> Any:
@@ -156,11 +177,14 @@ def _object_of(pairs: list[tuple[str, Any]]) -> Any:
         return found
     with suppress(TypeError, *UNDECODABLE):
         if len(found) == 1:
-            return msgspec.json.decode(found[_NUMBER], type=int | float)
+            number = msgspec.json.decode(found[_NUMBER], type=int | float)
+            return number if isinstance(number, int) else exact_number(found[_NUMBER].strip())
     raise ValueError(f'a large number looks like {{"{_NUMBER}": "123"}}')
 
 
-_parse: Final = json.JSONDecoder(object_pairs_hook=_object_of, parse_float=_finite, parse_constant=_finite).raw_decode
+_parse: Final = json.JSONDecoder(
+    object_pairs_hook=_object_of, parse_float=exact_number, parse_constant=exact_number
+).raw_decode
 
 
 class _Reader:

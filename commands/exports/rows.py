@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.stored_shapes import IndexParts, StoredShape
 from transport.errors import QuorateError
@@ -122,10 +123,20 @@ class Declared(NamedTuple):
     """Whether its one kind of record is stored as an array of `fields`."""
 
 
+class MarkedShape(StoredShape):
+    """An entry with the leeway of all classes that have written it.  Those of 0.5.0 have None."""
+
+    leeway: list[Mark] | None = None
+
+
 class Shapes:
     """What the stored shapes say. Data of release 0.4.0 has none."""
 
     def __init__(self) -> None:
+        self.versions: dict[str, list[Shape]] = {}
+        """By class, oldest first."""
+        self.leeway: dict[tuple[str, str], set[Mark]] = {}
+        """By class and field, of all versions that have stored theirs."""
         self._declared: dict[tuple[str, str], Declared] = {}
         """The latest, by class and field."""
         self._unique: defaultdict[tuple[str, str], dict[str, list[IndexParts]]] = defaultdict(dict)
@@ -139,8 +150,11 @@ class Shapes:
             return
         name = found[1] or found[2]
         with suppress(*UNDECODABLE):
-            for entry in msgspec.json.decode(value, type=list[StoredShape]):
+            for entry in msgspec.json.decode(value, type=list[MarkedShape]):
+                self.versions[name] = [*(one for one in self.versions.get(name, ()) if one != entry.shape), entry.shape]
                 for field, kind in entry.shape.fields.items():
+                    if entry.leeway is not None:
+                        self.leeway.setdefault((name, field), set()).update(entry.leeway)
                     self._latest[name, field] = entry.shape
                     if kind.kind in ("Table", "Queue"):
                         self._declared[name, field] = _declared(entry.shape, kind)

@@ -83,7 +83,7 @@ def counts(server, *words, key=None):
 
 def rows_of(file):
     with file.open("rb") as lines:
-        return {row.key: row for _, row in rows_in(lines)}
+        return {row.key: row for _, row, _ in rows_in(lines)}
 
 
 def started(cluster, *options, program=None):
@@ -439,3 +439,28 @@ def test_the_bookmark_of_a_change_travels_with_the_rows_and_counts_as_none(serve
     client.kv.delete(SHOP + "~changes/users/once")
     assert counts(server, "import", file) == {"unchanged": 2}
     assert change_rows(shop, Shop.users, lambda *_: 1 / 0, name="once") == 2
+
+
+def test_a_misspelled_key_stops_all_writes_unless_it_was_stored_so(server, client, shop, file):
+    file.write_bytes(line_of(Row("first", b"1")) + line_of(Row(SHOP + "users/21", b'{"email":"eve"}')))
+    for how in (["--dry-run"], []):
+        assert f"line 2: the class cannot read {SHOP}users/21: " in attempt(server, "import", file, *how).error
+    assert client.kv.get("first") is None
+    client.kv.put_many(broken := {SHOP + "users/21": b'{"email":"eve"}', SHOP + "notes/a": b"7"})
+    counts(server, "export", file, "--prefix", SHOP)
+    delete_instance(shop)
+    done = attempt(server, "import", file)
+    assert all(server.get(key) == value and key in done.err for key, value in broken.items())
+
+
+def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file):
+    client.kv.put_many({SHOP + "last_id": "5", SHOP + "seats": "1", SHOP + "token": '"old"', SHOP + "same": "1"})
+    counts(server, "export", file)
+    client.kv.put_many({SHOP + "last_id": "1", SHOP + "seats": "9", SHOP + "token": '"new"'})
+    advice = "if it counts ids, raise it to 5, or new rows overwrite others"
+    assert [line for line in attempt(server, "import", file, "--dry-run").err.splitlines() if SHOP in line] == [
+        f"warning: {SHOP}last_id stays 1, and the file has 5; {advice}",
+        f"warning: {SHOP}seats stays 9, and the file has 1",
+        f"warning: {SHOP}token stays as it is, and the file has another value",
+    ]
+    assert "seats goes back from 9 to 1" in attempt(server, "import", file, "--overwrite").err

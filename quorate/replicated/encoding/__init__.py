@@ -8,6 +8,7 @@
 - unknown_fields.py: keeps the fields of newer code
 - shapes.py: describes what a class stores
 - shape_changes.py: says what a change of that does to the data
+- leeway.py: says where a class reads more than its shape
 - dropped_fields.py: takes dropped fields out of a row
 - alignment.py: matches the items of a changed collection with the stored ones
 """

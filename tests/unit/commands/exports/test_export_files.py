@@ -23,7 +23,7 @@ SHOP = "replicated/shop/default/"
 
 
 def read(data):
-    return [row for _, row in rows_in(BytesIO(data))]
+    return [row for _, row, _ in rows_in(BytesIO(data))]
 
 
 def backup(folder, pairs, **more):
@@ -48,6 +48,12 @@ def test_every_byte_survives_jq(how):
     numbers += [kind(base**power) for kind in (int, float) for base in (-2, 10) for power in range(70)]
     more = [Row("n", msgspec.json.encode(one)) for one in numbers]
     assert read(jq(LINES + b"".join(map(line_of, more)), *how.split())) == ROWS + more
+
+
+@pytest.mark.parametrize("number", [b"19.90", b"0.1234567890123456789", b"9007199254740993.0", b"1.50e3", b"1e-999"])
+def test_a_number_keeps_its_digits(number):
+    line = b'{"key":"a","value":[%s,{"$number":"%s"}]}' % (number, number)
+    assert read(line) == [Row("a", b"[%s,%s]" % (number, number))]
 
 
 def test_jq_selects_and_edits_beside_a_large_number():

@@ -1,0 +1,116 @@
+"""Judges whether a class can read a row, by all its stored shapes.
+
+An export has rows of earlier releases, and a rollback stores no shape. So only a row that no release could read is
+surely wrong.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Set
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from commands.exports.lines import exact_number
+from commands.exports.rows import Place, Row, Shapes, place_of
+from commands.exports.shape_reader import ShapeReader
+from quorate.replicated.encoding.leeway import CONVERTED, KEY, LAX, ROW, Mark
+from quorate.replicated.encoding.shapes import Shape, Type
+
+_HAS_FRACTION: Final = re.compile(rb"\.[0-9]+(?:[,\]}eE]|\Z)").search
+_decode_exactly: Final = msgspec.json.Decoder(float_hook=exact_number).decode
+
+
+class Misfit(NamedTuple):
+    """A row does not fit the latest shape. doubt: why it may still be right; "" if the class cannot read it."""
+
+    why: str
+    doubt: str
+
+
+def path_in(why: str) -> str:
+    """The part of a row that an error of msgspec is about, without positions in lists; "" for the whole row."""
+    return re.sub(r"\[\d+]", "[]", "".join(re.findall(r"`\$([^`]*)`$", why)))
+
+
+class RowCheck:
+    """The check of any rows. The shapes must be complete."""
+
+    def __init__(self, shapes: Shapes) -> None:
+        self._shapes = shapes
+        self._fields: dict[tuple[str, str, bool], FieldCheck] = {}
+
+    def of(self, place: Place) -> FieldCheck | None:
+        """None if nothing says what a key has to hold. A job may have failed because it cannot be read."""
+        if place.name not in self._shapes.versions or place.state in ("failed", "errors"):
+            return None
+        if (key := (place.name, place.field, place.row is None)) not in self._fields:
+            kinds = ("value", "Counter") if place.row is None else ("Table", "Queue")
+            versions = [
+                shape
+                for shape in reversed(self._shapes.versions[place.name])
+                if place.field in shape.fields and shape.fields[place.field].kind in kinds
+            ]
+            self._fields[key] = FieldCheck(versions, place.field, self._shapes.leeway.get(key[:2]))
+        return self._fields[key]
+
+    def is_unreadable(self, row: Row) -> bool:
+        """Whether an import would refuse the row."""
+        misfit = (place := place_of(row.key)) and (field := self.of(place)) and field.misfit(place.row or "", row.value)
+        return bool(misfit and not misfit.doubt)
+
+
+class FieldCheck:
+    """The check of one field of a class. versions: the shapes that have it, latest first. leeway: None if unknown."""
+
+    def __init__(self, versions: list[Shape], field: str, leeway: Set[Mark] | None) -> None:
+        if leeway is None:
+            leeway = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
+        self._versions, self._field, self._leeway = versions, field, leeway
+        self._latest = ShapeReader(versions[0], field, leeway, is_lenient=False) if versions else None
+        self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
+
+    @cached_property
+    def _lenient(self) -> list[ShapeReader]:
+        return [ShapeReader(shape, self._field, self._leeway, is_lenient=True) for shape in self._versions]
+
+    def misfit(self, key: str, value: bytes) -> Misfit | None:
+        """None for a row that fits. key: what follows the table's prefix."""
+        if self._latest is None:
+            return Misfit("The class has no such field", "an earlier or a later release may have it")
+        if not (why := self._latest.why_not(key, value)):
+            return None
+        latest, *earlier = self._lenient
+        if not (surely := latest.why_not(key, value)):
+            return Misfit(why, "the class may convert it")
+        # The first error has the plainer words, but may be about a part that the class converts.
+        if not path_in(why) or path_in(why) != path_in(surely):
+            why = surely
+        is_earlier = any(not reader.why_not(key, value) for reader in earlier)
+        return Misfit(why, "it fits another release of the class" if is_earlier else "")
+
+    def with_exact_decimals(self, value: bytes) -> bytes:
+        """The value with "19.90" for a Decimal's 19.90, which Pydantic would read through a float."""
+        if not (self._has_decimals and _HAS_FRACTION(value)):
+            return value
+        row = self._versions[0].fields[self._field].of[-1]
+        return msgspec.json.encode(self._quoted(_decode_exactly(value), [row]))
+
+    def _quoted(self, tree: Any, types: list[Type]) -> Any:
+        options = [option for one in types for option in one.options()]
+        if isinstance(tree, msgspec.Raw):
+            kinds = {one.kind for one in options}
+            return bytes(tree).decode() if "Decimal" in kinds and not kinds & {"float", "str"} else tree
+        if options and isinstance(tree, dict):
+            return {name: self._quoted(item, self._parts(options, name)) for name, item in tree.items()}
+        if options and isinstance(tree, list):
+            return [self._quoted(item, self._parts(options, str(at))) for at, item in enumerate(tree)]
+        return tree
+
+    def _parts(self, holders: list[Type], step: str) -> list[Type]:
+        records = [self._versions[0].records[one.name].fields for one in holders if one.kind == "record"]
+        records += [{str(at): part for at, part in enumerate(one.of)} for one in holders if one.kind == "tuple"]
+        items = [one.of[-1] for one in holders if one.kind in ("list", "set", "dict")]
+        return items + [fields[step] for fields in records if step in fields]

@@ -1,0 +1,204 @@
+"""Reads rows by a stored shape, in place of the class.
+
+The shape becomes a type of msgspec. So a row costs one pass in C, and its error is the one that the class would give.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Set
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import reduce
+from operator import or_
+from types import GenericAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, Union
+from uuid import UUID
+
+import msgspec
+from msgspec import Meta
+
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.leeway import CONVERTED, FLAG, KEY, LAX, LIMITED, ROW, Mark
+from quorate.replicated.encoding.shapes import Shape, Type
+
+_SCALARS: Final[dict[str, Any]] = {"None": None} | {
+    one.__name__: one for one in (bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta)
+}
+_MODEL_SCALARS: Final = _SCALARS | {"bytes": str, "timedelta": float | Annotated[str, Meta(pattern="^-?P")]}
+"""What Pydantic writes."""
+_NUMBER_LIKE: Final[Any] = bool | float | Annotated[str, Meta(pattern=r"(?i)\d|inf|nan")]
+_LAX_SCALARS: Final[dict[str, Any]] = {
+    **dict.fromkeys(("int", "float", "date", "datetime", "time", "timedelta"), _NUMBER_LIKE),
+    "Decimal": _NUMBER_LIKE | list[Any],
+    "bool": bool | float | Annotated[str, Meta(pattern="(?i)^([01tfyn]|true|false|yes|no|on|off)$")],
+    "str": str | float,
+    "bytes": str,
+    "UUID": Annotated[str, Meta(min_length=32)],
+    "None": None,
+}
+"""At least all that Pydantic takes for each type, under any config."""
+_KEY_EXAMPLES: Final = {
+    "int": f"{7:020}",
+    "UUID": str(UUID(int=0xABC)),
+    "date": "2026-03-01",
+    "datetime": "2026-03-01T14:05:00.000000Z",
+}
+
+
+class ShapeReader:
+    """Reads one field of a class. is_lenient: it takes all that the class may convert, and not only what it writes."""
+
+    def __init__(self, shape: Shape, field: str, leeway: Set[Mark], *, is_lenient: bool) -> None:
+        self._shape, self._field, self._leeway, self._is_lenient = shape, field, leeway, is_lenient
+        self._records: dict[Any, Any] = {}
+        *keys, row = shape.fields[field].of
+        self._read_key: Callable[[str], Any] = str
+        self._read_value: Callable[[bytes], Any] = bytes
+        # A later release may have types that this one cannot make.
+        with suppress(TypeError, ValueError):
+            self._read_value = msgspec.json.Decoder(self._type(row, ROW, is_lax=False), dec_hook=_read_either).decode
+        with suppress(TypeError, ValueError):
+            self._read_key = KeyCodec(self._key_type(keys[0]), field).decode if keys else str
+
+    def why_not(self, key: str, value: bytes) -> str:
+        """Why a row does not fit; "" if it does. key: what follows the table's prefix."""
+        try:
+            self._read_key(key)
+        except TypeError:
+            kind = self._shape.fields[self._field].of[0]
+            return f"Expected a key of type `{kind}`, spelled like {_key_example(kind)}"
+        try:
+            self._read_value(value)
+        except (msgspec.DecodeError, ValueError) as error:
+            return str(error)
+        except RecursionError:
+            return "" if self._is_lenient else "It is nested too deeply to check"
+        return ""
+
+    def _is(self, how: str, place: str) -> bool:
+        return (self._field, place, how) in self._leeway
+
+    def _key_type(self, kind: Type) -> Any:
+        if kind.kind == "tuple":
+            return GenericAlias(tuple, tuple(map(self._key_type, kind.of)))
+        if not (members := _members(kind)):
+            return _SCALARS.get(kind.kind)
+        if self._is(FLAG, KEY) or (self._is_lenient and self._is(CONVERTED, KEY)):
+            return type(members[0])
+        return Enum("Key", {f"m{at}": one for at, one in enumerate(members)})
+
+    def _type(self, kind: Type, place: str, *, is_lax: bool) -> Any:
+        if self._is_lenient and self._is(CONVERTED, place):
+            return Any
+        is_lax |= self._is(LAX, place)
+        records = [one.name for one in kind.options() if one.kind == "record"]
+        tags = [{*self._shape.records[name].tags()} for name in records]
+        # msgspec needs the tag of a record only in a union.
+        shared = set.intersection(*tags) if len(tags) > 1 and not is_lax else set()
+        options = [self._record(name, shared if len(shared) == 1 else (), is_lax=is_lax) for name in records]
+        options += [
+            self._limited(self._plain(one, place, is_lax=is_lax), one, place, is_lax=is_lax)
+            for one in kind.options()
+            if one.kind not in ("record", "member")
+        ]
+        if members := _members(kind):
+            options.append(self._choice(members, place, is_lax=is_lax))
+        return _union(options)
+
+    def _choice(self, members: list[Any], place: str, *, is_lax: bool) -> Any:
+        kinds = {*map(type, members)}
+        if kinds == {int} and self._is(FLAG, place):
+            return Annotated[int, Meta(ge=0, le=every)] if 0 <= (every := reduce(or_, members)) < 1 << 63 else int
+        return Literal[tuple(members)] if kinds <= ({str} if is_lax and self._is_lenient else {str, int}) else Any
+
+    def _plain(self, kind: Type, place: str, *, is_lax: bool) -> Any:
+        parts = tuple(self._type(one, place, is_lax=is_lax) for one in kind.of)
+        if kind.kind == "dict":
+            has_any_keys = is_lax and (self._is_lenient or kind.of[0].kind not in _KEY_EXAMPLES)
+            return GenericAlias(dict, (str if has_any_keys else parts[0], parts[1]))
+        if kind.kind in ("list", "set", "tuple"):
+            return GenericAlias(tuple if kind.kind == "tuple" else list, parts)
+        of_model = _LAX_SCALARS if self._is_lenient else _MODEL_SCALARS
+        return (of_model if is_lax else _SCALARS).get(kind.kind, Any)
+
+    def _limited(self, plain: Any, kind: Type, place: str, *, is_lax: bool) -> Any:
+        if not kind.limits or (self._is_lenient and (is_lax or not self._is(LIMITED, place))):
+            return plain
+        try:
+            limits = {
+                name: text if name == "pattern" else msgspec.json.decode(text.lower())
+                for name, text in kind.limits.items()
+            }
+            return msgspec.json.Decoder(Annotated[plain, Meta(**limits)]).type  # type: ignore[arg-type]
+        except (TypeError, ValueError, re.error):  # Only Pydantic has this constraint.
+            return plain
+
+    def _record(self, name: str, tags: Collection[str], *, is_lax: bool) -> Any:
+        if (key := (name, is_lax, *tags)) not in self._records:
+            record = self._shape.records[name]
+            self._records[key] = itself = _either([])
+            names, required = record.positions or [*record.fields], {*record.required, *tags}
+            fields = [
+                (
+                    f"f{at}",
+                    self._type(record.fields[record.place_of(one)], one, is_lax=is_lax),
+                    msgspec.field(name=one, default=msgspec.NODEFAULT if record.place_of(one) in required else None),
+                )
+                for at, one in enumerate(names)
+            ]
+            has_dropped = any(holder == name for holder, _ in self._shape.dropped_in(self._field))
+            self._records[key] = msgspec.defstruct(
+                "Record",
+                fields,
+                kw_only=True,
+                array_like=record.positions is not None,
+                forbid_unknown_fields=record.forbids_unknown and not has_dropped,
+            )
+            itself.options.append(self._records[key])
+        return self._records[key]
+
+
+def _members(kind: Type) -> list[Any]:
+    return [msgspec.json.decode(one.name) for one in kind.options() if one.kind == "member"]
+
+
+def _key_example(kind: Type) -> str:
+    if kind.kind == "tuple":
+        return "#".join(map(_key_example, kind.of))
+    if members := _members(kind):
+        return KeyCodec(type(members[0]), "").encode(members[0])
+    return _KEY_EXAMPLES.get(kind.kind, "ann")
+
+
+class _Either:
+    """Stands for a union that msgspec refuses, or for a record within itself."""
+
+    options: ClassVar[list[Any]]
+
+
+def _either(options: list[Any]) -> Any:
+    return type("Either", (_Either,), {"options": options})
+
+
+def _union(options: list[Any]) -> Any:
+    if len(options) == 1:
+        return options[0]
+    try:
+        return msgspec.json.Decoder(Union[tuple(options)]).type  # noqa: UP007 - their number varies
+    except TypeError:
+        return _either(options)
+
+
+def _read_either(either: type[_Either], tree: Any) -> _Either:
+    errors = []
+    for option in either.options:
+        try:
+            msgspec.convert(tree, option, str_keys=True, dec_hook=_read_either)
+        except msgspec.ValidationError as error:
+            errors.append(str(error))
+        else:
+            return either()
+    raise ValueError(f"({', or '.join(dict.fromkeys(errors))})")

@@ -1,0 +1,98 @@
+"""Where a class reads more than its shape says.  Its JSON is a stored format.
+
+`quorate import` has no class.  With these marks it can tell a row that surely fails from one that may be converted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import Enum, Flag
+from typing import Any, Final, TypeAlias
+
+import msgspec.inspect
+
+Mark: TypeAlias = tuple[str, str, str]
+"""A field of the class, a place in it, and how that is read.
+
+The place is KEY, ROW, or the stored name of a record's field at any depth.
+"""
+KEY: Final = "~key"
+ROW: Final = ""
+
+CONVERTED: Final = "converted"
+"""The program's own code sees the value first, and may take anything."""
+LAX: Final = "lax"
+"""Pydantic reads it, and takes "7" for 7."""
+FLAG: Final = "flag"
+"""Its members combine."""
+LIMITED: Final = "limited"
+"""msgspec enforces its constraints.  A shape also has those that nothing enforces."""
+
+_LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
+_PLAIN_SCHEMAS: Final = frozenset(
+    {"any", "none", "bool", "int", "float", "decimal", "str", "bytes", "uuid", "literal", "enum"}
+    | {"date", "time", "datetime", "timedelta", "list", "set", "frozenset", "tuple", "dict", "union", "tagged-union"}
+    | {"model", "model-fields", "default", "nullable", "function-after", "definitions", "definition-ref"}
+)
+
+
+def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]]) -> set[Mark]:
+    """The marks of fields, each given as its kind and its annotations."""
+    return {
+        (field, *mark)
+        for field, (_, annotations) in fields.items()
+        for place, annotation in zip((ROW, KEY), reversed(annotations), strict=False)
+        for mark in _of_annotation(annotation, place)
+    }
+
+
+def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
+    try:
+        yield from _of_type(msgspec.inspect.type_info(annotation), place, set())
+    except (TypeError, NameError, LookupError, RecursionError):
+        yield place, CONVERTED
+
+
+def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]:
+    if any(getattr(info, name, None) is not None for name in _LIMITS):
+        yield place, LIMITED
+    if isinstance(info, msgspec.inspect.EnumType):
+        yield from _of_enum(info.cls, place)
+    elif isinstance(info, msgspec.inspect.CustomType) and hasattr(info.cls, "model_validate_json"):
+        model: Any = info.cls
+        yield place, LAX if model.model_validate_json.__module__.startswith("pydantic.") else CONVERTED
+        yield from _of_schema(model.__pydantic_core_schema__, place, {})
+    elif hasattr(info, "fields") and id(info) not in seen:
+        seen.add(id(info))
+        for field in info.fields:
+            yield from _of_type(field.type, field.encode_name, seen)
+    parts = [getattr(info, name, None) for name in ("type", "item_type", "key_type", "value_type")]
+    for part in filter(None, (*parts, *getattr(info, "types", ()), *getattr(info, "item_types", ()))):
+        yield from _of_type(part, place, seen)
+
+
+def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
+    if issubclass(cls, Flag):
+        yield place, FLAG
+    if any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
+        yield place, CONVERTED
+
+
+def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
+    """The marks in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
+    kind = schema["type"]
+    known |= {one["ref"]: one for one in schema.get("definitions", ())}
+    if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema:
+        yield place, CONVERTED
+    elif kind == "enum":
+        yield from _of_enum(schema["cls"], place)
+    elif kind == "model-fields":
+        for name, field in schema["fields"].items():
+            yield from _of_schema(field["schema"], name, known)
+    elif kind == "definition-ref" and (use := (schema["schema_ref"], place)) not in known:
+        known[use] = None
+        yield from _of_schema(known[schema["schema_ref"]], place, known)
+    for name in ("schema", "items_schema", "values_schema", "choices"):
+        inner = [*schema[name].values()] if (kind, name) == ("tagged-union", "choices") else schema.get(name, [])
+        for part in inner if isinstance(inner, list) else [inner]:
+            yield from _of_schema(part, place, known)

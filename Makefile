@@ -206,7 +206,7 @@ bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15
 	@$(RUN) -m bench.needs
 	@$(RUN) -m bench.compare --idle-seconds 30 --out docs/results
 
-bench-before: $(READY) ## Compare puts, gets, .aio calls and gRPC with 0.4.0 (3 minutes; Debian: nghttp2-client); ROWS="aio gRPC" measures only some
+bench-before: $(READY) ## Compare puts, gets, .aio calls and gRPC with 0.5.0 (3 minutes; Debian: nghttp2-client); ROWS="aio gRPC" measures only some
 	@$(RUN) -m bench.before $(ROWS)
 
 bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/internals/performance.md
@@ -227,7 +227,7 @@ bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's 
 bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="jobs idle" only prints some
 	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
 
-bench-work-before: $(READY) ## Jobs and lookups a second beside 0.4.0's; it fails below 0.95 of those (2 minutes)
+bench-work-before: $(READY) ## Jobs and lookups a second beside 0.5.0's; it fails below 0.95 of those (2 minutes)
 	@$(RUN) -m bench.work_before
 
 bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes)

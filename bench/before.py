@@ -69,7 +69,7 @@ def main(docstring: str, side: type[CheckoutSide], loads: Mapping[str, str], rou
     """Print a row for each load. loads: the line for the side's client, by title."""
     parser = arguments(docstring)
     parser.add_argument("words", nargs="*", metavar="WORD", help="measure only the loads with one of these words")
-    parser.add_argument("--before", default="caf6abd4", help="a commit or a folder; default: release 0.4.0")
+    parser.add_argument("--before", default="d927d23f", help="a commit or a folder; default: release 0.5.0")
     parser.set_defaults(rounds=rounds, seconds=seconds)
     options = parser.parse_args()
     if options.rounds < 2 or options.seconds <= 0:

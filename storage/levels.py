@@ -27,8 +27,8 @@ does not open it; and what the leader sends above level 1 has a name that 0.1.0 
 
 from typing import Final
 
-LEVEL: Final = 5
-"""The highest level that this release knows. Releases 0.1.0 to 0.4.0 know levels 1 to 4."""
+LEVEL: Final = 6
+"""The highest level that this release knows. Releases 0.1.0 to 0.5.0 know levels 1 to 5."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -61,5 +61,6 @@ NEW_AT: Final = {
         "commands in one round trip beside a follower",
         "counts in an index that fetch no rows",
     ),
+    6: ("snapshots of compressed pages with their indexes",),
 }
 """What users gain with each level, as `status` says it."""

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from storage.levels import LEVEL
 from tests.cluster.harness import equals
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
@@ -95,4 +96,4 @@ def test_founders_of_two_releases_with_a_backup_target_found_one_cluster(cluster
 
     cluster.agree()
     assert servers[1].cli("kv", "put", "k", "v").code == 0
-    assert [(server.get("k") is not None, server.status()["level"]) for server in servers] == [(True, 4)] * 3
+    assert [(server.get("k") is not None, server.status()["level"]) for server in servers] == [(True, LEVEL - 1)] * 3

@@ -18,9 +18,9 @@ def start_as(server, cluster_name):
 
 
 @pytest.mark.slow
-def test_a_cluster_of_the_release_before_gets_its_name_by_a_rolling_restart(cluster, previous):
+def test_a_cluster_of_0_4_0_gets_its_name_by_a_rolling_restart(cluster, level_4):
     """Meanwhile an old member bridges to no other name, neither as a peer nor by its own restart."""
-    cluster.program = previous
+    cluster.program = level_4
     first, second, third = members = cluster.form(3).servers[:]
     first.put("price", "100")
     start_as(first, "production")

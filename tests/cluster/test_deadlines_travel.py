@@ -278,7 +278,7 @@ def test_0_3_0_makes_no_backup_without_the_deadlines(cluster, earlier, tmp_path)
 @pytest.mark.parametrize(
     "how", ["atomic", *(pytest.param(one, marks=pytest.mark.long) for one in ("batches", "state"))]
 )
-def test_a_restored_claim_has_the_time_that_it_had_left_and_0_4_0_ends_it(cluster, previous, tmp_path, how):
+def test_a_restored_claim_has_the_time_that_it_had_left_and_0_4_0_ends_it(cluster, level_4, tmp_path, how):
     app = [] if how == "atomic" else ["--app", "tests.cluster.fakes:Shop"]
     server, file, queue = cluster.add(*app), str(tmp_path / "b"), "replicated/c/i/q/"
     server.start()
@@ -292,7 +292,7 @@ def test_a_restored_claim_has_the_time_that_it_had_left_and_0_4_0_ends_it(cluste
     if how == "atomic":
         server.kill()
         old = cluster.add()
-        old.program, old.options = previous, server.options
+        old.program, old.options = level_4, server.options
         old.start()
         cluster.agree([old])
         assert old.cli("restore", file).code == 0

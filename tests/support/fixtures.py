@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.launcher import launching
 from tests.support.patient import PATIENT
-from tests.support.releases import LEVEL_2, LEVEL_3, PREVIOUS, RELEASE, program_of
+from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS, RELEASE, program_of
 
 MakeCluster = Callable[..., Cluster]
 
@@ -72,12 +72,20 @@ def level_3(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 @pytest.fixture(scope="session")
+def level_4(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
+    """The command line of 0.4.0, the last release below level 5."""
+    return _program(tmp_path_factory, LEVEL_4)
+
+
+@pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of the release before this one."""
     return _program(tmp_path_factory, PREVIOUS)
 
 
-@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.long) for one in (RELEASE, LEVEL_2, LEVEL_3)), PREVIOUS])
+@pytest.fixture(
+    params=[*(pytest.param(one, marks=pytest.mark.long) for one in (RELEASE, LEVEL_2, LEVEL_3, LEVEL_4)), PREVIOUS]
+)
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of each earlier release."""
     return _program(tmp_path_factory, request.param)

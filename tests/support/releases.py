@@ -26,7 +26,7 @@ LEVEL_2 = "a90897a"
 LEVEL_3 = "d84fc73e"
 LEVEL_4 = "caf6abd4"
 LEVEL_5 = "d927d23f"
-PREVIOUS = LEVEL_4
+PREVIOUS = LEVEL_5
 """The latest one before this."""
 VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", LEVEL_3: "0.3.0", LEVEL_4: "0.4.0", LEVEL_5: "0.5.0"}
 

@@ -366,6 +366,7 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     3: (Limited, Commit),
     4: (TimedCommit, Claim),
     5: (CountedCommit,),
+    6: (),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = (

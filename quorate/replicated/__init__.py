@@ -4,6 +4,7 @@ Each part imports only those below it:
 
 - workers/: consumers of queues, and singletons
 - the files here: what a program declares and calls
+- samples/: the sample rows of `check_shape`
 - following/: keeps up with the store's changes, for `watch` and `stale`
 - calls/: takes a call to the cluster, and retries it after a conflict
 - transactions/: the reads and writes of one run, as keys and bytes

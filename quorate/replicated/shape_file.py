@@ -1,26 +1,49 @@
-"""`check_shape`: compares a class with the shape in a committed file."""
+"""`check_shape`: compares a class with the shape and the sample rows in a committed file."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+import re
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
+from typing import Final
 
 import msgspec
 
 from quorate.replicated.classes import Replicated, shape_of
-from quorate.replicated.encoding.shape_changes import compare, misspelled_drops
+from quorate.replicated.encoding.dropped_fields import Dropper
+from quorate.replicated.encoding.shape_changes import Finding, compare, misspelled_drops
 from quorate.replicated.encoding.shapes import Shape
+from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.fields import Field
+from quorate.replicated.samples.candidates import FILLER
+from quorate.replicated.samples.history import History
+from quorate.replicated.samples.review import Review, Subject
+
+_LONG_TEXT: Final = re.compile(f'"({FILLER}{{20,}})"')
+_SHORTENED: Final = re.compile(r'"<(\d{1,6}) digits>"')
+
+
+class _Past(msgspec.Struct, omit_defaults=True):
+    """What the file has beside the shape."""
+
+    removed: list[str] = []
+    """The paths of the fields that are gone and not dropped."""
+    samples: dict[str, History] | None = None
+    """None in a file of 0.5.0."""
 
 
 def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: Iterable[str] = ()) -> None:
     """Fail a test if a change of a class would harm its stored data: `check_shape(Desk, "desk.shape.json")`.
 
-    The AssertionError says of each change whether it hides data, cannot read old rows or breaks a rollback, and what
-    to do.  The first run writes the file, and a harmless or accepted change updates it.  Commit it.  Where the
-    variable CI is set, nothing is written, and a missing or outdated file fails.
+    The file has the types of the class, and sample rows of each version, which the class must read as before.  The
+    AssertionError names each field, the harm and what to do.  The first run writes the file, and a harmless or accepted
+    change updates it.  Commit it.  Where the variable CI is set, nothing is written, and a missing or outdated file
+    fails.
 
     accept: the findings to let pass, as the error names them.  Each stands for one change, and not for later ones.
     """
@@ -31,29 +54,74 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
         raise TypeError(f"accept takes a list, as in [{accept!r:.80}]")
     file, shape, accepted = Path(path).resolve(), shape_of(cls), set(accept)
     saved = file.read_bytes() if file.exists() else None
-    removed: list[str] = []
-    if saved is not None:
-        old, removed = _decoded(saved, file)
-        if old == shape:
-            return
-        changes = [*misspelled_drops(old, shape, removed), *compare(old, shape)]
-        removed = sorted({*removed, *old.dropped, *(one.path for one in changes if one.is_removal)} - {*shape.dropped})
-        if findings := [one for one in changes if one.id not in accepted]:
-            lines = "".join(f'- {one} (or pass accept=["{one.id}"])\n' for one in findings)
-            raise AssertionError(f"{cls.__name__} differs from {file}:\n{lines}".rstrip())
+    old, past = (shape, _Past(samples={})) if saved is None else _decoded(saved, file)
+    changes = [] if old == shape else [*misspelled_drops(old, shape, past.removed), *compare(old, shape)]
+    removed = {*past.removed, *old.dropped, *(one.path for one in changes if one.is_removal)} - {*shape.dropped}
+    misread, samples = _review(cls, old, past, changes, accepted)
+    if findings := [one for one in (*misread, *changes) if one.id not in accepted]:
+        lines = "".join(f'- {one} (or pass accept=["{one.id}"])\n' for one in findings)
+        raise AssertionError(f"{cls.__name__} differs from {file}:\n{lines}".rstrip())
+    _warn_of_gaps(cls, past.samples or {}, samples, file)
+    # New samples alone fail no test, since an upgrade of Quorate or of a library can bring them.
+    is_outdated = saved is None or old != shape or bool(misread)
     if os.environ.get("CI", "").strip().lower() not in ("", "0", "false", "no", "off"):
-        state = "is missing" if saved is None else f"lacks the latest changes of {cls.__name__}"
-        raise AssertionError(f"{file} {state}; run this test without the variable CI, and commit the file")
-    tree = msgspec.to_builtins(shape) | ({"removed": removed} if removed else {})
-    _write(file, tree, newline="\r\n" if b"\r" in (saved or b"") else "\n")
+        if is_outdated:
+            state = "is missing" if saved is None else f"lacks the latest changes of {cls.__name__}"
+            raise AssertionError(f"{file} {state}; run this test without the variable CI, and commit the file")
+    elif is_outdated or (samples != past.samples and os.access(file, os.W_OK)):
+        tree = msgspec.to_builtins(shape) | msgspec.to_builtins(_Past(sorted(removed), samples), enc_hook=str)
+        try:
+            _write(file, tree, newline="\r\n" if b"\r" in (saved or b"") else "\n")
+        except OSError:
+            if is_outdated:
+                raise
 
 
-def _decoded(saved: bytes, file: Path) -> tuple[Shape, list[str]]:
-    """The shape, and the paths of the fields that are gone and not dropped."""
+def _review(
+    cls: type[Replicated], old: Shape, past: _Past, changes: list[Finding], accepted: set[str]
+) -> tuple[list[Finding], dict[str, History]]:
+    """What the samples show, and the samples for the next file."""
+    shape, findings, samples = shape_of(cls), [], {}
+    varies = [one.removesuffix(":varies") for one in accepted if one.endswith(":varies")]
+    for name, subject in sorted(_subjects(cls, shape)):
+        if subject.field in old.fields and old.fields[subject.field].kind == shape.fields[subject.field].kind:
+            earlier, history = old, None if past.samples is None else past.samples.get(name, History())
+        else:
+            earlier, history = shape, History()
+        found, samples[name] = Review(subject, earlier, shape, changes).run(history, varies)
+        findings += found
+    return [*dict.fromkeys(findings)], samples
+
+
+def _subjects(cls: type[Replicated], shape: Shape) -> Iterator[tuple[str, Subject]]:
+    """What has samples, by its name in the file.  Of keys, only members can change their meaning."""
+    for field in (one for one in vars(cls).values() if isinstance(one, Field)):
+        name, (kind, annotations) = field.stored_name, field.form()
+        if kind != "Counter":
+            codec = ValueCodec(annotations[-1], name)
+            codec.dropper = Dropper(shape, name) if shape.dropped_in(name) else None
+            yield name, Subject(name, -1, codec, [*field.layouts()])
+        key = shape.fields[name].of[0]
+        if kind == "Table" and any(part.options()[0].kind == "member" for part in (key, *key.of)):
+            yield f"{name} (keys)", Subject(name, 0, ValueCodec(annotations[0], name))
+
+
+def _warn_of_gaps(cls: type, before: dict[str, History], after: dict[str, History], file: Path) -> None:
+    known = {path for one in before.values() for path in one.no_sample}
+    if gaps := sorted({path for one in after.values() for path in one.no_sample} - known):
+        message = (
+            f"check_shape could make no sample of {', '.join(gaps)} in {cls.__name__}, and compares only types there: "
+            f"the class refuses its values, or stores them differently each time; you can add a valid row to {file}"
+        )
+        with suppress(UserWarning):  # A gap is no harm, even where warnings are errors.
+            warnings.warn(message, stacklevel=3)
+
+
+def _decoded(saved: bytes, file: Path) -> tuple[Shape, _Past]:
     try:
-        # Unlike msgspec, `json` takes a byte order mark and UTF-16.
-        tree = json.loads(saved)
-        return msgspec.convert(tree, Shape), msgspec.convert(tree.get("removed", []), list[str])
+        text = saved.decode(json.detect_encoding(saved))
+        tree = json.loads(_SHORTENED.sub(lambda found: f'"{FILLER * int(found[1])}"', text))
+        return msgspec.convert(tree, Shape), msgspec.convert(tree, _Past)
     except (ValueError, msgspec.ValidationError) as error:
         advice = "restore it from version control; after a merge conflict, take the side that has shipped"
         raise AssertionError(f"{file} holds no shape ({error}); {advice}") from None
@@ -64,15 +132,23 @@ def _write(file: Path, tree: object, newline: str) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     draft = file.with_name(f".{file.name}.{token_hex(4)}")
     try:
-        draft.write_text(_formatted(tree) + "\n", encoding="utf-8", newline=newline)
+        text = _LONG_TEXT.sub(lambda found: f'"<{len(found[1])} digits>"', _formatted(tree))
+        draft.write_text(text + "\n", encoding="utf-8", newline=newline)
         draft.replace(file)
     finally:
         draft.unlink(missing_ok=True)
 
 
-def _formatted(tree: object, indent: str = "") -> str:
-    """JSON with one line for each field, so that a diff shows what has changed."""
-    if not (tree and isinstance(tree, dict)) or isinstance(tree.get("kind"), str):
-        return json.dumps(tree, ensure_ascii=False)
-    lines = (f"{indent}  {_formatted(name)}: {_formatted(item, indent + '  ')}" for name, item in tree.items())
-    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
+def _formatted(tree: object, place: tuple[str, ...] = ()) -> str:
+    """JSON with one line for each field and each row, so that a diff shows what has changed."""
+    indent = "  " * len(place)
+    match place, tree:
+        case ("samples", _, "versions") | ("samples", _, "versions", _, "variants"), list(items):
+            lines = [f"{indent}  {_formatted(item, (*place, ''))}" for item in items]
+            return "[\n" + ",\n".join(lines) + f"\n{indent}]"
+        case (("samples", _, "versions", _, "row" | "variants", *_), _) | (_, {"kind": str()}):
+            pass
+        case _, dict(fields) if fields:
+            lines = [f"{indent}  {_formatted(name)}: {_formatted(one, (*place, name))}" for name, one in fields.items()]
+            return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
+    return json.dumps(tree, ensure_ascii=False)

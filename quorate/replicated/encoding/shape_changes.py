@@ -30,6 +30,8 @@ class Harm(StrEnum):
 
     HIDES = "hides data"
     UNREADABLE = "cannot read old rows"
+    MEANING = "changes old rows"
+    INDEX = "breaks an index"
     ROLLBACK = "breaks a rollback"
     MISSPELLED = "drops nothing"
 

@@ -1,0 +1,9 @@
+"""Sample rows, by which `check_shape` sees what a new class makes of old data.
+
+- review.py: reads the samples of earlier versions with the new class, and says what differs
+- history.py: the samples of all versions, and their form in the file
+- writer.py: finds rows that a class takes, and has it write them
+- candidates.py: the values that are tried for each type
+- meanings.py: what a row means, in a form that outlives its class
+- trees.py: compares and patches decoded JSON
+"""

@@ -1,0 +1,180 @@
+"""The values that are tried for each type, as JSON.  The class decides which of them become samples."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import reduce
+from operator import or_
+from string import printable
+from typing import Any, Final, Literal, NamedTuple
+
+from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.samples.trees import ABSENT, Place, children
+
+FILLER: Final = "9"
+"""Long texts repeat it.  No change of case affects it."""
+_LONG: Final = 20_000
+_UUID: Final = "0a1b2c3d-0000-{}000-8000-00000000000f"
+_VALUES: Final[dict[str, list[Any]]] = {
+    "None": [None],
+    "bool": [True, False],
+    "int": [7, 0, 1, -1, -(2**53), 2**53],
+    "float": [1.5, 0.0, 0.123456789, -1.5, 1e15],
+    "Decimal": ["19.90", "0", "0.123456789", "-1.5", "1000000000000000"],
+    "str": ["Ann", "ann", "", "Zoë  O'Neil-Voß_<@1>\n", " a@b.org ", "Ann@Example.org", "http://Example.org/a/"],
+    "bytes": ["QW5u", "", "+/8A", "00ff"],
+    "UUID": [_UUID.format(4), "00000000-0000-0000-0000-000000000000"],
+    "date": ["2001-02-03", "1899-12-31", "2999-12-31"],
+    "time": ["04:05:06", "23:59:59.999999", "00:00:00+02:00"],
+    "datetime": ["2001-02-03T04:05:06Z", "1969-12-31T23:59:59", "2999-12-31T23:59:59.999999+02:00"],
+    "timedelta": ["PT90S", "P0D", "P400D", "-PT0.5S"],
+    "any": ["Ann", 7, None, {"Ann": [1.5, True]}],
+}
+_SPARES: Final[dict[str, list[Any]]] = {
+    "int": [2, 30, 100, 2001],
+    "float": [0.5, 100.0],
+    "Decimal": ["0.5", "1", "100"],
+    "str": [
+        "ann@example.org",
+        "https://example.org/",
+        "AnnSmith1234",
+        "annsmith",
+        "US",
+        "EUR",
+        "12345",
+        "+12025550123",
+    ],
+    "UUID": [_UUID.format(version) for version in "13567"],
+    "datetime": ["2002-03-04T00:00:00Z", "2002-03-04T00:00:00"],
+}
+_OF_OTHER_TYPES: Final = [
+    *("Ann@Example.org", "ann@example.org", "https://Example.org/A", "192.0.2.1", "2001:db8::1", "UTC", 7),
+    *_VALUES["date"],
+    *_VALUES["datetime"],
+]
+_REPEAT: Final = r"(?:\{(\d*),?\d*\}|[*+?])?\??"
+_GROUP: Final = re.compile(r"(?<!\\)\((?:\?:|\?P?<\w+>)?((?:\\.|[^()\\])*)\)" + _REPEAT)
+_ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
+
+
+class Edit(NamedTuple):
+    """Another value for one place of a row."""
+
+    place: Place
+    value: Any
+    role: Literal["edge", "option", "spare"] = "edge"
+    """Each option of a union must get a sample.  A spare serves where the class refuses the usual value."""
+    inner: Sequence[Edit] = ()
+    """The edits within an option."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it leaves nothing at its place to sample."""
+        return self.value in (ABSENT, None, "", [], {})
+
+
+class Candidates:
+    """Makes the candidates for one field of a class."""
+
+    def __init__(self, shape: Shape) -> None:
+        self._records = shape.records
+        self._seen: set[str] = set()
+
+    def of(self, kind: Type, place: Place = ()) -> tuple[Any, list[Edit]]:
+        """A usual value of a type, and the edits that lead to the others."""
+        if kind.kind == "union":
+            return self._union(kind, place)
+        if kind.kind == "record":
+            return self._record(kind, place)
+        if kind.kind == "tuple":
+            parts = [self.of(one, (*place, str(at))) for at, one in enumerate(kind.of)]
+            return [value for value, _ in parts], [edit for _, edits in parts for edit in edits]
+        if kind.kind == "dict":
+            key, others = self.of(kind.of[0])
+            item, edits = self.of(kind.of[1], (*place, str(key)))
+            keys = [str(one.value) for one in others if one.role != "spare" and one.value != FILLER * _LONG]
+            return {str(key): item}, [*edits, Edit(place, {}), *(Edit(place, {one: item}) for one in keys)]
+        if kind.of:
+            item, edits = self.of(kind.of[0], (*place, "0"))
+            # A larger set would be stored in another order by each process.
+            if kind.kind == "list":
+                other = next((one.value for one in edits if one.place == (*place, "0") and one.value != item), item)
+                edits.append(Edit(place, [item, other, item]))
+            return [item] * max(1, int(kind.limits.get("min_length", 1))), [*edits, Edit(place, [])]
+        values, spares = _scalars(kind), _SPARES.get(kind.kind, ())
+        return values[0], [*(Edit(place, one) for one in values), *(Edit(place, one, "spare") for one in spares)]
+
+    def _union(self, kind: Type, place: Place) -> tuple[Any, list[Edit]]:
+        options = [self.of(one, place) for one in sorted(kind.of, key=lambda one: one.kind == "None")]
+        first, edits = options[0]
+        if kind.of[-1].kind == "member" and not children(first):
+            edits.append(Edit(place, first, "option"))
+        edits += [Edit(place, value, "option", inner) for value, inner in options[1:]]
+        # The members may be those of a flag.
+        if bits := [int(one.name) for one in kind.of if one.kind == "member" and one.name.isdigit()]:
+            edits += [Edit(place, 0), Edit(place, reduce(or_, bits))]
+        return first, edits
+
+    def _record(self, kind: Type, place: Place) -> tuple[Any, list[Edit]]:
+        if kind.name in self._seen:
+            return self._repeated(kind, place)
+        self._seen.add(kind.name)
+        record, values, edits = self._records[kind.name], {}, []
+        for name, one in record.fields.items():
+            values[name], inner = self.of(one, (*place, name))
+            edits += inner if name in record.required else [*inner, Edit((*place, name), ABSENT)]
+        return values if record.positions is None else [values[name] for name in sorted(values, key=int)], edits
+
+    def _repeated(self, kind: Type, place: Place, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
+        """A small value for a record that has its samples elsewhere.  It may hold itself."""
+        if not any(kind.record_names()):
+            value, edits = self.of(kind, place)
+            return value, [Edit(one.place, one.value, "spare") for one in edits]
+        if kind.kind == "union":
+            return self._repeated(min(kind.of, key=lambda one: (one.name in outer, one.kind == "record")), place, outer)
+        if kind.kind not in ("record", "tuple") or kind.name in outer:
+            return {} if kind.kind == "dict" else [], []
+        record = self._records.get(kind.name)
+        fields, outer = (record.fields, (*outer, kind.name)) if record else (children([*kind.of]), outer)
+        parts = {name: self._repeated(one, (*place, name), outer) for name, one in fields.items()}
+        edits = [edit for _, inner in parts.values() for edit in inner]
+        if record and record.positions is None:
+            return {name: value for name, (value, _) in parts.items()}, edits
+        return [parts[name][0] for name in sorted(parts, key=int)], edits
+
+
+def _scalars(kind: Type) -> list[Any]:
+    if kind.kind == "member":
+        return [json.loads(kind.name)]
+    values = [*_VALUES.get(kind.kind, _OF_OTHER_TYPES)]
+    shortest, longest = int(kind.limits.get("min_length", 0)), min(int(kind.limits.get("max_length", _LONG)), _LONG)
+    if kind.kind == "str":
+        if "pattern" in kind.limits:
+            match = _match_of(kind.limits["pattern"])
+            values = [match, match.upper(), *values]
+        return [one.ljust(shortest, one[-1:] or FILLER)[:longest] for one in (*values, FILLER * longest)]
+    if kind.kind == "bytes" and shortest:
+        return ["A" * shortest, "QW5u" * (shortest // 3) + ("", "QQ==", "QW4=")[shortest % 3], *values]
+    bounds = [*_bounds(kind)]
+    return [*bounds[:1], *values, *bounds[1:]]
+
+
+def _bounds(kind: Type) -> Iterator[Any]:
+    for name, side in (("ge", 0), ("gt", 1), ("le", 0), ("lt", -1), ("multiple_of", 0)):
+        with suppress(KeyError, ValueError):
+            yield json.loads(kind.limits[name]) + side * (1 if kind.kind == "int" else 0.01)
+
+
+def _match_of(pattern: str) -> str:
+    """A text that matches a simple regular expression."""
+    count = 1
+    while count:
+        pattern, count = _GROUP.subn(lambda group: group[1].split("|")[0] * int(group[2] or 1), pattern)
+    text = ""
+    for atom, repeats in _ATOM.findall(pattern.split("|")[0]):
+        with suppress(re.error):
+            text += next(filter(re.compile(atom).fullmatch, "a1" + printable + atom), "") * int(repeats or 1)
+    return text

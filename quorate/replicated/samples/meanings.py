@@ -1,0 +1,161 @@
+"""What a row means, in a form that outlives its class.
+
+A meaning is JSON, and mostly that of the row.  But no serializer has a say in it, defaults are filled in, and a member
+has its name: `<ADMIN: 2>`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import time
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping, Set
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from enum import Enum, Flag
+from math import isfinite
+from typing import Any, Final, get_args
+
+import msgspec
+
+from quorate.replicated.encoding.values import field_names, nested, to_json
+from quorate.replicated.samples.trees import text_of
+
+VARIES: Final = "<varies>"
+"""Stands for a value that differs at each read or each start."""
+
+_MEMBER: Final = re.compile(r"<([^:]*): (.+)>").fullmatch
+_RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}").search
+_DAY_S: Final = 86_400
+
+
+class _Text(str):
+    """The meaning of a value that this process has read, with that value."""
+
+    value: Any
+
+
+def _text(text: str, value: Any) -> _Text:
+    made = _Text(text)
+    made.value = value
+    return made
+
+
+def meaning_of(value: Any, enums: tuple[type[Enum], ...] = ()) -> Any:
+    """The meaning of a value.  enums: those whose members Pydantic has replaced with their values here."""
+    kind: Any = type(value)
+    if kind in (str, int, bool) and not enums:
+        return value
+    if (names := field_names(kind)) is not None and not isinstance(value, Enum):
+        return _of_record(value, names)
+    if isinstance(value, Mapping):
+        pairs = ((meaning_of(key, enums), meaning_of(item, enums)) for key, item in value.items())
+        return {key if isinstance(key, str) else text_of(key): item for key, item in pairs}
+    if isinstance(value, list | tuple | deque | Set) and not isinstance(value, Enum):
+        items = [meaning_of(item, enums) for item in value]
+        return sorted(items, key=sort_key) if isinstance(value, Set) else items
+    for enum in enums:
+        with suppress(ValueError):
+            return _of_scalar(enum(value))
+    return _of_scalar(value)
+
+
+def _of_record(record: Any, names: tuple[str, ...]) -> Any:
+    values = {name: getattr(record, name, msgspec.UNSET) for name in names}
+    if hasattr(record, "model_config"):
+        has_values = record.model_config.get("use_enum_values")
+        fields = {
+            name: meaning_of(values[name], (*_enums_in(field.annotation),) if has_values else ())
+            for name, field in type(record).model_fields.items()
+            if not field.exclude
+        }
+        return fields["root"] if record.__pydantic_root_model__ else fields
+    if config := getattr(record, "__struct_config__", None):
+        tag = {} if config.tag is None else {config.tag_field: config.tag}
+        values = tag | dict(zip(record.__struct_encode_fields__, values.values(), strict=True))
+        if config.array_like:
+            return meaning_of([*values.values()])
+    return {name: meaning_of(one) for name, one in values.items() if one is not msgspec.UNSET}
+
+
+def _enums_in(annotation: Any) -> Iterator[type[Enum]]:
+    if isinstance(annotation, type(Enum)):
+        yield annotation
+    for one in get_args(annotation):
+        yield from _enums_in(one)
+
+
+def _of_scalar(value: Any) -> Any:
+    if isinstance(value, Enum):
+        names = sorted(str(one.name) for one in value) if isinstance(value, Flag) else [value.name]
+        return _text(f"<{'|'.join(names)}: {to_json(value).decode()}>", value)
+    if isinstance(value, bytes | bytearray):
+        return repr(bytes(value))
+    if isinstance(value, Decimal) or (isinstance(value, float) and not isfinite(value)):
+        return _text(str(value), value)
+    try:
+        return msgspec.json.decode(to_json(value))
+    except TypeError:
+        return re.sub(r"<.* at 0x\w+>", "<object>", str(value))
+
+
+def member_names(meaning: Any) -> list[str]:
+    """The name of a member, or the names in a flag.  Any other meaning has none."""
+    found = _MEMBER(meaning) if isinstance(meaning, str) else None
+    return found[1].split("|") if found else []
+
+
+def _without_name(meaning: Any) -> Any:
+    if isinstance(meaning, str) and (found := _MEMBER(meaning)):
+        with suppress(ValueError):
+            return json.loads(found[2])
+    return meaning
+
+
+def sort_key(meaning: Any) -> str:
+    """Orders the items of a set or the keys of a dict, whatever their members are called."""
+    return str(_without_name(meaning))
+
+
+def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
+    """Whether a value still means what it did.  A member may get another name, but none of the `old_names`."""
+    value, names = getattr(new, "value", None), member_names(old)
+    if isinstance(value, Enum) and names:
+        members = type(value).__members__
+        kept: list[Any] = [members[name] for name in names if name in members]
+        if not all(one in value if isinstance(value, Flag) else one is value for one in kept):
+            return False
+        if any(name in old_names and members[name] not in kept for name in member_names(new) if name):
+            return False
+        if len(kept) == len(names) == len(member_names(new)):
+            return True
+    if isinstance(value, Decimal) and old != new:
+        with suppress(ArithmeticError):
+            return Decimal(str(old)) == value
+    old, new = _without_name(old), _without_name(new)
+    return bool(old == new) and isinstance(old, bool) == isinstance(new, bool)
+
+
+def looks_generated(meaning: Any) -> bool:
+    """Whether a value is a random UUID, or a time from yesterday to a year ahead.  The next run would see another."""
+    if isinstance(meaning, int | float):
+        now = time.time()
+        return any((now - _DAY_S) * unit <= meaning <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
+    with suppress(ValueError):
+        return -1 <= (date.fromisoformat(str(meaning)[:10]) - date.today()).days <= 367
+    return bool(_RANDOM_ID(str(meaning)))
+
+
+def is_literal(default: Any, row: Any) -> bool:
+    """Whether the meaning of a default is too simple to be computed, or is spelled out where a row's classes are."""
+    if not default or default in (True, VARIES) or member_names(default):
+        return True
+    for kind in {base for one in nested(row) for base in type(one).__mro__ if field_names(base)}:
+        with suppress(OSError, TypeError):
+            source = inspect.getsource(inspect.getmodule(kind) or kind)
+            if re.search(rf"""[=([] ?["']?{re.escape(str(default))}(?![\w.])""", source):
+                return True
+    return False

@@ -1,0 +1,259 @@
+"""Reads the samples of earlier versions with the new class, and says what differs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.shape_changes import Finding, Harm
+from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.samples.candidates import Candidates
+from quorate.replicated.samples.history import History, Sample, Version, pack, unpack
+from quorate.replicated.samples.meanings import (
+    VARIES,
+    is_literal,
+    is_same,
+    looks_generated,
+    meaning_of,
+    member_names,
+    sort_key,
+)
+from quorate.replicated.samples.trees import ABSENT, Place, children, diff, get, leaves, patched, put, text_of
+from quorate.replicated.samples.writer import Writer, refusal
+
+_EXAMPLES: Final = 3
+_KEEP_VALUES: Final = "give each member the value that it had"
+_KEEP_READING: Final = "read old values as before, or add a field with a new name, and migrate"
+_KEEP_DEFAULT: Final = (
+    "first store the old default with change_rows; if the default is computed at each start, accept {}:varies"
+)
+_REINDEX: Final = "write all rows with change_rows before you rely on the index"
+_MAKE_DISTINCT: Final = "first give the rows distinct values, or None, with change_rows"
+
+
+class Subject(NamedTuple):
+    """What has samples: the values of a field of the class, or the keys of a table.  part: its place in `Type.of`."""
+
+    field: str
+    part: int
+    codec: ValueCodec
+    indexes: Sequence[IndexLayout] = ()
+
+    def locate(self, shape: Shape, place: Place) -> tuple[str, list[Type]]:
+        """The path by which findings name a place in a row, and the types that it may have."""
+        path, types = self.field, [*shape.fields[self.field].of[self.part].options()]
+        for step in place:
+            records = [shape.records[one.name].fields for one in types if one.kind == "record"]
+            inner = [fields[step] for fields in records if step in fields]
+            if inner or (records and not any(one.of for one in types)):
+                path += f".{step}"
+            for one in types:
+                inner += one.of[int(step) : int(step) + 1] if one.kind == "tuple" and step.isdigit() else one.of[-1:]
+            types = [option for one in inner for option in one.options()]
+        return path, types
+
+
+class Review:
+    """Reviews one subject.  told: what the comparison of the shapes has found, which is not said again."""
+
+    def __init__(self, subject: Subject, old: Shape, new: Shape, told: Sequence[Finding]) -> None:
+        self._subject, self._codec, self._old, self._new = subject, subject.codec, old, new
+        self._told = {one.path for one in told if one.harm in (Harm.HIDES, Harm.UNREADABLE)}
+        self._examples: dict[tuple[str, Harm, str], list[str]] = defaultdict(list)
+        self._reasons: dict[str, str] = {}
+        self._members: dict[str, set[str]] = defaultdict(set)
+        self._varies: set[str] = set()
+        self._fresh: list[Any] = []
+
+    def run(self, history: History | None, varies: Collection[str]) -> tuple[list[Finding], History]:
+        """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""
+        subject, writer, past = self._subject, Writer(self._codec, omits=history is None), history or History()
+        self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == subject.field)}
+        usual, edits = Candidates(self._new).of(self._new.fields[subject.field].of[subject.part])
+        rows = writer.rows(usual, edits, [one.row for one in past.versions])
+        self._fresh = [row for row in {text_of(row): row for row in rows}.values() if not refusal(self._codec, row)]
+        fresh = [Sample(row, self._read(row)) for row in self._fresh]
+        if history is None:
+            fresh[1:] = filter(self._is_repeatable, fresh[1:])
+
+        before = [*map(unpack, past.versions)]
+        self._note_members(before)
+        pairs = [[pair for sample in version for pair in self._reread(sample)] for version in before]
+        versions = pack([*([new for _, new in version] for version in pairs), fresh])
+
+        found = [
+            Finding(path, harm, ", ".join([*dict.fromkeys(examples)][:_EXAMPLES]), advice)
+            for (path, harm, advice), examples in sorted(self._examples.items())
+        ]
+        old = fresh if history is None else [sample for version in pairs for sample, _ in version]
+        changed = {one.path for one in found if one.harm is Harm.MEANING}
+        kept, accepted = [sample for one in versions for sample in unpack(one)], list[str]()
+        for index in sorted(subject.indexes, key=lambda one: one.names):
+            accepted += self._index_faults(index, kept)
+            places = [(str(part.name),) for part in index.definition.parts]
+            # A file without samples does not say which indexes are new, but one on a new field is.
+            if history is not None or not all(subject.locate(self._old, place)[1] for place in places):
+                faults = self._index_faults(index, old).items()
+                found += [one for fault, one in faults if fault not in past.accepted or one.path in changed]
+        gaps = sorted({subject.locate(self._new, place)[0] for place in writer.gaps})
+        return found, History(versions, gaps, sorted(self._varies), accepted)
+
+    def _path(self, place: Place) -> str:
+        return self._subject.locate(self._old, place)[0]
+
+    def _is_repeatable(self, sample: Sample) -> bool:
+        """Whether a row of an unknown past is safe to keep.  A computed default must not fail an unchanged class."""
+        defaults = [
+            leaf
+            for place, leaf in leaves(sample.meaning)
+            if self._lacks(sample.row, place) and self._subject.locate(self._old, place)[1]
+        ]
+        return all(is_literal(one, self._codec.decode(to_json(sample.row), "")) for one in defaults)
+
+    def _note_members(self, versions: list[Version]) -> None:
+        members: set[tuple[Place, str]] = set()
+        for _, meaning in (sample for version in versions for sample in version):
+            members.update((place, name) for place, leaf in leaves(meaning) for name in member_names(leaf))
+        for place, name in members:
+            self._members[self._path(place)].add(name)
+
+    def _read(self, row: Any, earlier: Any = ABSENT) -> Any:
+        """What a row means to the new class, without the values that the next run would not see again."""
+        meaning, again = (meaning_of(self._codec.decode(to_json(row), "")) for _ in range(2))
+        varying = [*diff(meaning, again)]
+        for outer, computed in diff(row, meaning, splits_arrays=True).items():
+            for place, leaf in leaves(computed, outer):
+                is_declared = self._varies and self._subject.locate(self._new, place)[0] in self._varies
+                if is_declared or (leaf != get(earlier, place) and looks_generated(leaf)):
+                    varying.append(place)
+        return patched(meaning, dict.fromkeys(varying, VARIES))
+
+    def _reread(self, sample: Sample) -> Iterator[tuple[Sample, Sample]]:
+        """Note how a sample reads now.  Yields what can be read of it, with its old meaning and with its new one."""
+        row, meant = sample
+        if refusal(self._codec, row):
+            row, refused = self._mended(row)
+            paths = {place: self._path(place) for place in refused}
+            if any(path.startswith(told + ".") for path in paths.values() for told in self._told):
+                return
+            for place, path in paths.items():
+                if not self._is_told(path):
+                    reason = self._reasons.setdefault(path, " ".join(refused[place].split())[:120])
+                    advice = f"the class says {reason!r}, so first mend such rows with change_rows"
+                    self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(sample.row, place))} is refused")
+            if () in refused:
+                return
+            meant = patched(meant, dict.fromkeys(refused, VARIES))
+        means = self._read(row, meant)
+        for place, old, new in self._differences(meant, means, ()):
+            self._note_change(self._path(place), old, new, is_default=self._lacks(row, place))
+        yield Sample(row, meant), Sample(row, means)
+
+    def _lacks(self, row: Any, place: Place) -> bool:
+        """Whether a place of a meaning is in a field that the row does not have."""
+        for size in range(1, len(place) + 1):
+            if get(row, place[:size]) == ABSENT:
+                return self._path(place[:size]) != self._path(place[: size - 1])
+        return False
+
+    def _note_change(self, path: str, old: Any, new: Any, *, is_default: bool) -> None:
+        change = f"{_shown(old)} now reads as {_shown(new)}"
+        if member_names(old) and member_names(new) and not is_default:
+            advice = _KEEP_VALUES if sort_key(old) == sort_key(new) else _KEEP_READING
+        elif self._is_told(path) or (path in self._varies and VARIES in text_of(new)):
+            return
+        elif is_default:
+            change, advice = f"in a row that lacks it {change}", _KEEP_DEFAULT.format(path)
+        else:
+            advice = _KEEP_READING
+        self._examples[path, Harm.MEANING, advice].append(change)
+
+    def _is_told(self, path: str) -> bool:
+        """A record that a row holds in several places is compared at only one of them."""
+        steps, holders = path.split("."), {*self._old.holders(path)}
+        alike = (one for one in self._told if one.startswith(steps[0] + ".") and one.endswith("." + steps[-1]))
+        return path in self._told or any(holders.intersection(self._old.holders(one)) for one in alike)
+
+    @cached_property
+    def _fresh_traits(self) -> list[set[object]]:
+        return [*map(_traits, self._fresh)]
+
+    def _mended(self, row: Any) -> tuple[Any, dict[Place, str]]:
+        """The nearest row that can be read, and the places that are refused, with the reasons.
+
+        The other values of the row stay samples: real rows of its version may pass the new rule.
+        """
+        own = _traits(row)
+        distances = [(len(own - other), len(other)) for other in self._fresh_traits]
+        mended = self._fresh[distances.index(min(distances))] if distances else ABSENT
+        left, refused = diff(mended, row, splits_arrays=True), dict[Place, str]()
+        while True:  # A value may be refused only until another one is in place.
+            for place, value in left.items():
+                if why := refusal(self._codec, changed := put(mended, place, value)):
+                    refused[place] = why.reasons[0]
+                else:
+                    mended = changed
+            if len(refused) == len(left):
+                return mended, refused
+            left, refused = {place: left[place] for place in refused}, {}
+
+    def _differences(self, old: Any, new: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
+        if old == VARIES or not diff(old, new):
+            return
+        path, types = self._subject.locate(self._old, place)
+        before, after = children(old), children(new)
+        if not isinstance(old, dict | list) or type(old) is not type(new):
+            if not is_same(old, new, self._members[path]):
+                yield place, old, new
+        elif any(one.kind == "record" for one in types):
+            for step in sorted(before):
+                inner, still = self._subject.locate(self._new, (*place, step))
+                if step in after or (still and inner not in self._new.dropped):
+                    yield from self._differences(before[step], after.get(step, ABSENT), (*place, step))
+        elif len(before) != len(after):
+            yield place, old, new
+        else:
+            for key, other in zip(sorted(before, key=sort_key), sorted(after, key=sort_key), strict=True):
+                are_members = member_names(key) and member_names(other)
+                if not (is_same(key, other, ()) if are_members else sort_key(key) == sort_key(other)):
+                    yield place, key, other
+                yield from self._differences(before[key], after[other], (*place, key))
+
+    def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, Finding]:
+        """How an index fails on these rows, by the names of the faults in the file."""
+        places = [(str(part.name),) for part in index.definition.parts]
+        name = f"the index on {', '.join(step for (step,) in places)}"
+        faults, holders = dict[str, Finding](), dict[object, Any]()
+        for row, meaning in samples:
+            raw, stored, meant = to_json(row), [get(row, at) for at in places], [get(meaning, at) for at in places]
+            path = self._subject.locate(self._new, places[stored.index(ABSENT) if ABSENT in stored else 0])[0]
+            entry = index.entry_as_read(self._codec, raw)
+            if entry is None or entry != index.definition.entry(raw):
+                change = f"{name} misses a row with {_shown(*stored)}"
+                faults.setdefault(f"{name} misses rows", Finding(path, Harm.INDEX, change, _REINDEX))
+            if entry is None or not index.is_unique or entry != index.entry_as_read(self._codec, raw):
+                continue
+            if VARIES in meant or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
+                continue
+            if (other := holders.setdefault(entry, meant)) != meant:
+                change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*meant)}"
+            elif entry and all(one == ABSENT for one in stored):
+                change = f"{name} is unique, and all rows that lack the field collide"
+            else:
+                continue
+            faults.setdefault(f"{name} has duplicates", Finding(path, Harm.INDEX, change, _MAKE_DISTINCT))
+        return faults
+
+
+def _traits(row: Any) -> set[object]:
+    """The places of a row, alone and with their values.  Similar rows share many."""
+    return {trait for place, leaf in leaves(row) for trait in (place, (place, repr(leaf)))}
+
+
+def _shown(*values: Any) -> str:
+    texts = [one if one in (ABSENT, VARIES) or member_names(one) else text_of(one) for one in values]
+    return " and ".join(text if len(text) <= 60 else f"{text[:20]}... ({len(text)} characters)" for text in texts)

@@ -1,0 +1,74 @@
+"""Compares and patches decoded JSON.  No function changes its argument."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final, TypeAlias
+
+Place: TypeAlias = tuple[str, ...]
+"""The keys and positions that lead to a value."""
+Patch: TypeAlias = dict[Place, Any]
+
+ABSENT: Final = "<absent>"
+
+
+def text_of(tree: Any) -> str:
+    """JSON that is the same for equal trees."""
+    return json.dumps(tree, ensure_ascii=False, sort_keys=True)
+
+
+def children(tree: Any) -> dict[str, Any]:
+    """The values of an object or an array, by their steps."""
+    if isinstance(tree, list):
+        return {str(at): item for at, item in enumerate(tree)}
+    return tree if isinstance(tree, dict) else {}
+
+
+def leaves(tree: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:
+    """The values that hold no others."""
+    if not (inner := children(tree)):
+        yield place, tree
+    for step, item in inner.items():
+        yield from leaves(item, (*place, step))
+
+
+def get(tree: Any, place: Place) -> Any:
+    """The value at a place, or ABSENT."""
+    for step in place:
+        tree = children(tree).get(step, ABSENT)
+    return tree
+
+
+def put(tree: Any, place: Place, value: Any) -> Any:
+    """A tree with another value at a place, if it has the holder of that place.  ABSENT ends an array there."""
+    if not place:
+        return value
+    step, inner = place[0], children(tree)
+    item = put(inner.get(step, ABSENT), place[1:], value)
+    if isinstance(tree, dict):
+        return {key: one for key, one in tree.items() if key != step} if item == ABSENT else tree | {step: item}
+    if isinstance(tree, list) and (step in inner or step == str(len(tree))):
+        return tree[: int(step)] + ([] if item == ABSENT else [item, *tree[int(step) + 1 :]])
+    return tree
+
+
+def patched(tree: Any, patch: Patch) -> Any:
+    """A tree with several other values."""
+    for place, value in patch.items():
+        tree = put(tree, place, value)
+    return tree
+
+
+def diff(old: Any, new: Any, place: Place = (), *, splits_arrays: bool = False) -> Patch:
+    """The patch that turns one tree into another.  splits_arrays: also one of another length changes item by item."""
+    if old is new or (old == new and repr(old) == repr(new)):  # To `==`, True is 1.
+        return {}
+    before, after, is_alike = children(old), children(new), type(old) is type(new)
+    if is_alike and before and after and (isinstance(old, dict) or len(old) == len(new) or splits_arrays):
+        patch: Patch = {}
+        for step in before | after:
+            pair = before.get(step, ABSENT), after.get(step, ABSENT)
+            patch |= diff(*pair, (*place, step), splits_arrays=splits_arrays)
+        return patch
+    return {} if old == new and (is_alike or isinstance(old, str)) else {place: new}

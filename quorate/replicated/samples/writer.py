@@ -1,0 +1,138 @@
+"""Finds rows that a class takes, and has it write them.  Its validators may raise any exception at a candidate."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from heapq import heappop, heappush
+from traceback import walk_tb
+from typing import Any, Final, NamedTuple
+
+from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.samples.candidates import Edit
+from quorate.replicated.samples.meanings import looks_generated
+from quorate.replicated.samples.trees import ABSENT, Place, diff, get, leaves, patched, put
+
+_SWEEPS: Final = 30
+"""A search gives up after it has tried each edit on this many rows."""
+
+
+class Refusal(NamedTuple):
+    """Why a class does not take a row.  lines: where in its code."""
+
+    reasons: tuple[str, ...]
+    lines: tuple[int, ...]
+
+
+def refusal(codec: ValueCodec, row: Any, *, writes: bool = False) -> Refusal | None:
+    """None if the class reads a row, and can write it if that is asked."""
+    try:
+        value = codec.decode(to_json(row), "")
+        if writes:
+            codec.encode(value)
+    except Exception as error:
+        cause: Any = error
+        while not hasattr(cause, "error_count") and (inner := cause.__cause__ or cause.__context__):
+            cause = inner
+        lines = tuple(line for _, line in walk_tb(cause.__traceback__))
+        if hasattr(cause, "error_count"):
+            reasons = (f"{'.'.join(map(str, one['loc']))}: {one['msg']}".lstrip(": ") for one in cause.errors())
+            return Refusal((*reasons,), lines)
+        return Refusal((str(cause) or type(cause).__name__,), lines)
+    return None
+
+
+class Writer:
+    """Makes the sample rows of one field.  omits: also make a row without each field that has a default."""
+
+    def __init__(self, codec: ValueCodec, *, omits: bool) -> None:
+        self._codec, self._omits = codec, omits
+        self.gaps: set[Place] = set()
+        """The places that have no sample, or none of some option."""
+
+    def rows(self, usual: Any, edits: Sequence[Edit], earlier: Sequence[Any]) -> list[Any]:
+        """A usual row as it is stored, and then its variants.  earlier: rows whose values may fill the gaps."""
+        rows: list[Any] = []
+        gaps: set[Place] = {()}
+        for hint in (usual, *earlier):
+            start = patched(usual, {place: one for place, one in diff(usual, hint).items() if one != ABSENT})
+            if gaps and (row := self._search(start, edits)) != ABSENT:
+                self.gaps = set()
+                found = [*self._variants(usual, row, edits)]
+                if not rows or len(self.gaps) < len(gaps):
+                    rows, gaps = found, self.gaps
+        self.gaps = gaps
+        return rows
+
+    def _variants(self, usual: Any, row: Any, edits: Sequence[Edit]) -> Iterator[Any]:
+        first, unstable = self._written(row)
+        yield first
+        self.gaps |= unstable
+        lacking = {edit.place for edit in edits if not edit.is_empty and edit.role == "edge"}
+        lacking = {place for place in lacking if Edit(place, get(row, place)).is_empty}
+        for edit in edits:
+            changed = put(row, edit.place, edit.value)
+            if get(changed, edit.place) != edit.value:
+                continue
+            if edit.role == "option":
+                yield from self._option(changed, edit, edits)
+            elif edit.role == "spare" and get(row, edit.place) == get(usual, edit.place):
+                continue
+            elif not refusal(self._codec, changed, writes=True):
+                stored, varying = self._written(changed)
+                if edit.value == ABSENT and self._omits:
+                    yield put(first, edit.place, ABSENT)
+                # A default that is written is no part of the old data.
+                elif varying <= unstable and (edit.value != ABSENT or get(stored, edit.place) == ABSENT):
+                    yield stored
+                if not edit.is_empty:
+                    lacking.discard(edit.place)
+        self.gaps |= lacking
+
+    def _option(self, row: Any, option: Edit, edits: Sequence[Edit]) -> Iterator[Any]:
+        """The rows with one option of a union.  It may need other values beside it."""
+        found = row
+        if refusal(self._codec, row, writes=True):
+            beside = [edit for edit in edits if any(map(str.__ne__, edit.place, option.place))]
+            found = self._search(row, [*option.inner, *beside])
+        if found == ABSENT:
+            if not option.is_empty:
+                self.gaps.add(option.place)
+        elif not option.is_empty or self._written(found)[1] <= self.gaps:
+            yield from self._variants(row, found, option.inner)
+
+    def _written(self, row: Any) -> tuple[Any, set[Place]]:
+        """A row as the class stores it, and the places that differ each time.  Those keep the given value."""
+        first, second = (json.loads(self._codec.encode(self._codec.decode(to_json(row), ""))) for _ in range(2))
+        unstable = {*diff(first, second)}
+        unstable |= {
+            place for at, new in diff(row, first).items() for place, one in leaves(new, at) if looks_generated(one)
+        }
+        return patched(first, {place: get(row, place) for place in sorted(unstable)}), unstable
+
+    def _search(self, start: Any, edits: Sequence[Edit]) -> Any:
+        """A row that the class takes, without empty values if it can be; or ABSENT."""
+        for allowed in ([edit for edit in edits if not edit.is_empty], edits):
+            if (found := self._climb([start], allowed)) != ABSENT:
+                return found
+        return ABSENT
+
+    def _climb(self, rows: list[Any], edits: Sequence[Edit]) -> Any:
+        """Edit one place at a time.  A row that is refused for fewer or new reasons has come further."""
+        seen: set[Refusal] = set()
+        visits: Counter[tuple[int, ...]] = Counter()
+        queue: list[tuple[int, int, int, Any]] = []
+        for _ in range(_SWEEPS):
+            for row in rows:
+                if not (why := refusal(self._codec, row, writes=True)):
+                    return row
+                if why not in seen:
+                    seen.add(why)
+                    visits[why.lines] += 1
+                    heappush(queue, (len(why.reasons), visits[why.lines], len(seen), row))
+            if not queue:
+                break
+            best = heappop(queue)[-1]
+            rows = [put(best, edit.place, edit.value) for edit in edits]
+        return ABSENT

@@ -1,0 +1,241 @@
+"""`check_shape` reads the sample rows of earlier versions, and finds what no type shows."""
+
+import json
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from secrets import token_hex
+
+import pytest
+
+from quorate import Replicated, Table
+from quorate.testing import check_shape
+from tests.unit.quorate.replicated.releases import BACK, OLD, release
+
+MEANING, INDEX = "changes old rows", "breaks an index"
+SOURCE = """
+import os, secrets, time, uuid
+from datetime import date, datetime, timedelta
+from enum import Flag
+from pydantic import AfterValidator, BeforeValidator, Field, PlainSerializer
+
+def need(holds):
+    def check(value):
+        assert holds(value), f"{{value!r}} is wrong"
+        return value
+    return AfterValidator(check)
+
+Role = {role}
+RECORD
+    name: str
+    {body}
+class Bank(Base, name="bank"):
+    users: {table}
+"""
+TABLE = "Table[int, Account]"
+LOWER = "email: Annotated[str, AfterValidator(str.lower)]"
+
+
+@pytest.fixture
+def file(tmp_path, monkeypatch):
+    monkeypatch.delenv("CI", raising=False)
+    return tmp_path / "bank.json"
+
+
+def bank(*lines, kind="pydantic", role="Enum('Role', 'OWNER MEMBER')", table=TABLE):
+    return release(kind=kind, source=SOURCE.format(body="\n    ".join(lines), role=role, table=table)).Bank
+
+
+def told(file, *versions):
+    """The text of the last version's findings, by path and harm.  All findings are accepted."""
+    for version in versions:
+        found = []
+        try:
+            check_shape(version, file)
+        except AssertionError as error:
+            found = re.findall(r'^- (\S+) ([a-z ]+): (.*)accept=\["(.+)"\]\)$', str(error), re.MULTILINE)
+            check_shape(version, file, accept=[one[3] for one in found])
+    saved = file.read_text()
+    check_shape(versions[-1], file)
+    assert file.read_text() == saved
+    return {(path, harm): text for path, harm, text, _ in found if harm != BACK}
+
+
+def as_0_5_0_wrote(file, version):
+    check_shape(version, file)
+    file.write_text(json.dumps({key: one for key, one in json.loads(file.read_text()).items() if key != "samples"}))
+
+
+@pytest.mark.parametrize("base", ["Enum", "Flag"])
+@pytest.mark.parametrize(
+    ("line", "table"),
+    [
+        ("roles: set[Role] | None", TABLE),
+        ("role: Role; model_config = {'use_enum_values': True}", TABLE),
+        ("", "Table[tuple[int, Role], int]"),
+        ("", "dict[Role, int] = {}"),
+        ("", "Queue[Role]"),
+    ],
+)
+def test_a_member_may_be_renamed_or_appended_but_not_renumbered(file, base, line, table):
+    names = "OWNER USER", "OWNER MEMBER GUEST", "OWNER ADMIN MEMBER GUEST"
+    first, second, third = (bank(line, table=table, role=f"{base}('Role', '{one}')") for one in names)
+    assert not told(file, first, second)
+    (text,) = told(file, third).values()
+    assert "<MEMBER: 2> now reads as <ADMIN: 2>" in text
+
+
+def test_a_default_matters_only_to_rows_that_lack_its_field(file):
+    assert not told(file, bank("age: int = 0"), bank("age: int = 1", "public: bool = False"))
+    assert told(file, bank("age: int = 2", "public: bool = True")).keys() == {("users.public", MEANING)}
+
+
+def test_a_class_that_omits_defaults_has_such_rows_from_its_start(file):
+    source = (
+        'class Row(msgspec.Struct, omit_defaults=True):\n n: int = 42\nclass Bank(Base, name="b"):\n rows: Queue[Row]'
+    )
+    first, second = (release({"42": one}, source=source).Bank for one in ("42", "43"))
+    assert told(file, first, second).keys() == {("rows.n", MEANING)}
+
+
+def test_rows_from_before_a_field_outlive_an_accepted_validator(file):
+    adult = "age: Annotated[int, need(lambda age: age >= 18)]"
+    assert told(file, bank("age: int"), bank(adult, "public: bool = False")).keys() == {("users.age", OLD)}
+    assert told(file, bank(adult, "public: bool = True")).keys() == {("users.public", MEANING)}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "at: datetime = datetime.now()",
+        "at: float = time.time()",
+        "id: str = uuid.uuid4().hex",
+        "id: str = Field(default_factory=secrets.token_hex)",
+        "day: date = Field(default_factory=date.today)",
+    ],
+)
+def test_a_default_that_varies_leaves_the_file_at_rest(file, line):
+    assert not told(file, bank(), bank(line))
+    saved = file.read_text()
+    assert not told(file, bank(line))
+    assert file.read_text() == saved
+    assert "<varies>" in saved
+
+
+def test_any_other_default_can_be_declared_to_vary(file):
+    line = "token: str = secrets.token_hex(8)"
+    told(file, bank(), bank(line))
+    with pytest.raises(AssertionError, match=r"accept users\.token:varies"):
+        check_shape(bank(line), file)
+    check_shape(bank(line), file, accept=["users.token:varies"])
+    assert not told(file, bank(line))
+
+
+def test_another_library_encodes_bytes_and_long_spans_differently(file):
+    lines = "hash: bytes", "span: timedelta", "at: datetime", "id: uuid.UUID", "role: Role"
+    assert told(file, bank(*lines, kind="dataclass"), bank(*lines)).keys() == {("users.hash", MEANING)}
+    assert ("users.span", OLD) in told(file, bank(*lines, kind="struct"))
+
+
+def test_a_member_that_becomes_a_list_is_reported_once(file):
+    assert told(file, bank("role: Role"), bank("role: list[Role]")).keys() == {("users.role", OLD)}
+
+
+def test_a_record_in_two_places_needs_only_the_accept_of_its_types(file):
+    role = "pydantic.create_model('Address', zip=({}, ...))"
+    versions = (bank("home: Role; work: Role | None", role=role.format(one)) for one in ("int", "str"))
+    assert told(file, *versions).keys() == {("users.home.zip", OLD)}
+
+
+def test_a_validator_makes_a_unique_index_miss_and_collide(file):
+    table = TABLE + " = Table(unique=['email'])"
+    assert not told(file, bank("email: str"), bank("email: str", table=table))
+    with pytest.raises(AssertionError, match=r'(?s)"Ann" now reads as "ann".*misses a row.*"Ann" collides with "ann"'):
+        check_shape(bank(LOWER, table=table), file)
+
+
+@pytest.mark.parametrize("write", [told, as_0_5_0_wrote])
+@pytest.mark.parametrize(
+    ("line", "index", "fault"),
+    [
+        ("new: datetime = Field(default_factory=datetime.now)", "index=[('name', 'new')]", "misses"),
+        ("new: str = ''", "unique=['new']", "collide"),
+        ("new: str = ''", "index=['new']", ""),
+        ("new: str | None = None", "unique=['new']", ""),
+    ],
+)
+def test_an_index_on_a_new_field_is_tried_on_the_rows_that_lack_it(file, write, line, index, fault):
+    write(file, bank())
+    found = told(file, bank(line, table=f"{TABLE} = Table({index})"))
+    assert fault in found["users.new", INDEX] if fault else not found
+
+
+def test_samples_are_found_for_a_strict_model(file):
+    lines = [
+        r"sku: str = Field(pattern=r'^[A-Z]{3}-(x|y)\d{4}$')",
+        "mail: Annotated[str, need(lambda text: '@' in text)]",
+        "site: pydantic.HttpUrl; stars: int = Field(gt=10, le=15); start: date; end: date",
+        "def model_post_init(self, _): assert self.start < self.end",
+    ]
+    assert told(file, bank(*lines, "email: str"), bank(*lines, LOWER)).keys() == {("users.email", MEANING)}
+    assert "no_sample" not in file.read_text()
+
+
+def test_it_says_where_it_has_no_sample_and_takes_a_row_from_the_file(file):
+    line = "iban: Annotated[str, need(lambda text: text.startswith('DE89'))]"
+    with pytest.warns(UserWarning, match="no sample of users in Bank"):
+        check_shape(bank(line, "email: str"), file)
+    tree = json.loads(file.read_text())
+    tree["samples"]["users"]["versions"] = [{"row": {"name": "Bo", "iban": "DE8937", "email": "b"}}]
+    file.write_text(json.dumps(tree))
+    assert told(file, bank(line, "email: str"), bank(line, LOWER)).keys() == {("users.email", MEANING)}
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "Annotated[str, need(lambda text: text == 'DE89')] | None",
+        "Annotated[str, BeforeValidator(lambda s: s.split('$')[0]), PlainSerializer(lambda s: f'{s}${uuid.uuid4()}')]",
+    ],
+)
+def test_a_field_without_samples_leaves_the_others_checked(file, kind):
+    with pytest.warns(UserWarning, match=r"no sample of users\.secret in"):
+        check_shape(bank(f"secret: {kind}", "email: str"), file)
+    assert told(file, bank(f"secret: {kind}", LOWER)).keys() == {("users.email", MEANING)}
+
+
+def test_a_file_of_0_5_0_passes_and_gains_samples_where_it_can_be_written(file, monkeypatch):
+    """Any field with a default may be younger than some rows."""
+    version = bank("email: str = ''", "public: bool = False", table=TABLE + " = Table(unique=['email'])")
+    as_0_5_0_wrote(file, version)
+    saved = file.read_text()
+
+    def refuse(*_, **__):
+        raise PermissionError
+
+    with monkeypatch.context() as patch:
+        patch.setenv("CI", "true")
+        check_shape(version, file)
+        patch.delenv("CI")
+        patch.setattr(Path, "write_text", refuse)
+        check_shape(version, file)
+    assert file.read_text() == saved
+    assert not told(file, version)
+    assert told(file, bank("email: str = ''", "public: bool = True")).keys() == {("users.public", MEANING)}
+
+
+def test_a_file_of_0_5_0_keeps_literal_defaults_and_no_computed_ones(file):
+    def version(default="member"):
+        @dataclass
+        class User:
+            role: str = default
+            token: str = token_hex(8)
+
+        class Site(Replicated, name="site"):
+            users: Table[int, User]
+
+        return Site
+
+    as_0_5_0_wrote(file, version())
+    assert not told(file, version(), version())
+    assert told(file, version("admin")).keys() == {("users.role", MEANING)}

@@ -18,7 +18,6 @@ from typing import Final
 from attrs import asdict, evolve
 
 from actors.config import ConfigError, NodeConfig
-from actors.gateway.operations.log_tap import spool_if_unhandled
 from quorate.hosting.advice import advise
 from quorate.hosting.folder import CHILD, ERROR, FAILED, MANAGER, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager, process_name
@@ -66,7 +65,6 @@ main(3, os.environ.pop("_QUORATE_SETTINGS"), os.environ.pop("_QUORATE_SOURCE"))
 """
 
 _log = logger("quorate.hosted")
-_log.addFilter(spool_if_unhandled)
 
 # A child that is forked while its parent starts the server would keep the lock ALIVE after the server's death.
 _mutex = original("_thread", "RLock")()

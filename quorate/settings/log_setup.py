@@ -12,9 +12,9 @@ import threading
 from types import TracebackType
 from typing import Final
 
-from actors.gateway.operations.log_tap import NUMBERS, ROOT, StderrHandler, json_line
+from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line
 from transport.system.spool import STDERR, STDOUT, spool_streams
-from transport.telemetry.logs import ForeignRules, logger
+from transport.telemetry.logs import ForeignRules, StderrHandler, logger
 from transport.util.text import escaped_lines
 
 LEVELS: Final = tuple(NUMBERS)

@@ -27,6 +27,21 @@ with quorate.hosted():
     os.mkdir(sys.argv[1])
     sys.stdin.read()
 """
+CONSUMER = """
+import quorate, sys, threading
+class Mail(quorate.Replicated, name="mail"):
+    outbox: quorate.Queue[int]
+    @quorate.command
+    def send(self, number: int) -> None:
+        self.outbox.append(number)
+done = threading.Event()
+with quorate.hosted() as client:
+    sys.stdin.read()
+    mail = Mail.on(client)
+    mail.send(0), mail.send(1)
+    with quorate.consume(mail.outbox, lambda number: 1 / number and done.set()):
+        done.wait()
+"""
 EMBEDDED = """
 import asyncio, logging, os, pathlib, quorate, sys
 async def main():
@@ -100,7 +115,8 @@ def test_a_worker_restarts_its_server_again_and_again(cluster: Cluster, setup: s
         assert process.returncode == 0
 
 
-def test_an_embedded_node_serves_and_stops(cluster: Cluster) -> None:
-    with FullPipe() as pipe, serving(cluster.add(), pipe, sys.executable, "-c", EMBEDDED) as process:
+@pytest.mark.parametrize("program", [EMBEDDED, CONSUMER], ids=["a node", "a consumer whose job fails"])
+def test_a_program_goes_on_after_a_warning(cluster: Cluster, program: str) -> None:
+    with FullPipe() as pipe, serving(cluster.add(), pipe, sys.executable, "-c", program) as process:
         process.communicate(timeout=DEADLINE_S)
         assert process.returncode == 0

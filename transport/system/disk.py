@@ -67,9 +67,9 @@ def temporary_file() -> BinaryIO:
 
 @cache
 def _warn_of_plain_syncs() -> None:
-    from transport.telemetry.logs import logger
+    import logging
 
-    logger("quorate.storage").warning(
+    logging.getLogger("quorate.storage").warning(  # noqa: TID251 - telemetry imports this folder
         "this file system has no full sync, so a power failure may lose the last writes: use a local disk"
     )
 

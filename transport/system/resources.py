@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 from contextlib import suppress
 from math import inf
 from tempfile import mkstemp
 from typing import Any, Final
-
-from transport.telemetry.logs import logger
 
 resource: Any = None
 with suppress(ImportError):  # A statement, so that tools which freeze a program find it.
@@ -45,7 +44,7 @@ def secret_file(content: bytes) -> str:
     atexit.register(_remove, path, os.getpid())
     with open(descriptor, "wb") as file:
         file.write(content)
-    logger("quorate.events").warning(
+    logging.getLogger("quorate.events").warning(  # noqa: TID251 - telemetry imports this folder
         "this system has no files in memory, so handlers get their key in %s, which a killed server leaves behind", path
     )
     return path

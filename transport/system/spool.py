@@ -21,6 +21,7 @@ from itertools import count
 from math import inf
 from typing import Any, Final, TextIO
 
+from transport.system import IS_WINDOWS
 from transport.system.greenlets import original
 
 BACKLOG_BYTES_MAX: Final = 1 << 20
@@ -34,6 +35,7 @@ HANDOFF_EVERY_S: Final = 5.0
 So a healthy log has a line before the server acts on it, and a kill loses none.
 """
 _LAST_BYTES: Final = 4096
+_ATOMIC_BYTES: Final[int] = getattr(select, "PIPE_BUF", 512)
 _POLL_S: Final = 0.005
 
 
@@ -130,7 +132,7 @@ class Spool:
         with self._lock:
             while backlogs := [one for one in (self._ordinary, self._audit) if one.texts]:
                 oldest = min(backlogs, key=lambda one: one.texts[0])
-                if batch and len(batch) + len(oldest.texts[0][1]) > select.PIPE_BUF:
+                if batch and len(batch) + len(oldest.texts[0][1]) > _ATOMIC_BYTES:
                     break
                 batch += oldest.take()
             self._is_writing = bool(batch)
@@ -138,7 +140,8 @@ class Spool:
 
     def _run(self, done: Any) -> None:
         # A write must not end the process, nor suspend a background job.
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE, signal.SIGTTOU})
+        if sys.platform != "win32":
+            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE, signal.SIGTTOU})
         while text := self._take():
             try:
                 if untold := self.dropped - self._told:
@@ -161,7 +164,7 @@ class Spool:
     def _write_without_thread(self, text: bytes) -> None:
         with suppress(OSError):
             while text and select.select([], [self.descriptor], [], 0)[1]:
-                text = text[os.write(self.descriptor, text[: select.PIPE_BUF]) :]
+                text = text[os.write(self.descriptor, text[:_ATOMIC_BYTES]) :]
         self._drop(text)
 
 
@@ -191,7 +194,8 @@ class _SpoolFile(io.RawIOBase):
 def is_plain_stream(stream: object, spool: Spool) -> bool:
     """Whether a stream only writes to the spool's descriptor.  A program may have put its own object there."""
     try:
-        return type(stream) is io.TextIOWrapper and stream.fileno() == spool.descriptor
+        # On Windows the stream also translates line ends and the console's characters.
+        return not IS_WINDOWS and type(stream) is io.TextIOWrapper and stream.fileno() == spool.descriptor
     except ValueError:  # It is closed, or has no descriptor.
         return False
 

@@ -5,6 +5,7 @@
    has raised it and the log is the program's (`with_error_texts`).
 2. Lines with one format are one kind, unless they name a `kind`. Each kind may have some at once, and then one in
    PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
+3. In a program without a handler, no line waits for the reader of stderr.
 
 Where the lines go is decided in quorate/settings/log_setup.py and actors/gateway/operations/log_tap.py.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Hashable
 from pathlib import Path
@@ -22,6 +24,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from transport import spelling
 from transport.errors import QuorateError
 from transport.frozen_texts import ASYNCIO_CALLBACK
+from transport.system.spool import STDERR, is_plain_stream
 from transport.util.text import escaped, escaped_lines
 
 if TYPE_CHECKING:
@@ -49,6 +52,7 @@ def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = 
         for early in first:
             found.addFilter(early)
         found.addFilter(Rules(burst))
+        found.addFilter(_spool_if_unhandled)
     return found
 
 
@@ -176,7 +180,9 @@ class Rules(logging.Filter):
             missed = self._rate.settle(kind)
             if missed:
                 form = "%s (%d such lines were left out)"
-                found.callHandlers(found.makeRecord(found.name, level, __file__, 0, form, (text, missed), None))
+                summary = found.makeRecord(found.name, level, __file__, 0, form, (text, missed), None)
+                if _spool_if_unhandled(summary):
+                    found.callHandlers(summary)
 
         self._summaries[kind] = loop.call_later(PERIOD_S, tell)
 
@@ -196,6 +202,45 @@ class ForeignRules(Rules):
             # It quotes the header, which usually has a secret.
             record.msg, record.args = "a malformed part of OTEL_EXPORTER_OTLP_HEADERS is ignored: write NAME=VALUE", ()
         return super().filter(record)
+
+
+class StderrHandler(logging.Handler):
+    """Writes to stderr through its spool, or to the object that the program has put in its place."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record as a line."""
+        try:
+            if (stream := sys.stderr) is None:
+                return
+            line = f"{self.format(record)}\n"
+            if is_plain_stream(stream, STDERR):
+                text = line.encode(stream.encoding, stream.errors or "backslashreplace")
+                STDERR.write(text, is_audit=hasattr(record, "audit"))
+            else:
+                stream.write(line)
+                stream.flush()
+        except Exception:
+            self.handleError(record)
+
+
+def last_resort(record: logging.LogRecord) -> None:
+    """Print a warning or an error that no handler gets, as Python would, but without waiting for stderr."""
+    if (handler := logging.lastResort) is None or record.levelno < handler.level:
+        return
+    if handler is getattr(logging, "_defaultLastResort", handler):
+        spooled = StderrHandler()
+        spooled.formatter, spooled.filters = handler.formatter, handler.filters
+        handler = spooled
+    handler.handle(record)
+
+
+def _spool_if_unhandled(record: logging.LogRecord) -> bool:
+    """A filter that prints the records which neither a handler nor a filter of the program would get."""
+    found = logging.getLogger(record.name)
+    if found.hasHandlers() or found.filters[-1:] != [_spool_if_unhandled]:
+        return True
+    last_resort(record)
+    return False
 
 
 def _with_text(error: BaseException) -> str:

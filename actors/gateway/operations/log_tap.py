@@ -9,16 +9,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final, Literal
 
 from actors.events.stream import Feed, Page
-from transport.system.spool import STDERR, is_plain_stream
 from transport.telemetry.audit import AUDIT
-from transport.telemetry.logs import trace_of
+from transport.telemetry.logs import last_resort, trace_of
 
 ROOT: Final = "quorate"
 MESSAGE_CHARS_MAX: Final = 2_000
@@ -59,44 +57,6 @@ def json_line(record: logging.LogRecord) -> str:
     return line if line.isprintable() else json.dumps(entry)
 
 
-class StderrHandler(logging.Handler):
-    """Writes to stderr through its spool, or to the object that the program has put in its place."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Write a record as a line."""
-        try:
-            if (stream := sys.stderr) is None:
-                return
-            line = f"{self.format(record)}\n"
-            if is_plain_stream(stream, STDERR):
-                text = line.encode(stream.encoding, stream.errors or "backslashreplace")
-                STDERR.write(text, is_audit=record.name == AUDIT)
-            else:
-                stream.write(line)
-                stream.flush()
-        except Exception:
-            self.handleError(record)
-
-
-def _last_resort(record: logging.LogRecord) -> None:
-    """Print a warning or an error that no handler gets, as Python would, but without waiting for stderr."""
-    if (handler := logging.lastResort) is None or record.levelno < handler.level:
-        return
-    if handler is getattr(logging, "_defaultLastResort", handler):
-        spooled = StderrHandler()
-        spooled.formatter, spooled.filters = handler.formatter, handler.filters
-        handler = spooled
-    handler.handle(record)
-
-
-def spool_if_unhandled(record: logging.LogRecord) -> bool:
-    """A last filter for a logger in a program without a `LogTap`.  It prints the records that no handler would get."""
-    if logging.getLogger(record.name).hasHandlers():
-        return True
-    _last_resort(record)
-    return False
-
-
 class LevelOverride(logging.Handler):
     """Lowers the level of a logger, without more records for its other handlers.  A logger has one."""
 
@@ -133,7 +93,7 @@ class LevelOverride(logging.Handler):
             if parent.hasHandlers():
                 parent.callHandlers(record)
             else:
-                _last_resort(record)
+                last_resort(record)
 
     def _set(self) -> None:
         if self._before is None:
@@ -189,7 +149,7 @@ class LogTap(logging.Handler):
         """Keep a line.  It may come from another thread than the loop's."""
         # Python prints warnings and errors only while it finds no handler, and it has found this one.
         if self._stands_in(record):
-            _last_resort(record)
+            last_resort(record)
         entry = entry_of(record)
         entry["message"] = entry["message"][:MESSAGE_CHARS_MAX]
         if "traceback" in entry:

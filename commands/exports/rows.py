@@ -15,7 +15,7 @@ import msgspec
 
 from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.stored_shapes import IndexParts, StoredShape
+from quorate.replicated.stored_shapes import IndexParts, MarkedShape
 from transport.errors import QuorateError
 from transport.util.decoding import UNDECODABLE
 
@@ -121,12 +121,6 @@ class Declared(NamedTuple):
     """Those of its records."""
     is_array: bool
     """Whether its one kind of record is stored as an array of `fields`."""
-
-
-class MarkedShape(StoredShape):
-    """An entry with the leeway of all classes that have written it.  Those of 0.5.0 have None."""
-
-    leeway: list[Mark] | None = None
 
 
 class Shapes:

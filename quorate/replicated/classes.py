@@ -20,6 +20,7 @@ from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.containers import Table
 from quorate.replicated.encoding.dropped_fields import Dropper, check_dropped
 from quorate.replicated.encoding.layout import instance_prefix, path_segment
+from quorate.replicated.encoding.leeway import leeway_of
 from quorate.replicated.encoding.shapes import Shape, describe, substitute
 from quorate.replicated.fields import Field, make_field
 from quorate.replicated.methods import Method
@@ -213,9 +214,8 @@ def _add_shape(cls: type[Replicated], fields: dict[str, Field], stored_as: dict[
             raise TypeError(f"two fields of {label} are stored as {field.stored_name!r}; remove or rename one")
     paths = (path.partition(".") for base in cls.__mro__ for path in vars(base).get("_quorate_dropped", ()))
     dropped = [stored_as.get(first, first) + dot + rest if dot else first for first, dot, rest in paths]
-    shape = cache(
-        partial(describe, cls._quorate_name or "", {name: one.form() for name, one in stored.items()}, dropped)
-    )
+    forms = {name: one.form() for name, one in stored.items()}
+    shape = cache(partial(describe, cls._quorate_name or "", forms, dropped))
     # A base without a name may leave its types to its subclasses.
     if dropped and cls._quorate_name is not None:
         check_dropped(shape(), label)
@@ -223,7 +223,7 @@ def _add_shape(cls: type[Replicated], fields: dict[str, Field], stored_as: dict[
             if shape().dropped_in(name):
                 field.drop_with(Dropper(shape(), name))
     indexes = {name: field.layouts() for name, field in stored.items()}
-    cls._quorate_check = ShapeCheck(label, cls._quorate_name, indexes, shape)
+    cls._quorate_check = ShapeCheck(label, cls._quorate_name, indexes, shape, partial(leeway_of, forms))
 
 
 def _type_arguments(cls: type, local_names: dict[str, Any]) -> dict[type, dict[Any, Any]]:

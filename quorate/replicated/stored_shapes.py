@@ -21,6 +21,7 @@ from quorate.errors import Conflict
 from quorate.internals import async_client, finish_before_close, granted_prefixes, plain_store
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
 from quorate.replicated.encoding.shapes import Shape
 from quorate.sync_client import AnyClient
@@ -60,6 +61,12 @@ class StoredShape(msgspec.Struct):
     """For `quorate import`: no other key says that an index is unique."""
 
 
+class MarkedShape(StoredShape):
+    """An entry with the leeway of all classes that have written it.  Those of 0.5.0 have None."""
+
+    leeway: list[Mark] | None = None
+
+
 class Progress(msgspec.Struct):
     """What a client has begun for one class and one list of shapes."""
 
@@ -71,9 +78,15 @@ class ShapeCheck:
     """The check of one class in this process.  label: its name in Python.  fields: their indexes, by stored name."""
 
     def __init__(
-        self, label: str, name: str | None, fields: Mapping[str, Iterable[IndexLayout]], shape: Callable[[], Shape]
+        self,
+        label: str,
+        name: str | None,
+        fields: Mapping[str, Iterable[IndexLayout]],
+        shape: Callable[[], Shape],
+        leeway: Callable[[], set[Mark]],
     ) -> None:
         self._label, self._name, self._fields, self.shape = label, name, fields, shape
+        self._leeway = leeway
         self._progress: WeakKeyDictionary[Client, dict[str, Progress]] = WeakKeyDictionary()
         self._told: set[Finding] = set()
         _classes.add(self)
@@ -118,12 +131,18 @@ class ShapeCheck:
             stored = msgspec.json.decode(found.value, type=list[msgspec.Raw]) if found else []
             entries = [msgspec.json.decode(one, type=StoredShape) for one in stored]
             self._warn(_findings(entries, own))
-            if own in entries or not stores:
+            if not stores:
                 return
-            while stored and sum(map(len, stored)) > _KEPT_BYTES:
-                del stored[0]
+            if own not in entries:
+                while stored and sum(map(len, stored)) > _KEPT_BYTES:
+                    del stored[0]
+                stored.append(msgspec.Raw(msgspec.json.encode(own)))
+            at = entries.index(own) if own in entries else -1
+            if not (marked := _marked(stored[at], self._leeway())):
+                return
+            stored[at] = marked
             with suppress(Conflict):
-                await store.put(key, msgspec.json.encode([*stored, own]), revision=found.revision if found else 0)
+                await store.put(key, msgspec.json.encode(stored), revision=found.revision if found else 0)
                 return
 
     def _warn(self, findings: list[Finding]) -> None:
@@ -135,6 +154,14 @@ class ShapeCheck:
             self._told.update(news)
             form = "%s differs from the code that wrote its data. %s. This is logged once"
             _log.warning(form, self._label, ". ".join(map(str, news)))
+
+
+def _marked(entry: msgspec.Raw, leeway: set[Mark]) -> msgspec.Raw | None:
+    """The entry with these marks too; None if it has them.  A new validator makes no new version of a shape."""
+    known = msgspec.json.decode(entry, type=MarkedShape).leeway
+    if known is not None and leeway.issubset(known):
+        return None
+    return msgspec.Raw(msgspec.json.encode(msgspec.json.decode(entry) | {"leeway": sorted(leeway.union(known or ()))}))
 
 
 def _key_for(client: Client, prefix: str) -> str:

@@ -453,6 +453,18 @@ def test_a_misspelled_key_stops_all_writes_unless_it_was_stored_so(server, clien
     assert all(server.get(key) == value and key in done.err for key, value in broken.items())
 
 
+def test_a_wrong_value_is_refused_once_this_release_has_written(server, client, shop, file):
+    file.write_bytes(line_of(Row(f"{SHOP}users/{21:020}", b'{"email":7}')))
+    assert "got `int` - at `$.email`" in attempt(server, "import", file).error
+    (entry,) = json.loads(marked := server.get(key := "replicated/~shape.shop"))
+    del entry["leeway"]
+    client.kv.put(key, json.dumps([entry]))
+    assert "`$.email`; the class may convert it" in attempt(server, "import", file, "--dry-run").err
+    with connected(server) as upgraded:
+        set_emails(Shop.on(upgraded), {9: "eve"})
+        wait_until("the same entry has its leeway", lambda: server.get(key) == marked)
+
+
 def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file):
     client.kv.put_many({SHOP + "last_id": "5", SHOP + "seats": "1", SHOP + "token": '"old"', SHOP + "same": "1"})
     counts(server, "export", file)

@@ -1,20 +1,20 @@
 """The indexes of tables, kept in step with every write of a row (storage/kv/messages/index_entries.py).
 
-Entries are derived from the records, so no snapshot has them. How far each index is built is replicated: the log's
-time drives the steps, and a server that loads a snapshot builds up to the same row. So all servers agree on which
-indexes are ready, and on what those contain.
+Entries follow from the records alone. How far each index is built is replicated: the log's time drives the steps,
+and a server whose snapshot lacks an index's entries builds up to the same row. So all servers agree on which indexes
+are ready, and on what those contain.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from heapq import merge
 from typing import Final, TypeAlias
 
 from storage.kv.messages.index_entries import MARK, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import prefix_span
-from storage.kv.state.records import value_of
+from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import RecordMap
 
@@ -32,6 +32,7 @@ _ROW_BYTES: Final = 512
 _SORTED_AT_ONCE: Final = 65_536
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
+_LASTING: Final = b"\0"
 
 IndexRow: TypeAlias = tuple[bytes, bytes | None]
 """In a snapshot: the key of a definition, and the row with which its build goes on; None if it is ready."""
@@ -41,7 +42,7 @@ _definition_in = lru_cache(maxsize=256)(definition_in)
 
 
 class Entries(RecordMap):
-    """Each entry with its row's name, and the row's record. The record is the store's object, and no copy."""
+    """Each entry with its row's name, and a stub of the row's record that has only its deadline."""
 
     # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
     BLOCKS_SMALLER_BY = 8
@@ -58,7 +59,7 @@ class Index:
         self.definition = definition
         self.entries = Entries()
         self.next_row: bytes | None = table
-        """All rows before this key have their entries; None once all rows have."""
+        """The rows before this key have their entries, and no others; None once all rows have."""
         self.size = 0
 
     def place(self, key: bytes, tree: object) -> bytes | None:
@@ -74,9 +75,13 @@ class Index:
         """The place and the record of each of these rows that has an entry."""
         return ((place, record) for key, record in rows if (place := self.place_of_record(key, record)))
 
+    def row_key(self, place: bytes) -> bytes:
+        """The key of the row at a place."""
+        return self.table + place.split(b"#", len(self.definition.parts))[-1]
+
     def add(self, place: bytes | None, record: bytes) -> None:
-        """Enter a row, or its new record."""
-        if place and self.entries.put(place, record) is None:
+        """Enter a row, or its new deadline."""
+        if place and self.entries.put(place, _stub_of(record)) is None:
             self.size += _ENTRY_BYTES + len(place)
 
     def remove(self, place: bytes | None) -> None:
@@ -116,9 +121,13 @@ class Indexes:
         if indexes := self.of_row(key):
             old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))
             for index in indexes:
+                if index.next_row is not None and key >= index.next_row:
+                    continue
+                left, place = index.place(key, old), index.place(key, new)
+                if left == place and deadline_of(before) == deadline_of(after):
+                    continue
                 self.size -= index.size
-                place = index.place(key, new)
-                if before and (left := index.place(key, old)) != place:
+                if left != place:
                     index.remove(left)
                 if after:
                     index.add(place, after)
@@ -223,7 +232,7 @@ class Indexes:
         if level < 4 or not self.is_on:
             return self.found_in(records, level)
         if level < self.level:
-            return self.loaded(records, self.rows(), level)
+            return self.loaded(records, self.rows(), level, self.saved())
         if level > self.level:
             self.level = level
             self._begin_all(records)
@@ -234,9 +243,23 @@ class Indexes:
         ready: list[IndexRow] = [(key, None) for key in sorted(self._by_key.keys() - self.building.keys())]
         return ready + [(key, index.next_row) for key, index in self.building.items()]
 
+    def saved(self) -> dict[bytes, tuple[Entries, int]]:
+        """A frozen copy of each ready index's entries, and its size, in the order of the keys. All servers agree."""
+        ready = (self._by_key[key] for key in sorted(self._by_key.keys() - self.building.keys()))
+        return {index.key: (index.entries.copy(), index.size) for index in ready}
+
     @classmethod
-    def loaded(cls, records: SortedMap, rows: Sequence[IndexRow], level: int | None = None) -> Indexes:
-        """The indexes of a snapshot, each built as far as it was. It names no level, so the lowest that fits counts."""
+    def loaded(
+        cls,
+        records: SortedMap,
+        rows: Sequence[IndexRow],
+        level: int | None = None,
+        saved: Mapping[bytes, tuple[Entries, int]] | None = None,
+    ) -> Indexes:
+        """The indexes of a snapshot. Those that it has not `saved` are built as far as they were.
+
+        A snapshot names no level, so the lowest that fits counts.
+        """
         levels = (one.level for key, _ in rows if (one := _defined(key, records.get(key))))
         made = cls(level or max(levels, default=4))
         for key, next_row in rows:
@@ -245,13 +268,21 @@ class Indexes:
             index.next_row = next_row
             if next_row is None:
                 del made.building[key]
-            places = dict(index.places(records.pairs(table, next_row or prefix_span(table)[1])))
-            index.entries = Entries.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
-            index.size = _ENTRY_BYTES * len(places) + sum(map(len, places))
+            if saved and key in saved:
+                index.entries, index.size = saved[key]
+            else:
+                found = index.places(records.pairs(table, next_row or prefix_span(table)[1]))
+                places = {place: _stub_of(record) for place, record in found}
+                index.entries = Entries.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
+                index.size = _ENTRY_BYTES * len(places) + sum(map(len, places))
             made.size += index.size
         if any(len(its) >= INDEXES_MAX for its in made.of_table.values()):
             made._begin_all(records)  # all that are left have to wait
         return made
+
+
+def _stub_of(record: bytes) -> bytes:
+    return with_deadline(first_head(0), deadline_of(record)) if record[0] == IS_TIMED else _LASTING
 
 
 def _table_of(key: bytes) -> bytes:

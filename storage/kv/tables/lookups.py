@@ -6,7 +6,7 @@ An index has only its present entries. For an earlier revision, the history tell
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -30,6 +30,7 @@ UNDONE_BYTES_MAX: Final = 32 << 20
 class _AtRevision(NamedTuple):
     """An index at one revision."""
 
+    index: Index
     entries: View
     """Of this or a later revision."""
     changed: set[bytes | None]
@@ -46,12 +47,12 @@ class _AtRevision(NamedTuple):
         came = bisect_left(self.after, end) - bisect_left(self.after, start)
         return self.entries.count(start, end) + left - came
 
-    def pairs(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+    def pairs(self, records: View, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         pairs = self.entries.pairs(start, end, reverse=reverse)
         if not (self.changed or self.before):
-            return pairs
+            return _with_records(self.index, records, pairs)
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
-        kept = (pair for pair in pairs if pair[0] not in self.changed)
+        kept = _with_records(self.index, records, (pair for pair in pairs if pair[0] not in self.changed))
         return merge(kept, reversed(before) if reverse else before, reverse=reverse)
 
 
@@ -66,6 +67,7 @@ class Lookups:
         self._keys, self._revision = keys, revision
         self._read: dict[bytes, _AtRevision] = {} if view is None else _frozen.setdefault(view, {})
         self._is_frozen = view is not None
+        self._records = keys.records if view is None else view
 
     def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
         """The virtual keys of a range in order, with the records of their rows."""
@@ -73,7 +75,7 @@ class Lookups:
         key, index = key_bytes(name), self._index(name)
         if not isinstance(index, _AtRevision):
             return index
-        pairs = index.pairs(*_span(key, start, end), reverse=reverse)
+        pairs = index.pairs(self._records, *_span(key, start, end), reverse=reverse)
         return ((key + b"/" + place, record) for place, record in pairs)
 
     def count(self, start: str, end: str) -> int | Unindexed | Failed:
@@ -97,7 +99,7 @@ class Lookups:
         keys, revision = self._keys, self._revision
         entries = index.entries.copy() if self._is_frozen else index.entries
         if revision == keys.revision:
-            return _AtRevision(view_of(entries, keys.overdue_ms), set(), [], [])
+            return _AtRevision(index, view_of(entries, keys.overdue_ms), set(), [], [])
         if revision < keys.history.floor:
             return None
         changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
@@ -111,7 +113,7 @@ class Lookups:
         changed = {*map(index.place_of_record, olds, news)}
         view = view_of(entries, cut_ms)
         after = sorted(place for place in changed if place and view.get(place))
-        return _AtRevision(view, changed, sorted(index.places(shown)), after)
+        return _AtRevision(index, view, changed, sorted(index.places(shown)), after)
 
 
 def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
@@ -120,7 +122,8 @@ def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bo
     if index is None or index.next_row is not None:
         return False
     pairs = [*islice(view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end)), abs(count) + 1)]
-    return len(pairs) == count and all(revision_of(record) <= revision for _, record in pairs)
+    rows = _with_records(index, keys.records, pairs)
+    return len(pairs) == count and all(revision_of(record) <= revision for _, record in rows)
 
 
 def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
@@ -154,14 +157,21 @@ def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindex
         return index
     pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end))
     parts, previous, found = len(index.definition.parts), b"", list[tuple[bytes, bytes]]()
-    for place, record in islice(pairs, max(2, min(limit, ROWS_READ_MAX))):
+    for place, stub in islice(pairs, max(2, min(limit, ROWS_READ_MAX))):
         entry = place.removesuffix(place.split(b"#", parts)[-1])
         if entry == previous and not has_none(entry.decode()):
-            found.append((place, record))
+            found.append((place, stub))
             break
-        previous, found = entry, [(place, record)]
-    rows = text_rows([(index.key + b"/" + place, record) for place, record in found])
+        previous, found = entry, [(place, stub)]
+    rows = text_rows(
+        [(index.key + b"/" + place, record) for place, record in _with_records(index, keys.records, found)]
+    )
     return Fetched([], [(rows, any(islice(pairs, 1)))], [], keys.revision)
+
+
+def _with_records(index: Index, records: View, entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """The places of these entries, with the records of their rows."""
+    return ((place, record) for place, _ in entries if (record := records.get(index.row_key(place))))
 
 
 def _ready(keys: Keyspace, name: str) -> Index | Unindexed:

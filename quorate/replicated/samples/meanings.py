@@ -139,14 +139,17 @@ def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
     return bool(old == new) and isinstance(old, bool) == isinstance(new, bool)
 
 
-def looks_generated(meaning: Any) -> bool:
-    """Whether a value is a random UUID, or a time from yesterday to a year ahead.  The next run would see another."""
+def looks_generated(meaning: Any, row: Any = None) -> bool:
+    """Whether a value is a random UUID, or a time from yesterday to a year ahead.  The next run would see another.
+
+    row: the record that holds it.  A UUID that is spelled out beside its classes is a constant.
+    """
     if isinstance(meaning, int | float):
         now = time.time()
         return any((now - _DAY_S) * unit <= meaning <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
     with suppress(ValueError):
         return -1 <= (date.fromisoformat(str(meaning)[:10]) - date.today()).days <= 367
-    return bool(_RANDOM_ID(str(meaning)))
+    return bool(_RANDOM_ID(str(meaning))) and not is_literal(meaning, row)
 
 
 def is_literal(default: Any, row: Any) -> bool:

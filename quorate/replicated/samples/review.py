@@ -123,12 +123,13 @@ class Review:
 
     def _read(self, row: Any, earlier: Any = ABSENT) -> Any:
         """What a row means to the new class, without the values that the next run would not see again."""
-        meaning, again = (meaning_of(self._codec.decode(to_json(row), "")) for _ in range(2))
-        varying = [*diff(meaning, again)]
+        value, again = (self._codec.decode(to_json(row), "") for _ in range(2))
+        meaning = meaning_of(value)
+        varying = [*diff(meaning, meaning_of(again))]
         for outer, computed in diff(row, meaning, splits_arrays=True).items():
             for place, leaf in leaves(computed, outer):
                 is_declared = self._varies and self._subject.locate(self._new, place)[0] in self._varies
-                if is_declared or (leaf != get(earlier, place) and looks_generated(leaf)):
+                if is_declared or (leaf != get(earlier, place) and looks_generated(leaf, value)):
                     varying.append(place)
         return patched(meaning, dict.fromkeys(varying, VARIES))
 

@@ -5,6 +5,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 from secrets import token_hex
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -239,3 +240,21 @@ def test_a_file_of_0_5_0_keeps_literal_defaults_and_no_computed_ones(file):
     as_0_5_0_wrote(file, version())
     assert not told(file, version(), version())
     assert told(file, version("admin")).keys() == {("users.role", MEANING)}
+
+
+def test_a_uuid_that_the_source_spells_out_is_no_random_default(file):
+    def version(default):
+        @dataclass
+        class User:
+            name: str
+            tenant: UUID = default
+            token: UUID = uuid4()  # noqa: RUF009
+
+        class Bank(Replicated, name="bank"):
+            users: Table[int, User]
+
+        return Bank
+
+    first, second = UUID("9f1c2a34-5b6d-4e7f-8a9b-0c1d2e3f4a5b"), UUID("1b7e0c52-3a4d-4f60-9c8b-7d6e5f4a3b2c")
+    assert not told(file, bank(), version(first), version(first))
+    assert told(file, version(second)).keys() == {("users.tenant", MEANING)}

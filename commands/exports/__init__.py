@@ -8,4 +8,5 @@
 - checked_file.py: the rows of a file that was read to its end
 - row_check.py: whether a class can read a row; shape_reader.py: reading it by one stored shape
 - importer.py, unique.py: writing them beside traffic, and keeping unique values unique; store.py: their requests
+- bulk_load.py: the quick way into a table that has neither rows nor indexes
 """

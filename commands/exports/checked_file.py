@@ -6,11 +6,11 @@ They wait in a temporary database. So a pipe works, memory stays small, and the 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
-from itertools import starmap
+from collections.abc import Iterator
+from itertools import islice, starmap
 
 from commands.exports.lines import Line, LineError
-from commands.exports.rows import Row, place_of
+from commands.exports.rows import Place, Row, place_of
 from storage.kv.messages.protocol import shown
 
 _SCHEMA = """
@@ -20,8 +20,9 @@ CREATE TABLE warnings (text TEXT);
 CREATE TABLE blocked (key TEXT PRIMARY KEY, holder TEXT, why TEXT, round INTEGER);
 CREATE TABLE entries (of_index TEXT, key TEXT, entry TEXT, PRIMARY KEY (of_index, key)) WITHOUT ROWID;
 CREATE INDEX by_entry ON entries (of_index, entry);
-CREATE TABLE seen (text TEXT PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE seen (text TEXT);
 """
+_TEXTS_AT_ONCE = 5_000
 
 
 class CheckedFile:
@@ -37,18 +38,28 @@ class CheckedFile:
         """Remove the database."""
         self._database.close()
 
-    def add(self, line: Line) -> None:
-        """Keep a row. Raises LineError if the file has said something else of its key."""
-        number, row, is_verbatim = line
-        if not self._run("INSERT OR IGNORE INTO rows VALUES (?, ?, ?, ?, ?)", (*row, number, is_verbatim)).rowcount:
-            *first, first_line, _ = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
+    def add(self, lines: Iterator[Line]) -> None:
+        """Keep rows. Raises LineError if the file has said something else of a key."""
+        number, row = 0, Row("", b"")
+
+        def records() -> Iterator[tuple[object, ...]]:
+            nonlocal number, row
+            for number, row, is_verbatim, _ in lines:
+                # sqlite3 looks for an adapter for each bytes and bool.
+                yield row.key, bytearray(row.value), row.deadline, number, int(is_verbatim)
+
+        while True:
+            try:
+                self._database.executemany("INSERT OR FAIL INTO rows VALUES (?, ?, ?, ?, ?)", records())
+                break
+            except sqlite3.IntegrityError:
+                *first, first_line, _ = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
             if Row(*first) != row:
                 raise LineError(number, f"line {first_line} has another row for {shown(row.key)}; remove one of them")
 
-    def lines(self) -> Iterator[Line]:
-        """The rows in the order of the file."""
-        for key, value, deadline, number, is_verbatim in self._run("SELECT * FROM rows ORDER BY rowid"):
-            yield Line(number, Row(key, value, deadline), is_verbatim)
+    def lines(self) -> Iterator[tuple[int, str, bytes, bool]]:
+        """The number, key, value and `is_verbatim` of each line, in the order of the file."""
+        return self._run("SELECT line, key, value, is_verbatim FROM rows ORDER BY rowid")
 
     def set_value(self, key: str, value: bytes) -> None:
         """Give a row another value."""
@@ -70,19 +81,35 @@ class CheckedFile:
         """What `warn` was told."""
         return (text for (text,) in self._run("SELECT text FROM warnings ORDER BY rowid"))
 
-    def rows(self, folder: str = "") -> Iterator[Row]:
-        """The rows in the order of their keys: all, or those of a prefix that ends in a slash."""
-        query = "SELECT key, value, deadline FROM rows WHERE key >= ? AND key < ? ORDER BY key"
-        return starmap(Row, self._run(query, (folder, folder[:-1] + "0" if folder else b"")))  # blobs follow all texts
+    def rows(self, folder: str) -> Iterator[Row]:
+        """The rows of a prefix that ends in a slash, in the order of their keys."""
+        return self.between(folder, folder[:-1] + "0")
 
-    def has_repeats(self, texts: Iterable[str]) -> bool:
-        """Whether one of any number of texts comes twice."""
+    def between(self, start: str, end: str = "") -> Iterator[Row]:
+        """The same of a range, which may have no end."""
+        query = "SELECT key, value, deadline FROM rows WHERE key >= ? AND key < ? ORDER BY key"
+        return starmap(Row, self._run(query, (start, end or b"")))  # blobs follow all texts
+
+    def tables_over(self, rows: int) -> Iterator[Place]:
+        """A place in each table that has more than so many rows, in order."""
+        query, start = "SELECT key FROM rows WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?", ""
+        while found := self._run(query, (start, rows)).fetchone():
+            if not (place := place_of(found[0])) or not place.is_row:
+                start = found[0]
+            elif start < place.table:
+                start = place.table
+            else:
+                yield place
+                start = place.table[:-1] + "0"
+
+    def has_repeats(self, texts: Iterator[str]) -> bool:
+        """Whether one of any number of texts comes twice. One sort is quicker than an index that outgrows the cache."""
         self._run("DELETE FROM seen")
-        try:
-            self._database.executemany("INSERT INTO seen VALUES (?)", zip(texts))
-        except sqlite3.IntegrityError:
-            return True
-        return False
+        while some := [*islice(texts, _TEXTS_AT_ONCE)]:
+            if len({*some}) < len(some):
+                return True
+            self._database.executemany("INSERT INTO seen VALUES (?)", zip(some))
+        return bool(self._run("SELECT 1 FROM seen GROUP BY text HAVING count(*) > 1 LIMIT 1").fetchall())
 
     # --- rows whose unique value is taken -----------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ import os
 import signal
 import sqlite3
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -27,7 +27,7 @@ from commands.exports.checked_file import CheckedFile
 from commands.exports.database import Database
 from commands.exports.deleted import deleted_rows
 from commands.exports.importer import Importer, Options
-from commands.exports.lines import LineError, line_of, rows_in
+from commands.exports.lines import Line, LineError, line_of, rows_in
 from commands.exports.row_check import RowCheck
 from commands.exports.rows import Row, Shapes, check_server, counts_as_row, is_passing, shape_keys
 from commands.exports.source import PrefixSource
@@ -251,6 +251,7 @@ def _exported(report: dict[str, Any], relation: str) -> str:
 @_prefix_option
 @click.option("--overwrite", is_flag=True, help="Also replace the rows that exist with another value or deadline.")
 @click.option("--jobs", is_flag=True, help="Also add the items of queues.  A job that has run since then runs again.")
+@click.option("--unreadable", is_flag=True, help="Also add the rows that their class cannot read, with a warning.")
 @click.option(
     "--not-unique",
     multiple=True,
@@ -270,11 +271,13 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
     destination = remote.peers or Destination((remote.address,), remote.key_file)
     with closing(CheckedFile()) as checked, ExitStack() as opened:
         with _failing_with("nothing was imported"), _naming(file):
-            shapes = _read(file, prefixes, checked)
+            source = _Input(file, prefixes)
+            with closing(source.lines()) as lines:
+                checked.add(lines)
             check_server(remote.ask("status"))
             client = opened.enter_context(sync_client_to(destination, remote.timeout_s))
-            importer = Importer(Store(client, _grant_of(remote)), checked, shapes, Options(**options))
-            _warn(importer.check())
+            importer = Importer(Store(client, _grant_of(remote)), checked, source.shapes, Options(**options))
+            _warn(importer.check(looks_unedited=source.looks_unedited))
         with _failing_with("nothing was imported" if options["dry_run"] else "the rows so far stay, so run it again"):
             importer.run()
         _warn(checked.warnings())
@@ -307,29 +310,38 @@ def _failing_with(outcome: str) -> Iterator[None]:
         raise
 
 
-def _read(name: str, prefixes: tuple[str, ...], checked: CheckedFile) -> Shapes:
-    """Check a whole file, and keep the rows of the prefixes. Returns all its shapes."""
-    shapes, count, size, shown = Shapes(), 0, 0, "stdin" if name == STDIO else name
-    empty = _EmptyPrefixes(prefixes)
-    if name == STDIO and sys.stdin is None:
-        raise QuorateError("stdin is closed")
-    try:
-        with (
-            nullcontext(sys.stdin.buffer) if name == STDIO else open(name, "rb") as file,
-            closing(Progress("checked")) as progress,
-        ):
-            for line in rows_in(file):
-                row = line.row
-                shapes.add(row.key, row.value)
-                if row.key.startswith(prefixes or ""):
-                    checked.add(line)
-                    empty.note(row.key)
-                    count, size = count + counts_as_row(row.key), size + len(row.key) + len(row.value)
-                progress.show(count, size)
-    except OSError as error:
-        raise QuorateError(f"cannot read {shown}: {error.strerror or error}") from None
-    empty.warn()
-    return shapes
+class _Input:
+    """The file of an import. Its attributes are known after the pass."""
+
+    def __init__(self, name: str, prefixes: tuple[str, ...]) -> None:
+        self._name, self._prefixes = name, prefixes
+        self.shapes = Shapes()
+        self.looks_unedited = True
+        """Whether all lines are compact, and in the order of their keys."""
+
+    def lines(self) -> Generator[Line, None, None]:
+        """Read the whole file, and yield the lines of the prefixes."""
+        name, empty, count, size, last = self._name, _EmptyPrefixes(self._prefixes), 0, 0, ""
+        if name == STDIO and sys.stdin is None:
+            raise QuorateError("stdin is closed")
+        try:
+            with (
+                nullcontext(sys.stdin.buffer) if name == STDIO else open(name, "rb") as file,
+                closing(Progress("checked")) as progress,
+            ):
+                for line in rows_in(file):
+                    key, value, _ = line.row
+                    self.shapes.add(key, value)
+                    self.looks_unedited &= line.is_compact and (last < key or key_bytes(last) < key_bytes(key))
+                    last = key
+                    if key.startswith(self._prefixes or ""):
+                        yield line
+                        empty.note(key)
+                        count, size = count + counts_as_row(key), size + len(key) + len(value)
+                    progress.show(count, size)
+        except OSError as error:
+            raise QuorateError(f"cannot read {'stdin' if name == STDIO else name}: {error.strerror or error}") from None
+        empty.warn()
 
 
 def _imported(report: dict[str, Any]) -> str:

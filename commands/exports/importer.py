@@ -1,7 +1,8 @@
 """Writes the rows of a file in batches, beside the application's traffic.
 
 Each batch is an optimistic transaction, like a command of a replicated class. So indexes, counts and watches follow,
-and a running call that has read one of the rows runs again.
+and a running call that has read one of the rows runs again. After a batch of new rows, the next one is guessed to be
+new too: nothing is read for it, and its commit checks the guess.
 """
 
 from __future__ import annotations
@@ -10,19 +11,32 @@ import re
 import secrets
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing
 from itertools import islice
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from commands.backups.backup_source import Progress
+from commands.exports.bulk_load import BulkLoad
 from commands.exports.checked_file import CheckedFile
-from commands.exports.lines import Line, LineError
-from commands.exports.row_check import Misfit, RowCheck, path_in
-from commands.exports.rows import Place, Row, Shapes, counts_as_row, is_passing, is_schema, place_of, shape_keys
-from commands.exports.store import Store
+from commands.exports.lines import LineError
+from commands.exports.row_check import RowCheck, path_in
+from commands.exports.rows import (
+    Place,
+    Places,
+    Row,
+    Shapes,
+    counts_as_row,
+    is_passing,
+    is_schema,
+    place_of,
+    places_in,
+    shape_keys,
+)
+from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
 from storage.kv.messages.keys import key_bytes
@@ -36,6 +50,8 @@ from transport.util.text import counted
 
 _BATCH_ROWS: Final = 500
 _BATCH_BYTES: Final = 256 << 10
+_BULK_ROWS: Final = 10_000
+"""A smaller table is not worth the requests that begin and end a bulk load."""
 _IS_INTEGER: Final = re.compile(rb"-?[0-9]{1,20}").fullmatch
 _HOLD_MS: Final = 500
 _SAME_DEADLINE_MS: Final = 2_000
@@ -47,6 +63,7 @@ class Options(Struct, frozen=True):
 
     overwrite: bool
     jobs: bool
+    unreadable: bool
     not_unique: tuple[str, ...]
     dry_run: bool
 
@@ -72,20 +89,37 @@ class Importer:
         self._store, self._file, self._shapes, self._options = store, file, shapes, options
         self._unique = UniqueValues(store, file, shapes, options.not_unique, is_dry=options.dry_run)
         self._owner = secrets.randbits(53)
+        self._new_table: str | None = None
+        """Where the latest batch ended, if all its rows were added."""
 
-    def check(self) -> list[str]:
+    def check(self, *, looks_unedited: bool) -> list[str]:
         """Returns a warning for each kind of row that its class may not read.
 
         Raises LineError for a row that it cannot read, and Refused unless the key file allows the whole import.
         """
+        # `export` gives an unreadable row as text, but that of 0.5.0 did not, and none can tell without the leeway.
+        unmarked = self._shapes.without_leeway() if looks_unedited else set()
         self._read_shapes()
         check, first, counts = RowCheck(self._shapes), dict[object, str](), Counter[object]()
-        for line in self._file.lines():
-            if self._store.is_limited and (row := self._as_written(line.row)):
+        split, previous, field = Places().split, None, None
+        for number, key, given, is_verbatim in self._file.lines():
+            if self._store.is_limited and (row := self._as_written(Row(key, given))):
                 self._check_rights(row)
-            if (place := place_of(line.row.key)) and (misfit := self._check_fit(check, line, place)):
-                kind = place.name, place.field, path_in(misfit.why), misfit.doubt
-                first.setdefault(kind, f"line {line.number}: {line.row.key}: {misfit.why:.300}; {misfit.doubt}")
+            place, name = split(key)
+            if place is not previous:
+                previous, field = place, check.of(place) if place else None
+            if not place or not field:
+                continue
+            if (value := given if is_verbatim else field.with_exact_decimals(given)) != given:
+                if refusal := put_error(key, value):
+                    raise LineError(number, refusal.message)
+                self._file.set_value(key, value)
+            if (misfit := field.misfit(name, value)) and self._as_written(Row(key, value)):
+                if not (doubt := misfit.doubt or self._excuse(place, unmarked, is_verbatim=is_verbatim)):
+                    advice = "correct or remove the line, or add --unreadable"
+                    raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.200}; {advice}")
+                kind = place.name, place.field, path_in(misfit.why), doubt
+                first.setdefault(kind, f"line {number}: {key}: {misfit.why:.300}; {doubt}")
                 counts[kind] += 1
         return [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
 
@@ -97,19 +131,13 @@ class Importer:
                 if value:
                     self._shapes.add(key, value)
 
-    def _check_fit(self, check: RowCheck, line: Line, place: Place) -> Misfit | None:
-        number, (key, value, _), is_verbatim = line
-        if not (field := check.of(place)):
-            return None
-        if not is_verbatim and (value := field.with_exact_decimals(value)) != line.row.value:
-            if refusal := put_error(key, value):
-                raise LineError(number, refusal.message)
-            self._file.set_value(key, value)
-        if not (misfit := field.misfit(place.row or "", value)) or not self._as_written(line.row):
-            return None
-        if not (misfit.doubt or is_verbatim):
-            raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.220}; correct or remove the line")
-        return Misfit(misfit.why, misfit.doubt or "the class cannot read it, but the line gives it as it was stored")
+    def _excuse(self, place: Place, unmarked: Collection[tuple[str, str]], *, is_verbatim: bool) -> str:
+        """Why a row is taken although its class cannot read it; "" if it is not."""
+        if is_verbatim:
+            return "the class cannot read it, but the line gives it as it was stored"
+        if (place.name, place.field) in unmarked:
+            return "the class cannot read it, but the file looks like an unedited export of older data"
+        return "the class cannot read it" if self._options.unreadable else ""
 
     def _check_rights(self, row: Row) -> None:
         if why := self._store.why_not("read" if self._options.dry_run else "write", row.key):
@@ -125,25 +153,50 @@ class Importer:
 
     def run(self) -> None:
         """Write the rows. Those that are skipped for a unique value are then `blocked` in the file."""
-        counts, done, size = self.counts, 0, 0
+        counts, done, size, loaded = self.counts, 0, 0, list[Place]()
         with closing(Progress("compared" if self._options.dry_run else "imported")) as progress:
-            for rows in _batches([row] for row in self._wanted()):
-                self._write(rows)
+            for rows in self._write_all(loaded):
                 done, size = done + sum(counts_as_row(row.key) for row in rows), size + _size_of(rows)
                 progress.show(done, size)
         # A later batch may have freed a value, or rows may have to swap theirs.
         while before := counts.taken:
             counts.taken = 0
-            for rows in _batches(self._file.unblock(_BATCH_ROWS)):
+            for rows in _joined(self._file.unblock(_BATCH_ROWS)):
                 self._write(rows)
             if counts.taken == before:
                 break
+        for place in loaded:
+            with closing(Progress(f"indexed in {shown(place.table)}")) as progress:
+                for indexed in self._unique.build(place):
+                    progress.show(indexed, indexed * size // max(done, 1))
 
-    def _wanted(self) -> Iterator[Row]:
-        for row in self._file.rows():
-            if written := self._as_written(row):
+    def _write_all(self, loaded: list[Place]) -> Iterator[list[Row]]:
+        """Yields each batch when it is written. loaded: gets the tables that may lack their indexes."""
+        start = ""
+        for place in () if self._options.dry_run else self._file.tables_over(_BULK_ROWS):
+            yield from self._write_between(start, place.table)
+            start, load = place.table, BulkLoad(self._store, place)
+            if load.can_begin() and not self._unique.collide_in_file(place):
+                loaded.append(place)
+                yield from self._write_between(*range_of(place.table), load)
+                start = range_of(place.table)[1]
+        yield from self._write_between(start, "")
+
+    def _write_between(self, start: str, end: str, load: BulkLoad | None = None) -> Iterator[list[Row]]:
+        for rows in _batches(self._wanted(self._file.between(start, end))):
+            if not (load and self._load(rows, load)):
+                load = None
+                self._write(rows)
+            yield rows
+
+    def _wanted(self, rows: Iterable[Row]) -> Iterator[Row]:
+        split, previous, is_table = Places().split, None, False
+        for row in rows:
+            if (place := split(row.key)[0]) is not previous:
+                previous, is_table = place, bool(place and place.is_row and not self._shapes.may_be_queue(place))
+            if written := row if is_table else self._as_written(row):
                 yield written
-            elif (place := place_of(row.key)) and place.state != "errors":
+            elif place and place.state != "errors":
                 self.counts.jobs += 1
 
     def _as_written(self, row: Row) -> Row | None:
@@ -155,7 +208,19 @@ class Importer:
             return _unclaimed(row, place) if self._options.jobs else None
         return row
 
+    def _load(self, rows: list[Row], load: BulkLoad) -> bool:
+        """Returns False if the load has ended before this batch."""
+        self._ask_time(rows)
+        writes = [row for row in rows if not row.deadline or self._fate(row, None, 0) == "added"]
+        if writes and not load.add(self._commit_of(writes, {}, 0)):
+            return False
+        self.counts.added += len(writes)
+        self.counts.expired += len(rows) - len(writes)
+        return True
+
     def _write(self, rows: list[Row]) -> None:
+        if self._new_table == _table_of(rows[-1].key) and self._try(rows, 0, is_guess=True):
+            return
         losses = 0
         while not self._try(rows, losses):
             losses += 1
@@ -164,30 +229,31 @@ class Importer:
                 self._write(rows[len(rows) // 2 :])
                 return
 
-    def _try(self, rows: list[Row], losses: int) -> bool:
-        """Returns False if the batch has met a conflict, or is too large."""
+    def _try(self, rows: list[Row], losses: int, *, is_guess: bool = False) -> bool:
+        """Returns False if the batch has met a conflict, or is too large, or if the guess was wrong."""
         store, keys = self._store, [row.key for row in rows]
-        if any(row.deadline for row in rows) and not self._options.dry_run:
-            store.ask_time()
-        stored = store.deadlines(keys)
-        before = dict(zip(keys, store.values(keys), strict=True))
-        fates = {row.key: self._fate(row, before[row.key], at) for row, at in zip(rows, stored.deadlines, strict=True)}
+        self._ask_time(rows)
+        before: dict[str, bytes | None] = dict.fromkeys(keys)
+        revision, deadlines = store.revision, [0] * len(keys)
+        if not is_guess:
+            stored = store.deadlines(keys)
+            revision, deadlines = stored.header.revision, stored.deadlines
+            before.update(zip(keys, store.values(keys), strict=True))
+        fates = {row.key: self._fate(row, before[row.key], at) for row, at in zip(rows, deadlines, strict=True)}
         writes = [row for row in rows if fates[row.key] in ("added", "overwritten")]
-        verdict = self._unique.judge(writes, before)
+        verdict = self._unique.judge(writes, before, is_guess=is_guess)
+        if is_guess and verdict.blocked:  # No commit would check the guess for those rows.
+            return False
         writes = [row for row in writes if row.key not in verdict.blocked]
         if self._options.dry_run:
             self._unique.pretend(writes)
         elif writes:
-            now_ms = store.now_ms()
-            timed = [row for row in writes if row.deadline or before[row.key] is not None]
-            commit = TimedCommit(
-                stored.header.revision,
+            commit = replace(
+                self._commit_of(writes, before, _HOLD_MS if losses else 0),
+                revision=revision,
                 present=verdict.present,
                 absent=[row.key for row in writes if before[row.key] is None],
                 lookups=verdict.lookups,
-                writes={row.key: row.value for row in writes},
-                expiries={key: at and min(max(at - now_ms, 1), EXPIRY_MAX_MS) for key, _, at in timed},
-                ticket=self._ticket(writes, _HOLD_MS if losses else 0),
             )
             if len(rows) > 1 and len(encode(commit)) > COMMAND_BYTES_MAX:
                 return False
@@ -199,7 +265,23 @@ class Importer:
             fates[key] = "taken"
         for row in rows:
             self._count(row, fates[row.key], before[row.key])
+        are_new = {*fates.values()} == {"added"} and not self._options.dry_run
+        self._new_table = _table_of(keys[-1]) if are_new else None
         return True
+
+    def _ask_time(self, rows: list[Row]) -> None:
+        if any(row.deadline for row in rows) and not self._options.dry_run:
+            self._store.ask_time()
+
+    def _commit_of(self, rows: list[Row], before: dict[str, bytes | None], hold_ms: int) -> TimedCommit:
+        """The writes, without any condition yet."""
+        now_ms = self._store.now_ms()
+        timed = [row for row in rows if row.deadline or before.get(row.key) is not None]
+        return TimedCommit(
+            writes={row.key: row.value for row in rows},
+            expiries={key: at and min(max(at - now_ms, 1), EXPIRY_MAX_MS) for key, _, at in timed},
+            ticket=self._ticket(rows, hold_ms),
+        )
 
     def _count(self, row: Row, fate: str, stored: bytes | None) -> None:
         if counts_as_row(row.key):
@@ -230,13 +312,14 @@ class Importer:
 
     def _ticket(self, rows: list[Row], hold_ms: int) -> WideTicket | None:
         """With reservations neither the application's calls nor the import can starve."""
-        keys = [folder + RESERVATIONS_KEY for folder in sorted({_instance_of(row.key) for row in rows}) if folder]
+        folders = {place.folder for place in places_in(row.key for row in rows)}
+        keys = [folder + RESERVATIONS_KEY for folder in sorted(folders)]
         keys = [key for key in keys if not self._store.why_not("write", key)]
         return WideTicket(keys[0], self._owner, hold_ms, other_keys=keys[1:]) if keys else None
 
 
-def _instance_of(key: str) -> str:
-    return place.folder if (place := place_of(key)) else ""
+def _table_of(key: str) -> str:
+    return place.table if (place := place_of(key)) else ""
 
 
 def _unclaimed(row: Row, place: Place) -> Row:
@@ -252,8 +335,21 @@ def _size_of(rows: list[Row]) -> int:
     return sum(len(row.key) + len(row.value) for row in rows)
 
 
-def _batches(groups: Iterable[list[Row]]) -> Iterator[list[Row]]:
-    """The rows of a group stay together."""
+def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    batch, size = list[Row](), 0
+    for row in rows:
+        more = len(row.key) + len(row.value)
+        if batch and (len(batch) == _BATCH_ROWS or size + more > _BATCH_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(row)
+        size += more
+    if batch:
+        yield batch
+
+
+def _joined(groups: Iterable[list[Row]]) -> Iterator[list[Row]]:
+    """Batches in which the rows of a group stay together."""
     batch, size = list[Row](), 0
     for group in groups:
         more = _size_of(group)

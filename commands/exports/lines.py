@@ -38,9 +38,11 @@ _NEEDS_CARE: Final = re.compile(rb"[0-9](?:[0-9]{15}|\.0\b|e)|\$number").search
 _LINE_ENDS: Final = re.compile("\x85|\u2028|\u2029".encode())
 """Some editors take these for the end of a line."""
 _NEXT_TOKEN: Final = re.compile("[^ \t\r\n,\ufeff\x1a\x1e]").search
+_NEXT_COMPACT_LINE: Final = re.compile(r'\r?\n(\{"key":".*\})').match
 
 _Path: TypeAlias = tuple[str | int, ...]
 _encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
 
 
 class LineError(ValueError):
@@ -110,6 +112,8 @@ class Line(NamedTuple):
     row: Row
     is_verbatim: bool
     """Whether it gives the stored bytes, as "text" or "base64". An import takes those even if the class cannot."""
+    is_compact: bool = False
+    """Whether it begins as the lines of `export` do."""
 
 
 class _Members(msgspec.Struct, forbid_unknown_fields=True):
@@ -124,6 +128,8 @@ class _Members(msgspec.Struct, forbid_unknown_fields=True):
 
     def stored(self) -> bytes:
         """The value as the store has it."""
+        if self.text is self.base64 is self.floats is None and self.value is not UNSET:
+            return _encode(self.value)
         forms = [one for one in (self.base64, None if self.text is None else self.text.encode()) if one is not None]
         if self.value is not UNSET and not (forms and self.value is None):
             root = [self.value]
@@ -145,7 +151,7 @@ def _make_float(holder: Any, path: _Path) -> None:
 
 def rows_in(file: BinaryIO) -> Iterator[Line]:
     """The rows of a file. Raises LineError."""
-    for number, tree in _Reader(file).objects():
+    for number, tree, is_compact in _Reader(file).objects():
         try:
             line = msgspec.convert(tree, _Members)
             row = Row(line.key, line.stored(), max(1, (line.expires - _EPOCH) // _MS) if line.expires else 0)
@@ -154,7 +160,7 @@ def rows_in(file: BinaryIO) -> Iterator[Line]:
             raise LineError(number, f'{error}; a line looks like {{"key": "a", "value": 1}}') from None
         if refusal := put_error(row.key, row.value):
             raise LineError(number, refusal.message)
-        yield Line(number, row, line.text is not None or line.base64 is not None)
+        yield Line(number, row, line.text is not None or line.base64 is not None, is_compact)
 
 
 def exact_number(text: str) -> float | msgspec.Raw:
@@ -201,8 +207,8 @@ class _Reader:
         self._decoder = codecs.getincrementaldecoder(json.detect_encoding(first))()
         self._add(first)
 
-    def objects(self) -> Iterator[tuple[int, Any]]:
-        """Each value with the number of its first line."""
+    def objects(self) -> Iterator[tuple[int, Any, bool]]:
+        """Each value with the number of its first line, and `Line.is_compact`."""
         is_in_array = False
         while True:
             token = _NEXT_TOKEN(self._text, self._at)
@@ -214,11 +220,21 @@ class _Reader:
                 is_in_array = not is_in_array
                 self._at += 1
             else:
-                yield self._line, self._value()
+                yield self._line, *self._value()
+                yield from self._exported_lines()
         if is_in_array:
             raise LineError(self._line, "the array has no end, so the file was cut off")
 
-    def _value(self) -> Any:
+    def _exported_lines(self) -> Iterator[tuple[int, Any, bool]]:
+        """The next lines that msgspec would write alike. They have no name twice, and no digits for it to lose."""
+        with suppress(*UNDECODABLE):
+            while (found := _NEXT_COMPACT_LINE(self._text, self._at)) and _NUMBER not in (text := found[1]):
+                if _encode(tree := _decode(text)) != text.encode():
+                    return
+                self._line, self._at = self._line + 1, found.end()
+                yield self._line, tree, True
+
+    def _value(self) -> tuple[Any, bool]:
         while True:
             try:
                 tree, end = _parse(self._text, self._at)
@@ -231,8 +247,9 @@ class _Reader:
             except (ValueError, RecursionError) as error:
                 raise LineError(self._line, error) from None
             else:
+                is_compact = self._text.startswith('{"key":"', self._at)
                 self._move(end)
-                return tree
+                return tree, is_compact
 
     def _move(self, to: int) -> None:
         self._line += self._text.count("\n", self._at, to)

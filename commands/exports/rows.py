@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -74,6 +75,28 @@ def place_of(key: str) -> Place | None:
     if found := _FIELD(key):
         return Place(*found.groups())
     return Place(*found.group(1, 2, 3, 5, 4)) if (found := _WAITING(key)) else None
+
+
+class Places:
+    """`place_of` for many keys, which is quick while they are of one table."""
+
+    def __init__(self) -> None:
+        self._place: Place | None = None
+        self._table = ""
+
+    def split(self, key: str) -> tuple[Place | None, str]:
+        """The place of the first key in a run of one table's rows, and this key's own `row`."""
+        if self._table and key.startswith(self._table):
+            return self._place, key[len(self._table) :]
+        self._place = place = place_of(key)
+        self._table = place.table if place and place.is_row else ""
+        return place, (place.row or "" if place else "")
+
+
+def places_in(keys: Iterable[str]) -> Iterator[Place]:
+    """The places of keys, but only one for a run of one table's rows."""
+    split = Places().split
+    return (place for place, _ in groupby(split(key)[0] for key in keys) if place)
 
 
 def is_passing(key: str) -> bool:
@@ -157,6 +180,10 @@ class Shapes:
                         for one in indexes:
                             self._was_unique[name, field, one.parts] |= one.unique
 
+    def without_leeway(self) -> set[tuple[str, str]]:
+        """The classes and fields that only programs of 0.5.0 have described."""
+        return self._latest.keys() - self.leeway.keys()
+
     def of(self, place: Place) -> Declared | None:
         """The declaration of a key's field."""
         return self._declared.get((place.name, place.field))
@@ -169,6 +196,10 @@ class Shapes:
         """Whether a key belongs to a queue. A field may have changed its kind, so the key must also look like it."""
         if place.state or not _ITEM(place.row or ""):
             return bool(place.state)
+        return self.may_be_queue(place)
+
+    def may_be_queue(self, place: Place) -> bool:
+        """Whether any key of a field can be a job."""
         declared = self.of(place)
         return declared is None or declared.is_queue
 

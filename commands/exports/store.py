@@ -24,12 +24,19 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.05
 
 
+def range_of(folder: str) -> Range:
+    """The keys of a prefix that ends in a slash."""
+    return folder, folder[:-1] + "0"
+
+
 class Store:
     """Each read is of the present. A commit checks that nothing has changed since a revision before them."""
 
     def __init__(self, client: SyncClient, grant: Grant | None) -> None:
         self._client, self._grant = client, grant
         self.is_limited = grant is not None
+        self.revision = 0
+        """That of the last commit that was made."""
         self._wall_ms, self._told_at = round(time.time() * 1000), boot_time()
 
     def why_not(self, role: Role, key: str) -> str:
@@ -68,7 +75,7 @@ class Store:
 
     def scan(self, folders: Iterable[str]) -> Iterator[tuple[str, bytes]]:
         """All rows of some prefixes that end in a slash."""
-        ranges = [(folder, folder[:-1] + "0") for folder in folders]
+        ranges = [*map(range_of, folders)]
         while ranges:
             pages = [*zip(ranges, self.pages(ranges, LIST_LIMIT_MAX), strict=True)]
             yield from (row for _, (rows, _) in pages for row in rows)
@@ -77,7 +84,10 @@ class Store:
     def commit(self, commit: TimedCommit) -> Retry | None:
         """Returns None if it is made."""
         answer = decoded(self._client.propose(ForStore(encode(commit))), Changed | Retry)
-        return answer if isinstance(answer, Retry) else None
+        if isinstance(answer, Retry):
+            return answer
+        self.revision = answer.revision
+        return None
 
     def _fetch(self, query: IndexFetch) -> Fetched:
         while True:

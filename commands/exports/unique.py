@@ -9,20 +9,20 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable
-from itertools import chain, starmap
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain, groupby, starmap
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
 from commands.exports.checked_file import CheckedFile
-from commands.exports.rows import Place, Row, Shapes, place_of
+from commands.exports.rows import Place, Places, Row, Shapes, place_of, places_in
 from commands.exports.store import POLL_S, Store
 from quorate.replicated.calls.links import IndexUnready
 from quorate.replicated.stored_shapes import parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, Part, definition_in, table_of
+from storage.kv.messages.index_entries import Definition, Part, definition_in, has_none, table_of
 from transport.errors import QuorateError
 
 _HOLDERS: Final = 2
@@ -31,7 +31,7 @@ _DEFINITIONS: Final = 200
 """So many always fit into one commit."""
 
 
-class _Unique(Struct, frozen=True):
+class _Unique(Struct, frozen=True, eq=False):
     index: StoredIndex
     label: str
     is_declared: bool
@@ -39,7 +39,7 @@ class _Unique(Struct, frozen=True):
     def entry(self, value: bytes | None) -> str | None:
         """A row's entry, unless it has None in it, which any number of rows may share."""
         entry = self.index.entry(value)
-        return None if entry is None or "a" in entry.split("#") else entry
+        return None if entry is None or has_none(entry) else entry
 
     @property
     def why(self) -> str:
@@ -48,9 +48,8 @@ class _Unique(Struct, frozen=True):
         return self.label + ("" if self.is_declared else doubt)
 
 
-class _Value(NamedTuple):
-    unique: _Unique
-    entry: str
+_Value: TypeAlias = tuple[_Unique, str]
+"""An index and an entry."""
 
 
 class Verdict(NamedTuple):
@@ -74,28 +73,50 @@ class UniqueValues:
         """For the tables of the latest batch."""
         self._copied: set[str] = set()
 
-    def judge(self, rows: list[Row], before: dict[str, bytes | None]) -> Verdict:
-        """Find the rows whose value another row would have after the batch. before: their stored values."""
-        places = {row.key: place for row in rows if (place := place_of(row.key)) and place.is_row}
-        self._learn({place.table: place for place in places.values()})
+    def judge(self, rows: list[Row], before: dict[str, bytes | None], *, is_guess: bool) -> Verdict:
+        """Find the rows whose value another row would have after the batch.
+
+        before: their stored values. is_guess: take all values to be free in the store.
+        """
+        self._learn({place.table: place for place in places_in(row.key for row in rows) if place.is_row})
         wanted: defaultdict[_Value, list[str]] = defaultdict(list)
-        leaving, present = set[tuple[_Unique, str]](), set[str]()
-        for key, value, _ in rows:
-            for unique in self._of_table[places[key].table] if key in places else ():
-                if (entry := unique.entry(value)) != unique.entry(before[key]):
-                    leaving.add((unique, key))
-                    if entry:
-                        wanted[_Value(unique, entry)].append(key)
-                elif entry:
-                    present.add(key)
-        holders = self._holders([*wanted])
-        blocked = _blocked(wanted, holders, leaving)
+        leaving, present, split = set[tuple[_Unique, str]](), set[str](), Places().split
+        for place, of_table in groupby(rows, lambda row: split(row.key)[0]):
+            uniques = self._of_table[place.table] if place and place.is_row else []
+            for key, value, _ in of_table:
+                for unique in uniques:
+                    if (entry := unique.entry(value)) != (unique.entry(before[key]) if before[key] else None):
+                        leaving.add((unique, key))
+                        if entry:
+                            wanted[unique, entry].append(key)
+                    elif entry:
+                        present.add(key)
+        holders = defaultdict[_Value, list[str]](list) if is_guess else self._holders([*wanted])
+        blocked = _blocked({one: keys for one, keys in wanted.items() if keys[1:] or holders[one]}, holders, leaving)
         lookups = [
-            (*value.unique.index.span(value.entry), len(holders[value]))
-            for value, keys in wanted.items()
-            if any(key not in blocked for key in keys)
+            (*unique.index.span(entry), len(holders[unique, entry]))
+            for (unique, entry), keys in wanted.items()
+            if not blocked or any(key not in blocked for key in keys)
         ]
         return Verdict(blocked, lookups, [*present - blocked.keys()])
+
+    def collide_in_file(self, place: Place) -> bool:
+        """Whether rows of the file share a unique value of a table. No undeclared index is unique if they do."""
+        uniques = self._candidates({place.table: place})[place.table]
+        return any(one.is_declared and self._has_repeats(one, self._file.rows(place.table)) for one in uniques)
+
+    def build(self, place: Place) -> Iterator[int]:
+        """Have the servers build the indexes that a write to a table may wait for. Yields how many rows are done."""
+        for unique in self._candidates({place.table: place})[place.table]:
+            while True:
+                try:
+                    self._store.pages([unique.index.span()], 1)
+                    break
+                except IndexUnready as unready:
+                    if unready.answer.state == "unavailable":
+                        break
+                    self._provide({unique.index.key: unique}, unready)
+                    yield unready.answer.done
 
     def pretend(self, rows: Iterable[Row]) -> None:
         """In a dry run, take rows of the latest batch as written."""
@@ -107,16 +128,27 @@ class UniqueValues:
     def _learn(self, tables: dict[str, Place]) -> None:
         """Find the unique indexes of the tables that the batch before did not have."""
         new = {table: place for table, place in tables.items() if table not in self._of_table}
-        folders = [place.index_folder for place in new.values()]
+        found = {table: [*filter(self._is_unique, some)] for table, some in self._candidates(new).items()}
+        self._of_table = found | {table: self._of_table[table] for table in tables.keys() - new.keys()}
+
+    def _is_unique(self, unique: _Unique) -> bool:
+        sources = self._file.rows(unique.index.table), self._store.scan([unique.index.table])
+        return unique.is_declared or not any(self._has_repeats(unique, rows) for rows in sources)
+
+    def _has_repeats(self, unique: _Unique, rows: Iterable[Row | tuple[str, bytes]]) -> bool:
+        return self._file.has_repeats(filter(None, (unique.entry(row[1]) for row in rows)))
+
+    def _candidates(self, tables: dict[str, Place]) -> dict[str, list[_Unique]]:
+        """The indexes of each table that may be unique."""
+        folders = [place.index_folder for place in tables.values()]
         stored = self._store.scan(one for one in folders if not self._store.why_not("read", one))
         defined: defaultdict[str, list[Definition]] = defaultdict(list)
         for key, value, _ in chain(starmap(Row, stored), *map(self._file.rows, folders)):
             if definition := definition_in(value):
                 defined[table_of(key + "/")].append(definition)
-        found = {table: self._uniques(place, defined[table]) for table, place in new.items()}
-        self._of_table = found | {table: self._of_table[table] for table in tables.keys() - new.keys()}
+        return {table: self._candidates_of(place, defined[table]) for table, place in tables.items()}
 
-    def _uniques(self, place: Place, defined: list[Definition]) -> list[_Unique]:
+    def _candidates_of(self, place: Place, defined: list[Definition]) -> list[_Unique]:
         declared = self._shapes.unique(place)
         # A stored definition also has the defaults of its parts.
         definitions = {parts: Definition([*starmap(Part, parts)]) for parts in declared}
@@ -127,12 +159,7 @@ class UniqueValues:
             if label in self._exempt or place.field in self._exempt or not self._shapes.may_be_unique(place, parts):
                 continue
             index = StoredIndex(place.table, definition, definition.key(place.table))
-            unique = _Unique(index, label, parts in declared)
-            sources = self._file.rows(place.table), self._store.scan([place.table])
-            if unique.is_declared or not any(
-                self._file.has_repeats(filter(None, (unique.entry(row[1]) for row in rows))) for rows in sources
-            ):
-                found.append(unique)
+            found.append(_Unique(index, label, parts in declared))
         return found
 
     def _holders(self, values: list[_Value]) -> dict[_Value, list[str]]:
@@ -147,8 +174,8 @@ class UniqueValues:
                 self._provide({unique.index.key: unique for unique, _ in values}, unready)
         # A page with more to come stands for several holders, also if their size has cut it short.
         return {
-            value: [value.unique.index.row_key(place) for place, _ in rows] * (1 + has_more)
-            for value, (rows, has_more) in zip(values, pages, strict=True)
+            (unique, entry): [unique.index.row_key(place) for place, _ in rows] * (1 + has_more)
+            for (unique, entry), (rows, has_more) in zip(values, pages, strict=True)
         }
 
     def _provide(self, needed: dict[str, _Unique], unready: IndexUnready) -> None:
@@ -182,11 +209,11 @@ def _blocked(
     blocked: dict[str, tuple[str, str]] = {}
     while True:
         count = len(blocked)
-        for value, keys in wanted.items():
-            has = holders[value]
-            staying = [key for key in has if len(has) > 1 or key in blocked or (value.unique, key) not in leaving]
+        for (unique, entry), keys in wanted.items():
+            has = holders[unique, entry]
+            staying = [key for key in has if len(has) > 1 or key in blocked or (unique, key) not in leaving]
             rivals = staying[:1] + [key for key in keys if key not in blocked]
             if rivals:  # All may be blocked by another index.
-                blocked |= dict.fromkeys(rivals[1:], (rivals[0], value.unique.why))
+                blocked |= dict.fromkeys(rivals[1:], (rivals[0], unique.why))
         if len(blocked) == count:
             return blocked

@@ -83,7 +83,7 @@ def counts(server, *words, key=None):
 
 def rows_of(file):
     with file.open("rb") as lines:
-        return {row.key: row for _, row, _ in rows_in(lines)}
+        return {line.row.key: line.row for line in rows_in(lines)}
 
 
 def started(cluster, *options, program=None):
@@ -463,6 +463,74 @@ def test_a_wrong_value_is_refused_once_this_release_has_written(server, client, 
     with connected(server) as upgraded:
         set_emails(Shop.on(upgraded), {9: "eve"})
         wait_until("the same entry has its leeway", lambda: server.get(key) == marked)
+
+
+def test_an_export_that_marks_no_unreadable_row_comes_back_whole(server, client, shop, file):
+    (entry,) = json.loads(server.get(key := "replicated/~shape.shop"))
+    broken = {SHOP + "notes/a": b"7", SHOP + "users/21": b'{"email":"eve"}'}
+    rows = b"".join(line_of(Row(*pair)) for pair in broken.items())
+    marked = line_of(Row(key, json.dumps([entry]).encode()))
+    del entry["leeway"]
+    older = line_of(Row(key, json.dumps([entry]).encode()))
+    for edited in (rows, rows + marked, older + rows, jq(rows + older, ".")):
+        file.write_bytes(edited)
+        assert "or add --unreadable" in attempt(server, "import", file).error
+        assert counts(server, "import", file, "--unreadable", "--dry-run") == {"added": 2}
+    file.write_bytes(rows + older)
+    done = attempt(server, "import", file)
+    assert all(server.get(key) == value and key in done.err for key, value in broken.items())
+
+
+def write_users(file, emails):
+    rows = (Row(f"{SHOP}users/{n:020}", b'{"email":"%s","team":"red"}' % one.encode()) for n, one in emails.items())
+    file.write_bytes(b"".join(map(line_of, rows)))
+
+
+def test_a_large_new_table_is_loaded_without_lookups_and_then_has_its_index(server, client, shop, file, monkeypatch):
+    delete_instance(shop)
+    write_users(file, {n: f"u{n}" for n in range(11_000)})
+    made, commit = [], Store.commit
+    monkeypatch.setattr(Store, "commit", lambda store, one: made.append(one) or commit(store, one))
+    assert counts(server, "import", file) == {"added": 11_000}
+    assert not any(one.lookups or one.absent for one in made)
+    (index,) = made[-1].writes
+    assert Store(client, None).pages([(index + "/", index + "0")], 1)[0][0]
+    with pytest.raises(Duplicate):
+        set_emails(shop, {-1: "u10999"})
+
+
+def test_a_bulk_load_and_a_guess_yield_to_other_writers_and_skip_only_duplicates(
+    server, client, shop, file, monkeypatch
+):
+    for name in (
+        "importer._BATCH_ROWS",
+        "importer._BULK_ROWS",
+        "checked_file._TEXTS_AT_ONCE",
+        "bulk_load.ROWS_READ_MAX",
+    ):
+        monkeypatch.setattr(f"commands.exports.{name}", 10)
+    emails, rivals = {n: f"u{n}" for n in range(1, 81)}, {}
+    monkeypatch.setattr(Progress, "show", lambda it, rows, _: it._verb == "imported" and rivals.get(rows, int)())
+
+    def put(number, email):
+        client.kv.put(f"{SHOP}users/{number:020}", json.dumps({"email": email, "team": "red"}))
+
+    write_users(file, emails)
+    for after, rival, fate in [
+        (10, lambda: put(1, "u75"), "taken"),
+        (30, lambda: put(0, "u75"), "taken"),
+        (30, lambda: set_emails(shop, {1: "u75"}), "taken"),
+        (30, lambda: (client.kv.delete(f"{SHOP}users/{1:020}"), put(75, "newer")), "kept"),
+    ]:
+        delete_instance(shop)
+        rivals = {after: rival}
+        assert counts(server, "import", file) == {"added": 79, fate: 1}
+        assert shop.emails().get(75) != "u75"
+    delete_instance(shop)
+    rivals = {}
+    write_users(file, emails | {45: "u1", 75: "u2"})
+    file.write_bytes(file.read_bytes() * 2)
+    assert counts(server, "import", file) == {"added": 78, "taken": 2}
 
 
 def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file):

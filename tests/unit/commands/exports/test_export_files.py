@@ -23,7 +23,7 @@ SHOP = "replicated/shop/default/"
 
 
 def read(data):
-    return [row for _, row, _ in rows_in(BytesIO(data))]
+    return [line.row for line in rows_in(BytesIO(data))]
 
 
 def backup(folder, pairs, **more):

@@ -1,0 +1,40 @@
+"""Fills a table that has neither rows nor indexes, without looking up any key or value.
+
+The file has no unique value twice, so only another writer could make a duplicate. A call that writes a unique value
+defines its index first, or else scans the table, which works only up to ROWS_READ_MAX rows. Another import adds rows.
+Each commit checks that none of that has happened.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from commands.exports.rows import Place
+from commands.exports.store import Store, range_of
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, TimedCommit
+from storage.kv.messages.keys import key_bytes
+
+
+class BulkLoad:
+    """The load of one table, in the order of its keys. It ends with the first commit that loses."""
+
+    def __init__(self, store: Store, place: Place) -> None:
+        self._store, self._place = store, place
+        self._table, self._indexes = range_of(place.table), range_of(place.index_folder)
+        self._rows = self._revision = 0
+
+    def can_begin(self) -> bool:
+        """Whether the table is still untouched, and the key file covers all of it."""
+        if any(self._store.why_not("write", folder) for folder in (self._place.table, self._place.index_folder)):
+            return False
+        self._revision = self._store.deadlines([]).header.revision
+        return not any(rows for rows, _ in self._store.pages([self._table, self._indexes], 1))
+
+    def add(self, commit: TimedCommit) -> bool:
+        """Make the writes of a commit, unless another writer has come."""
+        loaded, ahead = (*self._table, self._rows), (min(commit.writes, key=key_bytes), self._table[1], 0)
+        scans = [(*self._indexes, 0), loaded if self._rows <= ROWS_READ_MAX else ahead]
+        if self._store.commit(replace(commit, revision=self._revision, scans=scans, counts=[loaded])):
+            return False
+        self._revision, self._rows = self._store.revision, self._rows + len(commit.writes)
+        return True

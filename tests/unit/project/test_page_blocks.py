@@ -33,6 +33,8 @@ GUIDE = "recipes/test_guide.py::"
 HOSTED = "recipes/test_hosted.py::"
 EXPORTS = "cluster/test_export.py::test_the_pages_undo_ask_and_erase"
 EXPIRY = "unit/quorate/replicated/test_expiry.py::"
+FROM_POSTGRES = "recipes/test_move_a_table_in.py::test_a_table_moves_in_from_postgres_also_twice"
+FROM_CSV = "recipes/test_move_a_table_in.py::test_a_spreadsheet_moves_in_once_its_bad_cell_is_mended"
 RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
 README = "cluster/test_readme.py::test_three_servers_survive_a_killed_leader_and_a_killed_actor"
@@ -238,6 +240,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/watching.md": {
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
+    },
+    "docs/how-to/move-a-table-in.md": {
+        "Move a table in from PostgreSQL or CSV": [FROM_CSV],
+        "From PostgreSQL": [FROM_POSTGRES] * 2,
+        "From CSV": [FROM_CSV] * 2,
     },
     "docs/how-to/many-rows.md": {"Change many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
     "docs/how-to/singleton.md": {

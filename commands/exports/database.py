@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from decimal import Decimal
 from itertools import chain, count, groupby, starmap
 from pathlib import Path
 from types import NoneType
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
 import msgspec
 
 from commands.exports.lines import time_text
-from commands.exports.rows import Declared, Place, Row, Shapes, place_of
+from commands.exports.rows import Declared, Place, Places, Row, Shapes
 from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
 from transport.util.decoding import UNDECODABLE
@@ -28,6 +28,7 @@ _KEY_COLUMNS: Final = tuple(f"_key{at + 1}" for at in range(_KEY_PARTS))
 _OWN_COLUMNS: Final = ("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires", "_value", "_rest", "_absent")
 _TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 _INT_KEY: Final = re.compile("(-(?!0{20}))?[0-9]{20}").fullmatch
+_NARROW_INT_KEY: Final = re.compile("00[0-9]{18}").fullmatch
 _INTS: Final = KeyCodec(int, "a table")
 _NUMBER: Final = re.compile(rb"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?").fullmatch
 _ADVICE: Final[dict[Pitfall, tuple[str, str]]] = {
@@ -39,6 +40,17 @@ _ADVICE: Final[dict[Pitfall, tuple[str, str]]] = {
 
 _Cell: TypeAlias = int | float | str | bytes | None
 _decode: Final = msgspec.json.Decoder().decode
+_AS_DECODED: Final = frozenset({str, float, NoneType})
+
+
+def _float_or_text(text: str) -> float | bytes:
+    """A float if it has exactly this value. It holds any 15 digits."""
+    number = float(text)
+    is_short = len(text) <= 16 and "e" not in text.lower()
+    return number if is_short or Decimal(repr(number)) == Decimal(text) else text.encode()
+
+
+_decode_record: Final = msgspec.json.Decoder(dict[str, Any], float_hook=_float_or_text).decode
 
 
 class _Names:
@@ -67,6 +79,7 @@ class _Table:
         """By the stored names of fields."""
         self._names = _Names(_OWN_COLUMNS)
         self._types: dict[str, set[type]] = {column: set() for column in own}
+        self._last_form: tuple[object, ...] = ()
         self._is_int: list[bool] | None = None
         """For each part of the keys, whether all are written as ints."""
         self._has_wide_keys = False
@@ -87,6 +100,24 @@ class _Table:
 
     def cells(self, value: bytes, declared: Declared | None) -> dict[str, _Cell]:
         """A value by columns."""
+        if declared and declared.is_array:
+            return self._cells_by_text(value, declared)
+        try:
+            cells = {self.columns[field]: one for field, one in _decode_record(value).items()}
+        except (*UNDECODABLE, ArithmeticError, KeyError):
+            return self._cells_by_text(value, declared)
+        if inexact := {
+            column
+            for column, one in cells.items()
+            if type(one) not in _AS_DECODED and not (type(one) is int and one.bit_length() < 64)
+        }:
+            for field, raw in members_of(value).items():
+                if (column := self.columns[field]) in inexact:
+                    cells[column] = self.cell(bytes(raw), field)
+        return cells
+
+    def _cells_by_text(self, value: bytes, declared: Declared | None) -> dict[str, _Cell]:
+        """The same for any value, also one that is no record or has a new field."""
         try:
             value.decode()
             if declared and declared.is_array:
@@ -120,11 +151,15 @@ class _Table:
 
     def note(self, cells: dict[str, _Cell]) -> None:
         """Learn the types of a row."""
-        for column, cell in cells.items():
-            self._types.setdefault(column, set()).add(type(cell))
+        if (form := (*cells, *map(type, cells.values()))) != self._last_form:
+            self._last_form = form
+            for column, cell in cells.items():
+                self._types.setdefault(column, set()).add(type(cell))
 
     def note_key(self, key: str) -> None:
         """Learn how keys are written (quorate/replicated/encoding/layout.py)."""
+        if self._is_int == [False] or (self._is_int == [True] and _NARROW_INT_KEY(key)):
+            return
         parts = key.split("#")
         self._has_wide_keys |= any(type(_key_cell(one, is_int=True)) is str for one in filter(_INT_KEY, parts))
         self.declare_key([bool(_INT_KEY(one)) for one in parts])
@@ -267,9 +302,11 @@ class Database:
 
     def _sql_rows(self, rows: Iterable[Row]) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
         """Each row as `_placed` gives it, but with the plain fields of an instance joined."""
+        split = Places().split
         for _, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
             plain: dict[_Table, dict[str, _Cell]] = {}
-            for table, key, cells in map(self._placed, of_instance):
+            runs = groupby(of_instance, lambda row: split(row.key)[0])
+            for table, key, cells in chain.from_iterable(starmap(self._placed, runs)):
                 if key is not None or table is self._keys:
                     yield table, key, cells
                 else:
@@ -277,32 +314,42 @@ class Database:
             for table, cells in plain.items():
                 yield table, None, cells
 
-    def _placed(self, row: Row) -> tuple[_Table, str | None, dict[str, _Cell]]:
-        """The table of a row, its key there if it has one, and its other cells."""
-        place = place_of(row.key)
-        expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
-        if place and place.row is not None and place.state != "errors":
-            table = self._table(place.name, place.field)
-            cells = table.cells(self._converted(place, row.value, table), self._shapes.of(place))
-            cells |= expiry | {"_instance": unquote(place.instance)}
-            if self._shapes.is_job(place):
+    def _placed(
+        self, place: Place | None, rows: Iterable[Row]
+    ) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
+        """For each row of a run that begins at a place: its table, its key there if it has one, and its other cells."""
+        if not place or place.row is None or place.state == "errors":
+            yield from (self._keyless(place, row) for row in rows)
+            return
+        table, declared = self._table(place.name, place.field), self._shapes.of(place)
+        convert, instance, skip = self._conversion(place, table), unquote(place.instance), len(place.table)
+        may_be_job = place.state or self._shapes.may_be_queue(place)
+        for key, value, deadline in rows:
+            name, cells = place.row if place.state else key[skip:], table.cells(convert(value), declared)
+            cells["_instance"] = instance
+            if deadline:
+                cells["_expires"] = time_text(deadline)
+            if may_be_job and self._shapes.is_job(place._replace(row=name)):
                 cells["_state"] = place.state or "ready"
-            return table, place.row, cells
+            yield table, name, cells
+
+    def _keyless(self, place: Place | None, row: Row) -> tuple[_Table, None, dict[str, _Cell]]:
+        expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
         if place and place.row is None and not expiry:
             table = self._table(place.name, "")
             if column := table.column(place.field):
-                cell = table.cell(self._converted(place, row.value, table, place.field), place.field)
+                cell = table.cell(self._conversion(place, table, place.field)(row.value), place.field)
                 return table, None, {"_instance": unquote(place.instance), column: cell}
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
 
-    def _converted(self, place: Place, value: bytes, table: _Table, *steps: str) -> bytes:
+    def _conversion(self, place: Place, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
         key = place.name, place.field, table
         if key not in self._converters:
             self._converters[key] = None
             if shape := self._shapes.latest(place):
                 self._converters[key] = Converter(shape, shape.fields[place.field].of[-1:], table.notes, steps)
         converter = self._converters[key]
-        return converter.convert(value) if converter else value
+        return converter.convert if converter else bytes
 
     def _table(self, name: str, field: str) -> _Table:
         if (name, field) not in self._tables:

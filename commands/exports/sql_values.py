@@ -115,8 +115,8 @@ class Converter:
         if key not in self._plans:
             self._plans[key] = self._plan(holders)
         converters, expected = self._plans[key]
-        for name in expected.keys() - parts.keys():
-            self._notes.pitfalls.add((expected[name], "absent"))
+        if not expected.keys() <= parts.keys():
+            self._notes.pitfalls.update((expected[name], "absent") for name in expected.keys() - parts.keys())
         has_changed, of_items = False, converters.get(None)
         for name, part in parts.items():
             if (converter := converters.get(name, of_items)) and converter._is_needed:

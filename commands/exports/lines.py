@@ -128,7 +128,7 @@ class _Members(msgspec.Struct, forbid_unknown_fields=True):
 
     def stored(self) -> bytes:
         """The value as the store has it."""
-        if self.text is self.base64 is self.floats is None and self.value is not UNSET:
+        if self.text is None and self.base64 is None and not self.floats and self.value is not UNSET:
             return _encode(self.value)
         forms = [one for one in (self.base64, None if self.text is None else self.text.encode()) if one is not None]
         if self.value is not UNSET and not (forms and self.value is None):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -58,6 +59,18 @@ def test_operations_by_their_names(quorate_servers: Servers) -> None:
         assert client.call("status")["address"] == address
         answer, _, _ = client.call("read", [get("a"), "linearizable"])
         assert isinstance(decode_result(answer), Found)
+
+
+def test_answered_calls_are_freed_without_a_garbage_collection(client: SyncClient) -> None:
+    query = get("a")[:]
+    before = sys.getrefcount(query)
+    gc.disable()
+    try:
+        for _ in range(20):
+            client.read(query)
+        assert sys.getrefcount(query) < before + 10
+    finally:
+        gc.enable()
 
 
 def test_a_watch_is_an_iterator(client: SyncClient) -> None:

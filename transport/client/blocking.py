@@ -74,6 +74,7 @@ class Answer(Generic[T]):
         self._is_done = True
         if self.call is not None:
             self.call.finish()
+            self.call = None  # It refers back to this, so its body would stay until a garbage collection.
 
     def wait(self) -> T:
         """Block until the result has arrived, and return it."""

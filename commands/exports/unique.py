@@ -181,7 +181,8 @@ class UniqueValues:
     def _provide(self, needed: dict[str, _Unique], unready: IndexUnready) -> None:
         state, unique = unready.answer.state, needed[unready.answer.key]
         if state == "building":
-            time.sleep(POLL_S)
+            # Each answer counts the table's rows, so a long build is asked less often.
+            time.sleep(min(POLL_S + (unready.answer.rows - unready.answer.done) / 1e6, 1))
         elif state == "missing":
             values = zip(needed.items(), self._store.values([*needed]), strict=True)
             missing = [(key, one.index.definition.value) for (key, one), value in values if value is None]

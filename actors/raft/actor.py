@@ -499,14 +499,14 @@ class RaftActor(Actor):
         if msg.of != "keys":
             is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
             return Json(None if is_unfit else self._views.state_page(self.context.now(), msg, self._applier))
-        keys = None if self._core.state.why_no_reads else self._keyspace()
+        keys = None if self._core.state.why_no_reads or self._applier.holds_reads else self._keyspace()
         return Json(self._views.page(self.context.now(), msg.view, msg.start, keys, keep=msg.keep) if keys else None)
 
     @handles(CutRequest)
     def _on_cut(self, msg: CutRequest, sender: Sender) -> Json:
         state, keys = self._core.state, self._keyspace()
         ships = sender.is_local and self._identity.app == STORE and state.cluster_level >= SHIPS_FROM_LEVEL
-        if not ships or keys is None or self._restoring.refuses_clients():
+        if not ships or keys is None or self._applier.holds_reads or self._restoring.refuses_clients():
             return Json(Cut(ships))
         term = state.engine.term
         cut = Cut(
@@ -548,7 +548,7 @@ class RaftActor(Actor):
             if server is None:
                 return Json({"ok": False, "reason": f"there is no server named {msg.target} in the configuration"})
             target = server.id
-        reason = self._core.transfer(self.context.now(), target)
+        reason = self._core.transfer(self.context.now(), target, is_stopping=msg.is_stopping)
         if reason:
             return Json({"ok": False, "reason": reason})
         self._handing_over.append(sender)
@@ -646,11 +646,7 @@ class RaftActor(Actor):
         if self._restorer.is_under_way or self._preloader.is_under_way:
             return
         if core.restore is not None:
-            restore = core.take_restore()
-            if restore is not None:
-                self._applier.holds_reads = self._is_machine_reused
-                self._comparison.digester.drop()
-                self._restorer.begin(restore)
+            self._begin_restore()
             return
         entries = core.committed(APPLY_ENTRIES_PER_TURN)
         began = now = self.context.now()
@@ -674,12 +670,25 @@ class RaftActor(Actor):
                 self._drive_comparison()
             if now - began >= APPLY_TURN_S:
                 break
+        if 0 < core.state.loads_until <= self._applier.applied:
+            self._go_on()  # The next turn tells the leader.
         core.applied(self._applier.applied)
         if self._quota.limit:
             self._check_quota()
         if core.applied_index < core.state.engine.commit and not self._is_pausing:
             self._go_on()
         self._snapshots.make_if_due()
+
+    def _begin_restore(self) -> None:
+        restore = self._core.take_restore()
+        if restore is None:
+            return
+        if self._is_machine_reused:
+            self._applier.holds_reads = True
+        else:
+            self._restorer.drop_store(self._applier)
+        self._comparison.digester.drop()
+        self._restorer.begin(restore)
 
     def _apply_entry(self, entry: Entry) -> None:
         if self._mark is not None:
@@ -708,7 +717,7 @@ class RaftActor(Actor):
 
     def _restored(self, machine: StateMachine, index: int) -> None:
         self._applier.replace(machine, index, self._core.state.configurations.at(index).level)
-        self._core.state.freshness.applied(index)
+        self._core.restored(index)
         self._comparison.restored()
         self._set_retention()
         self._snapshots.restored()

@@ -16,6 +16,7 @@ from actors.raft.core.messages import (
     SnapshotChunk,
     Tick,
 )
+from actors.raft.core.snapshots import ENTRY_OVERHEAD_BYTES
 from actors.raft.core.witnesses import label
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
@@ -28,7 +29,9 @@ from storage.disk.raft_messages import (
     SnapshotStaged,
 )
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.store import unlink
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
+from transport.system.freeing import free_in_steps
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -36,8 +39,6 @@ READ_TIMEOUT_S = 60.0
 STAGE_TIMEOUT_S = 60.0
 CHUNK_TIMEOUT_S = 10.0
 
-TAIL_BYTES_MAX = 16 * 1024 * 1024
-"""The byte limit of the log tail that is kept after a snapshot."""
 SPEED_FACTOR = 2
 """A snapshot is written at least this many times as fast as the log grows: only its end frees the log's memory."""
 STEP_CHUNKS_MAX = 64
@@ -48,8 +49,6 @@ DAY_S = 24 * 3600.0
 """How old the last snapshot may get."""
 PAUSE_AFTER_FAILURE_S = 30.0
 """The pause after a failed snapshot: a full disk would still be full at the next entry."""
-ENTRY_OVERHEAD_BYTES = 200
-"""What an entry of the log costs in memory beside its bytes, about."""
 LOOK_PERIOD_S = 30.0
 """How often a server looks whether a snapshot would free much of its disk."""
 FREED_BYTES_MIN = 8 * 1024 * 1024
@@ -87,7 +86,17 @@ class SnapshotRestorer:
         self._done = done
         self._replaced = replaced
         self._has_ended = False
+        self._dropped: list[object] = []
         self.is_under_way = False
+
+    def drop_store(self, applier: Applier) -> None:
+        """Take the applier's store away, to be freed before the next restore: there may be no memory for two."""
+        if applier.store is not None and applier.store.revision:
+            store = applier.store
+            self._dropped.append(applier.machine)
+            applier.replace(self._machine(), applier.applied)
+            applier.holds_reads = True
+            unlink(store)
 
     def begin(self, snapshot: SnapshotSave) -> None:
         """Start. A failure ends the actor, and its successor loads what is on disk then."""
@@ -95,6 +104,8 @@ class SnapshotRestorer:
         self._context.spawn(self._restore(snapshot), name="restore")
 
     async def _restore(self, snapshot: SnapshotSave) -> None:
+        if self._dropped:
+            await free_in_steps(self._dropped)
         machine = self._machine()
         loop = asyncio.get_running_loop()
         began = self._context.now()
@@ -212,11 +223,16 @@ class SnapshotMaker:
         if now < self._old_at:
             if entries < timing.snapshot_entries and size < timing.snapshot_bytes:
                 return
-            if size + entries * ENTRY_OVERHEAD_BYTES < (last.size if last else 0) // 2:
+            if size + entries * ENTRY_OVERHEAD_BYTES < self._log_bytes_due(last.size if last else 0):
                 return
             if self._is_mostly_staged(size + entries * ENTRY_OVERHEAD_BYTES):
                 return
         self.make()
+
+    def _log_bytes_due(self, snapshot_bytes: int) -> int:
+        """Half of the state. A large store takes about as much memory as its snapshot, and allows a quarter of that."""
+        half = max(snapshot_bytes, self._saved_bytes) // 2
+        return min(half, max(self._timing.snapshot_bytes, snapshot_bytes // 4)) if self._saved_bytes else half
 
     def _is_mostly_staged(self, log_bytes: int) -> bool:
         """Whether a snapshot would mostly copy the parts of a restore from the log, and so free little."""
@@ -347,7 +363,7 @@ class SnapshotMaker:
 
     def _save(self, made: SnapshotSave) -> None:
         journal = self._core.state.journal
-        keep_from = journal.before_tail(made.index, self._timing.tail_entries, TAIL_BYTES_MAX)
+        keep_from = self._core.sender.keep_from(made.index, made.size, self._timing.tail_entries)
         keep_from_term = journal.term_at(keep_from)
         if keep_from_term is None:
             raise AssertionError(f"the log has lost entry {keep_from}, which is applied and not compacted")

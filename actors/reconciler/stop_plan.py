@@ -3,7 +3,7 @@
 It tells all members that it stops, so that no leader, present or next, counts on it.  Then:
 
 1. If all servers stop, it changes nothing, and the cluster starts again as it was.
-2. A leader transfers leadership to a voter that stays.
+2. A leader transfers leadership to a voter that stays.  It waits a while for one that has loaded its store.
 3. A voter waits while the leader can give its vote to a standby, or can do without it (plan.py).
 4. With `--leave-on-stop`, it leaves the cluster.
 5. Without it, a voter that the quorum needs waits while the leader can take the votes of silent servers.
@@ -102,7 +102,7 @@ class Handover:
         if not staying:
             return Step("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
         if view.is_leader and view.local == self.server_id:
-            if successors := [server for server in staying if server.voter]:
+            if successors := [server for server in staying if server.voter and not (server.is_loading and is_patient)]:
                 successor = max(successors, key=lambda one: self._fitness(one, statuses.get(one.id)))
                 self._tries[successor.id] += 1
                 return Step("transfer", successor)
@@ -136,9 +136,9 @@ class Handover:
             return status not in (Status.FAILED, Status.LEFT) and is_working(server, self.policy.heard_s)
         return status in _RUNNING
 
-    def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, int, str]:
+    def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, bool, int, str]:
         is_up = status == Status.ALIVE and is_working(server, self.policy.heard_s / 2)
-        return -self._tries[server.id], is_up, server.match_index or 0, server.id
+        return -self._tries[server.id], is_up, not server.is_loading, server.match_index or 0, server.id
 
     def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:
         voters = [server for server in view.servers if server.voter]

@@ -275,7 +275,7 @@ class Stopping:
         peers = (await self._ask("raft", RaftStatusRequest())).value["peers"]
         self._followers = [peer["address"] for peer in peers if peer["id"] != self._identity.id]
         # Raft has a shorter limit of its own.
-        return (await self._ask("raft", TransferLeadership(name), self._limit_s)).value
+        return (await self._ask("raft", TransferLeadership(name, is_stopping=True), self._limit_s)).value
 
     async def _await_new_leader(self, address: str) -> None:
         """Wait until the gateway at `address` forwards nothing to this server any more.

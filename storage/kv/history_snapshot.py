@@ -2,7 +2,7 @@
 
 Each block is the length of its head, the head in MessagePack, and the records before its changes. The records after
 them are left out: each is the one before the key's next change, or is in the store. So a value is written once, and is
-in memory once after loading.
+in memory once after loading. From level 6 on the head names the removals, so loading unpacks no page.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from storage.chunk_stream import END_CHUNK, ChunkStream
 from storage.errors import BadSnapshotError
 from storage.kv.state import history
 from storage.kv.state.history import History, block_of
-from storage.kv.state.history_block import Block
+from storage.kv.state.history_block import ELSEWHERE, Block
 from storage.kv.state.records import is_whole
 from storage.kv.state.sorted_map import SortedMap
 from transport.util.decoding import Decode, decoder
@@ -30,13 +30,17 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class _Head(msgspec.Struct, array_like=True):
-    """sizes: of the records before the changes, 0 for none. grown: relative to the store in the snapshot."""
+    """sizes: of the records before the changes, 0 for none. grown: relative to the store in the snapshot.
+
+    removals: their places; None below level 6.
+    """
 
     revisions: list[_Natural]
     keys: list[bytes]
     sizes: list[_Natural]
     time_ms: int
     grown: int
+    removals: list[_Natural] | None = None
 
 
 _decode_head: Decode[_Head] = decoder(_Head)
@@ -45,7 +49,8 @@ _decode_head: Decode[_Head] = decoder(_Head)
 class FrozenHistory:
     """A history as of now, to be written once, while the store goes on."""
 
-    def __init__(self, past: History, store_bytes: int) -> None:
+    def __init__(self, past: History, store_bytes: int, *, names_removals: bool = False) -> None:
+        self._names_removals = names_removals
         self._left_out, kept = past.frozen(store_bytes)
         self._blocks = deque(kept)
         self._grown = past.grown
@@ -69,7 +74,9 @@ class FrozenHistory:
         while self._blocks:
             block = self._blocks.popleft()
             sizes = [len(record) if record else 0 for record in block.before]
-            head = _Head([*block.revisions], [*block.keys], sizes, block.time_ms, block.grown - self._grown)
+            head = [[*block.revisions], block.keys, sizes, block.time_ms, block.grown - self._grown]
+            if self._names_removals:
+                head.append([] if all(block.after) else [at for at, record in enumerate(block.after) if not record])
             encoded = msgspec.msgpack.encode(head)
             yield _LENGTH.pack(len(encoded)) + encoded
             records = filter(None, block.before)
@@ -90,13 +97,23 @@ def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[Blo
     later: dict[bytes, bytes | None] = {}
     while heads:
         head, before = heads.pop()
-        after = []
-        for key, record in zip(reversed(head.keys), reversed(before), strict=True):
-            after.append(later[key] if key in later else records.get(key))
-            later[key] = record
-        blocks.append(block := block_of(head.revisions, head.keys, before, after[::-1]))
+        after: list[bytes | None] = [ELSEWHERE] * len(before)
+        for place in _removals(head.keys, before, later, records) if head.removals is None else head.removals:
+            after[place] = None
+        blocks.append(block := block_of(head.revisions, head.keys, before, after))
         block.time_ms, block.grown = head.time_ms, head.grown
     return blocks[::-1]
+
+
+def _removals(
+    keys: list[bytes], before: tuple[bytes | None, ...], later: dict[bytes, bytes | None], records: SortedMap
+) -> Iterator[int]:
+    """The places that an old head lacks. later: the record before each key's next change, which this takes back."""
+    for place in reversed(range(len(keys))):
+        key = keys[place]
+        if not (later[key] if key in later else records.get(key)):
+            yield place
+        later[key] = before[place]
 
 
 def _head(encoded: bytes) -> _Head:
@@ -104,6 +121,6 @@ def _head(encoded: bytes) -> _Head:
         head = _decode_head(encoded)
     except ValueError as error:
         raise BadSnapshotError(f"the history of the snapshot does not decode: {error}") from error
-    if not 0 < len(head.revisions) == len(head.keys) == len(head.sizes):
+    if not 0 < len(head.revisions) == len(head.keys) == len(head.sizes) > max(head.removals or [0]):
         raise BadSnapshotError("the history of the snapshot has columns of different lengths")
     return head

@@ -544,7 +544,8 @@ class KeyValueStore(StateMachine):
             return error
         changes: list[KeyChange] = []
         size = replaced = 0
-        for one in islice(self._keys.history.within(query.span, query.after), min(max(0, query.skip), maxsize), None):
+        known = self._keys.history.within(query.span, query.after, self._keys.records)
+        for one in islice(known, min(max(0, query.skip), maxsize), None):
             if (size >= LIST_BYTES_MAX or replaced >= LIST_BYTES_MAX) and one.revision != changes[-1].revision:
                 return KeyChanges(changes, changes[-1].revision)
             size += CHANGE_BYTES + len(one.key) + len(one.after or b"")
@@ -567,6 +568,13 @@ class KeyValueStore(StateMachine):
         if revision >= floor:
             return None
         return Failed("compacted", f"what was before revision {floor} is not known any more; start again there", floor)
+
+
+def unlink(store: KeyValueStore) -> None:
+    """Cut the cycles of a store that is out of use. The collector would free it late, or never, and all at once."""
+    vars(store).pop("_handlers")
+    vars(vars(store).pop("_etcd")).clear()
+    store.keyspace.history.release()
 
 
 def change_of(one: KeyChange) -> Change:

@@ -9,7 +9,6 @@ import pytest
 
 from actors.config import RAFT_TIMING
 from actors.raft.core.snapshots import WINDOW_CHUNKS
-from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from quorate.client import Client
 from tests.support.cluster import Cluster
 from tests.support.server import Server
@@ -19,7 +18,7 @@ pytestmark = pytest.mark.cluster
 ENTRIES = RAFT_TIMING["local"].tail_entries + 200
 LARGE = 24
 LARGE_BYTES = 512 * 1024
-FALLS_OFF = 2 * TAIL_BYTES_MAX // LARGE_BYTES
+FALLS_OFF = RAFT_TIMING["local"].snapshot_bytes // 2 // LARGE_BYTES
 """So many large values do not fit into the tail of the log."""
 
 

@@ -24,7 +24,6 @@ from actors.raft.core.entries import time_of
 from actors.raft.core.messages import SnapshotChunk
 from actors.raft.core.witnesses import label
 from actors.raft.proposals import Proposals, Repeats
-from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
 from actors.raft.wall_clock import WallClock
 from storage.digests import compared_state_of
@@ -279,7 +278,7 @@ class SimServer:
         newer = state.snapshot
         if view.term is None or (newer is not None and newer.index >= view.index):
             return
-        keep_from = state.journal.before_tail(view.index, tail, TAIL_BYTES_MAX)
+        keep_from = self.core.sender.keep_from(view.index, sum(map(len, chunks)), tail)
         keep_from_term = state.journal.term_at(keep_from)
         assert keep_from_term is not None
         made = SnapshotSave(
@@ -303,7 +302,7 @@ class SimServer:
             machine.restore(iter(chunks))
         self.applier.replace(machine, snapshot.index, Configuration.decode(snapshot.configuration).level)
         self.judge.ledger.restored(self.id, snapshot, _checksum(compared_state_of(machine)))
-        self.core.state.freshness.applied(snapshot.index)
+        self.core.restored(snapshot.index)
         if self.comparison is not None:
             self.comparison.restored()
         self.is_restoring = False

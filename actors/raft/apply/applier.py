@@ -109,7 +109,7 @@ class Applier:
         self._use(machine)
         self._failing = failing
         self.holds_reads = False
-        """Whether queries wait for `replace`, since a snapshot is being restored into the very object in use."""
+        """Whether queries wait for `replace`, since there is no state to read while a snapshot is restored."""
         self._copies: list[tuple[int, int, Numbers]] = []
         """Second copies: (the index that they wait for, the gateway's key, which commands)."""
         self._pending: deque[tuple[int, int, Sequence[int]]] = deque()

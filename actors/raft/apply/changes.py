@@ -84,7 +84,7 @@ class Tap:
         at, known = self._wall_time(), max(after, keys.history.held_floor)
         frames = [Frame(at, after, known, kind="break")] if after < known else []
         if known < keys.revision:
-            changes, leases = keys.history.last_records(known), keys.leases.of_key
+            changes, leases = keys.history.last_records(known, keys.records), keys.leases.of_key
             ttls_ms = {leases[key].id: leases[key].ttl_ms for key in changes.keys() & leases.keys()}
             frames.append(Frame(at, known, keys.revision, changes, ttls_ms, [*keys.sweeps], keys.time_ms))
         return frames

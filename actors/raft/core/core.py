@@ -17,7 +17,7 @@ from actors.raft.core.engine import Engine
 from actors.raft.core.entries import check_size
 from actors.raft.core.follower import Follower
 from actors.raft.core.follower_commit import FollowerCommit
-from actors.raft.core.journal import Journal
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX, Journal
 from actors.raft.core.leader import Leader
 from actors.raft.core.membership_changes import MembershipChanges
 from actors.raft.core.messages import (
@@ -111,7 +111,8 @@ class RaftCore:
     3. Send ``take_messages()``: all of them may leave now.
     4. Send ``take_chunks()`` too, with their bytes and checksum from disk, or not at all; the core keeps none. Keep the
        snapshots of ``sender.in_use`` on disk, whatever newer one is written.
-    5. Apply ``committed()`` in order and say ``applied(index)``; but restore ``take_restore()`` first, if there is one.
+    5. Apply ``committed()`` in order and say ``applied(index)``; but restore ``take_restore()`` first, if there is one,
+       and say ``restored(index)``.
     6. Answer reads of ``take_reads()`` whose index is applied; tell ``take_failed_reads()`` to try again.
     7. Call ``tick()`` at ``next_deadline()`` at the latest.
     8. When the disk refuses a write, keep it and ``halt()``; ``resume()`` when what was refused is on disk.
@@ -146,6 +147,8 @@ class RaftCore:
             self.restore = self.state.snapshot = snapshot = loaded.snapshot.without_chunks()
             self.state.configurations.restart(snapshot.index, Configuration.decode(snapshot.configuration))
             self.applied_index = snapshot.index
+        if (known := max(engine.commit, self.applied_index)) > FRESH_ANCHOR_INDEX:
+            self.state.loads_until = known
         self.state.lineage = loaded_lineage(loaded.snapshot, loaded.hard_state.term)
         if loaded.quarantine:
             self.restore, self.state.quarantine = None, Quarantine(loaded.quarantine, self.applied_index)
@@ -242,10 +245,10 @@ class RaftCore:
         if self.takes_proposals:
             self.stalled_peers.probe()
 
-    def transfer(self, now: float, target: str) -> str:
+    def transfer(self, now: float, target: str, *, is_stopping: bool = False) -> str:
         """Begin to hand leadership over ("" picks the best); returns "" or the reason why not (row 11)."""
         self.state.now = now
-        return self.handover.begin(target)
+        return self.handover.begin(target, is_stopping=is_stopping)
 
     def peer_gone(self, now: float, peer: str) -> None:
         """There is evidence that a peer's process is dead."""
@@ -354,6 +357,17 @@ class RaftCore:
         """Everything up to ``index`` is applied."""
         self.applied_index = index
         self.state.freshness.applied(index)
+        if 0 < self.state.loads_until <= index:
+            self.follower.loaded()
+
+    def restored(self, index: int) -> None:
+        """The state machine is set to the snapshot at ``index``. What was committed meanwhile is part of the load."""
+        state = self.state
+        state.freshness.applied(index)
+        if state.loads_until:
+            state.loads_until = state.engine.commit
+            if state.loads_until <= index:
+                self.follower.loaded()
 
     def take_reads(self) -> list[tuple[int, list[int]]]:
         """Reads that have their index, as (index, tokens)."""
@@ -448,6 +462,8 @@ class RaftCore:
             self.abdicate(state.now)
             return
         self.handover.tick()
+        if state.loads_until and not self.election.is_transfer:
+            self.handover.pass_on()
         self.changes.raise_level()
         if state.now >= self.leader.heartbeat_at and self.stalled_peers.look():
             self.probe_disks(state.now)
@@ -490,7 +506,7 @@ class RaftCore:
             self.quarantine(self.state.now, _BEFORE_A_SNAPSHOT_IN_DOUBT)
         snapshot = self.receiver.on_chunk(sender, chunk)
         if snapshot is not None:
-            self.applied_index = snapshot.index
+            self.applied_index = self.state.loads_until = snapshot.index
             self.restore, self._restore_after = snapshot, self.state.journal.next_promise
 
     def _on_append_reply(self, sender: str, reply: AppendReply) -> None:

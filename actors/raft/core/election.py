@@ -16,6 +16,8 @@ stand before it. Rules:
 5. Of two servers that ask for pre-votes at the same time one gives way: with two candidates, neither might win. The
    time for a vote follows what the pre-vote took, so far servers do not stand again before the votes can arrive.
 6. A server does not vote for one that, as leader, contradicted what is committed here (state.py).
+7. A server that still loads its state votes, but leaves the others two timeouts to replace a leader. Then it stands
+   too, since it may have the longest log.
 """
 
 from typing import Literal
@@ -31,7 +33,8 @@ class Election:
         self._state = state
         self._stage: Literal["none", "pre", "real"] = "none"
         self._voters: set[str] = set()
-        self._transfer = False
+        self.is_transfer = False
+        """Whether a leader asked for the latest candidacy."""
         self.campaigns = 0
         """How often this server has stood for election; lost pre-votes do not count."""
         self.deadline = state.now
@@ -73,7 +76,8 @@ class Election:
             self._asked_at = state.now
         self.reset()
         state.leader = None
-        if not state.may_lead:
+        gives_way = state.loads_until and state.now < state.leader_heard_at + 2 * state.timing.election_max_s
+        if gives_way or not state.may_lead:
             return False
         self._stage = "pre"
         if state.is_quorum(()):
@@ -92,7 +96,7 @@ class Election:
         state.leader = None
         state.verified_index = 0
         self._stage = "real"
-        self._transfer = transfer
+        self.is_transfer = transfer
         state.engine.campaign()
         for peer in self._other_voters():
             state.outbox.promise(peer, self._request(pre=False))
@@ -147,7 +151,7 @@ class Election:
 
     def _request(self, *, pre: bool) -> VoteRequest:
         journal, term = self._state.journal, self._state.engine.term
-        return VoteRequest(term + pre, journal.last_index, journal.last_term, pre, self._transfer and not pre)
+        return VoteRequest(term + pre, journal.last_index, journal.last_term, pre, self.is_transfer and not pre)
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
         journal = self._state.journal

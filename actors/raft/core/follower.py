@@ -33,6 +33,7 @@ class Follower:
         self._state = state
         self._clocks = clocks
         self._foreign_level = 0
+        self._said_loading = False
         self._heard_commit = 0, 0
         """The latest term in which a leader has said what is committed, and the highest index that it has named."""
 
@@ -47,7 +48,19 @@ class Follower:
         state = self._state
         is_new = state.commits_wanted_until <= state.now
         state.commits_wanted_until = until
-        if is_new and state.leader is not None and not state.engine.is_leader:
+        if is_new:
+            self._report()
+
+    def loaded(self) -> None:
+        """The state is loaded, so this server may be handed the lead."""
+        self._state.loads_until = 0
+        if self._said_loading:
+            self._report()
+
+    def _report(self) -> None:
+        """Tell the leader now what the answer to its next heartbeat would."""
+        state = self._state
+        if state.leader is not None and not state.engine.is_leader and state.leader not in state.divergence.leaders:
             self._answer_round(state.leader, 0)
 
     def on_foreign_level(self, leader: str, level: int) -> None:
@@ -98,7 +111,10 @@ class Follower:
     def _answer_round(self, leader: str, round_: int, clock: ClockAnswer | None = None) -> None:
         state = self._state
         wants = state.now < state.news_wanted_until, state.now < state.commits_wanted_until
-        reply = HeartbeatReply(state.engine.term, round_, state.verified_index, state.known_level, *wants, clock)
+        self._said_loading = state.loads_until > 0
+        reply = HeartbeatReply(
+            state.engine.term, round_, state.verified_index, state.known_level, *wants, clock, self._said_loading
+        )
         state.outbox.send(leader, reply)
 
     def takes_snapshot(self, leader: str, chunk: SnapshotChunk) -> bool:

@@ -131,6 +131,7 @@ class Progress:
     wants_news: bool = True
     """Clients of this peer watch, or have read lately."""
     is_in_quarantine: bool = False
+    is_loading: bool = False
     must_compare: bool = False
     """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
     lag: Lag = field(factory=Lag)
@@ -429,7 +430,7 @@ class Leader:
         if progress is not None and reply.round <= self.round:
             progress.last_ack = self._state.now
             progress.acked_round = max(progress.acked_round, reply.round)
-            progress.wants_news = reply.wants_news
+            progress.wants_news, progress.is_loading = reply.wants_news, reply.is_loading
             if not reply.wants_commits:
                 self.told_commits.pop(peer, None)
             elif peer not in self.told_commits:

@@ -144,6 +144,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     level: the highest that it knows (storage/levels.py); the first release knows only level 1, and does not say.
     wants_news: whether clients there watch, or have read lately; earlier releases do not say.
     wants_commits: whether clients there have made local reads lately; releases before 0.4.0 serve none.
+    is_loading: whether it still loads its state; releases before 0.6.0 do not say.
     """
 
     term: int
@@ -153,6 +154,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     wants_news: bool = True
     wants_commits: bool = False
     clock: ClockAnswer | None = None
+    is_loading: bool = False
 
 
 # --- between servers: reads and snapshots ---------------------------------------------------------------------------
@@ -337,6 +339,7 @@ class ServerView(Struct, frozen=True):
     is_stalled: bool = False
     stored_s_ago: float = 0.0
     side: int = 0
+    is_loading: bool = False
 
 
 @message("raft.view", urgent=True)
@@ -380,6 +383,8 @@ class TransferLeadership(Struct, frozen=True):
     """Ask the leader to hand over to the server named ``target`` ("" picks the best); answered with ``Json``."""
 
     target: str = ""
+    is_stopping: bool = False
+    """This server cannot lead on, so a voter that still loads is better than none."""
 
 
 @message("raft.take_snapshot")

@@ -20,6 +20,8 @@ hands each one to the journal as it arrives. The engine's own dumps, pickled and
 8. A server that missed the comparison is on no side, and can be on none until it has caught up. It takes the snapshot,
    but keeps its own files as evidence first. So does one that missed the end of the dispute: the verdict that would
    tell it may need a commit, and the commit may need this server.
+9. The leader keeps the entries that a peer needs after its snapshot, up to half the size of a snapshot. Under steady
+   writes the peer would otherwise need one snapshot after the other.
 """
 
 import zlib
@@ -45,6 +47,8 @@ RESEND_AFTER_S = 2.0
 RESEND_AFTER_MAX_S = 16.0
 """The cap of the resend backoff.  Resending a 1 MB window more often would saturate a 0.5 Mbit/s link."""
 ABANDON_AFTER_S = 30.0
+ENTRY_OVERHEAD_BYTES = 200
+"""What an entry of the log costs in memory beside its bytes, about."""
 
 
 class TransferProgress(Struct, frozen=True):
@@ -84,6 +88,18 @@ class SnapshotSender:
     def in_use(self) -> set[int]:
         """Indexes of the snapshots that are being sent."""
         return {outgoing.snapshot.index for outgoing in self.outgoing.values()}
+
+    def keep_from(self, index: int, size: int, tail_entries: int) -> int:
+        """The index after which the log is kept, for a new snapshot of this index and size (rule 9)."""
+        state = self._state
+        tail = state.journal.before_tail(index, tail_entries, state.timing.snapshot_bytes // 4)
+        peers = self._leader.working_peers() if state.engine.is_leader else ()
+        needed = [one for one in (*self.in_use, *(state.engine.match_index[peer] for peer in peers)) if one < tail]
+        for one in sorted(needed):
+            room = size // 2 - (index - one) * ENTRY_OVERHEAD_BYTES
+            if state.journal.before_tail(index, index - one, room) == one:
+                return one
+        return tail
 
     def take_due(self) -> list[tuple[str, SnapshotChunk]]:
         """Chunks to send, as (peer, chunk without its bytes); none before our term is on disk."""

@@ -210,6 +210,8 @@ class RaftState:
     """Clients of this server have made local reads lately."""
     verified_index: int = 0
     """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
+    loads_until: int = 0
+    """After a start or a leader's snapshot, the index up to which the state has yet to be loaded; then 0."""
     divergence: Divergence = field(factory=Divergence)
     freshness: Freshness = field(factory=Freshness)
     quarantine: Quarantine = field(factory=Quarantine)

@@ -4,6 +4,9 @@ A leader that hands over takes no proposals, waits until the target has the whol
 election; the target's vote requests say so, and are granted although a leader is heard. The leader gives up after one
 election timeout, or as soon as the target's process is known to be gone, and serves on. The engine's own transfer is
 not used: it refuses while one entry is in flight (docs/internals/raft.md, row 11).
+
+Every call would wait for a leader that still loads its state. So only a stopping leader hands over to such a server,
+and one that was elected passes the lead on.
 """
 
 from math import inf
@@ -35,7 +38,7 @@ class Transfer:
         """Whether proposals and configuration changes have to wait."""
         return self.attempt is not None
 
-    def begin(self, target: str) -> str:
+    def begin(self, target: str, *, is_stopping: bool = False) -> str:
         """Start handing over to the voter with this id ("" picks one); returns "" or the reason why not."""
         state = self._state
         if not state.engine.is_leader:
@@ -54,12 +57,20 @@ class Transfer:
             return "no other voter answers"
         if self._leader.progress[target or successor].lag.is_stalled:
             return f"{state.configuration.name_of(target or successor)} cannot lead until it stores entries again"
+        if self._leader.progress[target or successor].is_loading and not is_stopping:
+            return f"{state.configuration.name_of(target or successor)} cannot lead until it has loaded its store"
         self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
         self._leader.hurry(self.attempt.target)
         return ""
 
+    def pass_on(self) -> None:
+        """Hand over as soon as another voter has said that it has loaded its state."""
+        successor = self.successor()
+        if self.attempt is None and successor is not None and self._leader.progress[successor].acked_round:
+            self.begin("")
+
     def successor(self) -> str | None:
-        """The other voter to hand over to, if there is one: heard last, and with most of the log."""
+        """The other voter to hand over to, if there is one: heard last, loaded, and with most of the log."""
         return max(self._state.configuration.voters - {self._state.self_id}, key=self._fitness, default=None)
 
     def ask_successor(self) -> None:
@@ -92,10 +103,10 @@ class Transfer:
         if state.engine.match_index[attempt.target] == state.journal.last_index:
             state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
 
-    def _fitness(self, peer: str) -> tuple[bool, int, str]:
+    def _fitness(self, peer: str) -> tuple[bool, bool, int, str]:
         progress = self._leader.progress[peer]
         is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled
-        return is_fit, self._state.engine.match_index[peer], peer
+        return is_fit, not progress.is_loading, self._state.engine.match_index[peer], peer
 
     def _is_heard(self, peer: str) -> bool:
         last_ack = self._leader.progress[peer].last_ack

@@ -11,13 +11,16 @@ a gap. A watch may reach further back if its own keys have not changed since (to
    level 3 they have only the tail.
 5. Changes are dropped in whole blocks (history_block.py), and only so many at a time.
 6. Dropped blocks are held aside until the shipper has read them, which it does every second.
+7. Only the latest blocks hold the records after their changes: the store packs its own, so these would be a second
+   copy of all that was written. Questions that need the others take the store's present records, and look them up.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, compress, groupby
 from operator import not_
@@ -27,10 +30,11 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from storage.kv.messages.keys import Span
-from storage.kv.state.history_block import Block
+from storage.kv.state.history_block import ELSEWHERE, Block
 from storage.kv.state.history_block import KeyChange as KeyChange
 from storage.kv.state.read_views import CallViews, ReadViews
 from storage.kv.state.records import revision_of
+from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.tombstones import Tombstones
 
 CHANGES_MAX = 65_536
@@ -51,6 +55,8 @@ CHANGE_BYTES = 100
 REMOVALS_PER_STEP = 16_384
 """This many removals become tombstones at a time: that holds the server up."""
 HELD_BYTES_MAX: Final = 64 << 20
+RECENT_BYTES = 16 << 20
+"""The records after changes are held for about this many bytes, or a quarter of the retention's size."""
 LEFT_OUT: Final = b""
 """In an answer, it stands for a record before a change that there was no room for."""
 _CHANGES_PER_STEP: Final = 65_536
@@ -83,11 +89,13 @@ class History:
         """The full blocks. The open one comes after them."""
         self._full_count = sum(len(block.keys) for block in blocks)
         self._full_bytes = sum(block.size for block in blocks)
-        self._begin_block()
+        self._recent: deque[tuple[Block, int]] = deque()
+        """The full blocks that hold the records after their changes, each with about the size of those."""
         self._compacted = 0
         """Changes before this revision are to be dropped."""
         self.grown = 0
         """By how many bytes of keys and records all added changes have grown the store."""
+        self._begin_block()
         self.tombstones = Tombstones(floor)
         """The tombstones of the removals up to the floor."""
         self.views = ReadViews()
@@ -116,7 +124,7 @@ class History:
     def add(self, revision: int, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Add the change of a key, at the last revision or the next."""
         is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
-        if is_full and revision != self._revisions[-1]:
+        if (is_full or self.grown > self._grown_max) and revision != self._revisions[-1]:
             self._end_block()
         self._revisions.append(revision)
         self._keys.append(key)
@@ -134,7 +142,7 @@ class History:
     ) -> None:
         """Add the changes of keys at later revisions, with their records before and after in the same order."""
         is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
-        if is_full and revisions[0] != self._revisions[-1]:
+        if (is_full or self.grown > self._grown_max) and revisions[0] != self._revisions[-1]:
             self._end_block()
         self._revisions.fromlist(revisions)
         self._keys += keys
@@ -168,12 +176,17 @@ class History:
             count, size = count + len(block.keys), size + block.size
         self._drop()
 
+    @property
+    def _recent_max(self) -> int:
+        return min(RECENT_BYTES, self.retention.size // 4)
+
     def _begin_block(self) -> None:
         self._revisions = array("Q")
         self._keys: list[bytes] = []
         self._before: list[bytes | None] = []
         self._after: list[bytes | None] = []
         self._bytes = 0
+        self._grown_before, self._grown_max = self.grown, self.grown + max(self._recent_max, BYTES_MAX // _BLOCKS)
         self._open = Block(self._revisions, self._keys, self._before, self._after)
 
     def _frozen_block(self) -> Block:
@@ -183,6 +196,12 @@ class History:
     def _end_block(self) -> None:
         self._blocks.append(self._frozen_block())
         self._full_count, self._full_bytes = len(self), self.size
+        self._recent.append((self._blocks[-1], self._bytes + self.grown - self._grown_before))
+        excess = sum(size for _, size in self._recent) - self._recent_max
+        while excess > 0 and len(self._recent) > 1:
+            block, size = self._recent.popleft()
+            block.shed()
+            excess -= size
         self._begin_block()
         self._drop()
 
@@ -191,6 +210,8 @@ class History:
         least = self._full_count - _CHANGES_PER_STEP
         while self._blocks and self._is_due(self._blocks[0]):
             block = self._blocks.pop(0)
+            if self._recent and self._recent[0][0] is block:
+                self._recent.popleft()
             self._full_count -= len(block.keys)
             self._full_bytes -= block.size
             self.floor = block.revisions[-1]
@@ -210,23 +231,34 @@ class History:
     # --- questions: each is about a revision that is not below the floor ----------------------------------------------
 
     def after(self, revision: int) -> Iterator[KeyChange]:
-        """The changes after a revision, in order."""
+        """The changes after a revision, in order. A record after one may be ELSEWHERE."""
         for block, first in self._since(revision):
             yield from map(block.change, range(first, len(block.keys)))
 
-    def within(self, span: Span, revision: int) -> Iterator[KeyChange]:
-        """The changes after a revision of the keys of a span, in order."""
+    def within(self, span: Span, revision: int, records: SortedMap | None = None) -> Iterator[KeyChange]:
+        """As `after`, for the keys of a span. With the store's records, no record is ELSEWHERE."""
         for block, first in self._since(revision):
-            yield from map(block.change, block.places(span, first))
+            yield from self._changes(block, block.places(span, first), records)
 
-    def within_but(self, span: Span, revision: int, is_skipped: Callable[[int], bool]) -> Iterator[KeyChange]:
+    def within_but(
+        self, span: Span, revision: int, records: SortedMap, is_skipped: Callable[[int], bool]
+    ) -> Iterator[KeyChange]:
         """As `within`, but without some revisions, whose changes cost nothing."""
         for block, first in self._since(revision):
             while first < len(block.keys):
                 end = bisect_right(block.revisions, block.revisions[first], first)
                 if not is_skipped(block.revisions[first]):
-                    yield from (block.change(at) for at in range(first, end) if span[0] <= block.keys[at] < span[1])
+                    places = (at for at in range(first, end) if span[0] <= block.keys[at] < span[1])
+                    yield from self._changes(block, places, records)
                 first = end
+
+    def _changes(self, block: Block, places: Iterable[int], records: SortedMap | None) -> Iterator[KeyChange]:
+        for place in places:
+            revision, key, after = block.revisions[place], block.keys[place], block.after[place]
+            if after is ELSEWHERE and records is not None:
+                later = block.next_place(place)
+                after = self.then(key, block.revisions[-1], records.get(key)) if later is None else block.before[later]
+            yield KeyChange(revision, key, block.before[place], after)
 
     def is_surely_unchanged(self, span: Span, revision: int) -> bool:
         """Whether there are few changes after a revision, and none in a span. It is a quick test."""
@@ -268,6 +300,10 @@ class History:
         """Keep the changes after the present revision for `last_records`, and have `end` call a function."""
         self._held, self._held_after, self._before_end = [], revision, before_end
 
+    def release(self) -> None:
+        """Undo `hold`."""
+        self._held, self._held_after, self._before_end = [], maxsize, None
+
     def end(self) -> None:
         """Announce that the store is about to change in a way that no history tells."""
         before_end, self._before_end = self._before_end, None
@@ -284,6 +320,8 @@ class History:
         return new
 
     def _hold_aside(self, blocks: list[Block]) -> None:
+        for block in blocks:
+            block.shed()
         self._held += blocks
         if sum(one.size for one in self._held) > HELD_BYTES_MAX:
             self._held, self._held_after = [], maxsize
@@ -293,13 +331,15 @@ class History:
         """The earliest revision that `last_records` takes."""
         return min(self.floor, self._held_after)
 
-    def last_records(self, revision: int) -> dict[bytes, bytes | None]:
+    def last_records(self, revision: int, records: SortedMap) -> dict[bytes, bytes | None]:
         """The present record of each key that has changed after a revision; None if it was removed."""
         held = ((block, bisect_right(block.revisions, revision)) for block in self._held)
-        records: dict[bytes, bytes | None] = {}
+        last: dict[bytes, bytes | None] = {}
         for block, first in chain(held, self._since(revision)):
-            records.update(zip(block.keys[first:], block.after[first:], strict=True))
-        return records
+            last.update(zip(block.keys[first:], block.after[first:], strict=True))
+        shed = [key for key, record in last.items() if record is ELSEWHERE]
+        last.update(zip(shed, records.get_all(shed), strict=True))
+        return last
 
     # --- for snapshots ------------------------------------------------------------------------------------------------
 
@@ -321,7 +361,7 @@ class History:
         size = 0
         for block in chain([self._open], reversed(self._blocks)):
             for one in map(block.change, reversed(range(len(block.keys)))):
-                if len(changes) >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX:
+                if len(changes) >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX or one.after is ELSEWHERE:
                     return [kept for kept in reversed(changes) if kept.revision != one.revision]
                 changes.append(one)
                 size += CHANGE_BYTES + len(one.before or b"")

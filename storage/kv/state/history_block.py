@@ -6,17 +6,22 @@ garbage collector does not visit, and which a snapshot can write while the histo
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import compress, count
 from operator import not_
+from typing import Final
 
 from attrs import define, field
 from msgspec import Struct
 
 from storage.kv.messages.keys import Span, is_one_key
+
+ELSEWHERE: Final = b"?"
+"""It stands for a record after a change. The record is the one before the key's next change, or is in the store."""
 
 
 class KeyChange(Struct, array_like=True, frozen=True, gc=False):
@@ -44,12 +49,18 @@ class Block:
     """The history's `grown` at its end."""
     _first_places: dict[bytes, int] = field(factory=dict, init=False)
     _indexed: int = field(default=0, init=False)
+    _next_places: array[int] | None = field(default=None, init=False)
     _removed: tuple[bytes, ...] = field(default=(), init=False)
     _sorted: int = field(default=0, init=False)
 
     def change(self, place: int) -> KeyChange:
         """The change at a place."""
         return KeyChange(self.revisions[place], self.keys[place], self.before[place], self.after[place])
+
+    def shed(self) -> None:
+        """Let go of the records after the changes."""
+        is_plain = all(self.after)
+        self.after = (ELSEWHERE,) * len(self.keys) if is_plain else tuple(one and ELSEWHERE for one in self.after)
 
     def places(self, span: Span, first: int) -> Iterable[int]:
         """The places of the changes of a span, from `first` on."""
@@ -69,6 +80,16 @@ class Block:
         with suppress(ValueError):
             return self.keys.index(key, first)
         return None
+
+    def next_place(self, place: int) -> int | None:
+        """The place of the next change of the same key, in a full block."""
+        if self._next_places is None:
+            self._next_places, last = array("I", [0]) * len(self.keys), dict[bytes, int]()
+            for at, key in enumerate(self.keys):
+                if key in last:
+                    self._next_places[last[key]] = at
+                last[key] = at
+        return self._next_places[place] or None
 
     def growth(self, span: Span, first: int) -> int:
         """How many keys of a span were created from `first` on, less those that were removed."""

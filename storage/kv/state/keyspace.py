@@ -358,7 +358,7 @@ class Keyspace:
     def _changes_above(self, span: Span, revision: int, cut_ms: int) -> Iterator[KeyChange]:
         """The changes after a revision, without the steps that removed only what was overdue at this time."""
         steps = self.cuts.steps
-        return self.history.within_but(span, revision, lambda later: 0 < steps.get(later, 0) <= cut_ms)
+        return self.history.within_but(span, revision, self.records, lambda later: 0 < steps.get(later, 0) <= cut_ms)
 
     def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""

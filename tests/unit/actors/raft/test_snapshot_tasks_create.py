@@ -205,3 +205,13 @@ def test_an_idle_store_that_has_shrunk_is_written_anew(snapshot, saved, logged, 
     context.time += LOOK_PERIOD_S
     maker.tick()
     assert context.spawned == is_due
+
+
+def test_the_log_of_a_large_store_ends_at_a_quarter_of_its_snapshot() -> None:
+    """However well its values compress."""
+    maker, context, applier = bench(1_000_000, SimpleNamespace(snapshot_bytes=100_000_000))
+    maker.restored()
+    for logged, spawned in (240_000, 0), (250_000, 1):
+        applier.applied, applier.bytes_since_snapshot = 2, logged
+        maker.make_if_due()
+        assert context.spawned == spawned

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
 import pytest
 
+from actors.raft.apply.applier import Applier
+from actors.raft.apply.changes import Tap
 from actors.raft.snapshot_tasks import SnapshotRestorer
 from actors.runtime.actor import Context
+from storage.backup.restorable_store import RestorableStore
 from storage.disk.raft_messages import SnapshotPiece, SnapshotRead, SnapshotSave
+from storage.kv.messages.protocol import put
+from storage.kv.store import KeyValueStore
 from storage.state_machine import StateMachine
+from transport.system import freeing
 
 
 class Joined(StateMachine):
@@ -118,3 +125,25 @@ async def test_the_thread_ends_with_its_actor() -> None:
 
     assert len(house.asks) < 1000
     assert house.restored == []
+
+
+async def test_the_old_store_is_freed_in_steps_before_the_new_one_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the collector, and though the shipper has read it.  A view stays whole, and a query waits."""
+    monkeypatch.setattr(freeing, "OBJECTS_PER_STEP", 5)
+    house, applier = House({7: [b"new"]}), Applier(RestorableStore(KeyValueStore()))
+    for number in range(2_000):
+        applier.store.apply(put(f"k{number}", b"v"))
+    Tap(float, list).cut(applier.store.keyspace, None)
+    view = applier.store.keyspace.records.freeze()
+    parts = weakref.ref(applier.store.keyspace.records), weakref.ref(applier.store.keyspace.history)
+
+    house.restoring.drop_store(applier)
+    applier.read_now((1, b"query"))
+    house.begin(7)
+    await asyncio.sleep(0)
+    assert all(part() is not None for part in parts)
+    await house.asked.wait()
+    assert all(part() is None for part in parts)
+    assert len([*view]) == 2_000
+    assert not applier.answers
+    await house.tasks[0]

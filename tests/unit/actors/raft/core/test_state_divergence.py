@@ -17,6 +17,7 @@ from actors.raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     Read,
+    ReadIndex,
     ReadIndexReply,
     SnapshotChunk,
     SnapshotReply,
@@ -116,7 +117,7 @@ def test_a_restarted_follower_reads_nothing_before_its_log_was_compared() -> Non
     one = stage["s1"]
 
     stage.read("s1")
-    (asked,) = stage.mail
+    (asked,) = (letter for letter in stage.mail if isinstance(letter.message, ReadIndex))
     stage.hand(Letter("s0", "s1", ReadIndexReply(1, asked.message.request, COMMITTED)))  # type: ignore[attr-defined]
     assert (one.reads_answered, one.reads_failed) == (0, 1)
 

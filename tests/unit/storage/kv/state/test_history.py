@@ -157,6 +157,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Blocks of 4 changes, of which 128 stay at any age, and 8 after a compaction."""
     monkeypatch.setattr(history, "CHANGES_MAX", 128)
     monkeypatch.setattr(history, "TAIL_CHANGES_MAX", 8)
+    monkeypatch.setattr(history, "RECENT_BYTES", 2_000)
 
 
 @pytest.mark.usefixtures("small")
@@ -202,8 +203,23 @@ def test_a_snapshot_has_each_past_value_once() -> None:
 
     other = restarted(store)
     assert read(other, get("busy", 1)) == Found("busy", bytes(900_000), 1)
-    records = [record for one in other.keyspace.history.after(0) for record in (one.before, one.after) if record]
+    changes = other.keyspace.history.within(prefix_span(b""), 0, other.keyspace.records)
+    records = [record for one in changes for record in (one.before, one.after) if record]
     assert len({*map(id, records)}) == 40
+
+
+def test_the_history_is_no_second_copy_of_new_keys() -> None:
+    """Watches and the shipper get the values all the same."""
+    store = keeping(size=1 << 20)
+    values = [bytes([number]) * 500_000 for number in range(60)]
+    for number, value in enumerate(values):
+        store.apply(put(f"k{number}", value))
+    store.apply(delete("k0"))
+    keys = store.keyspace
+    assert sum(len(one.after or b"") for one in keys.history.after(0)) < 10_000_000
+    assert read(store, watch("k0", 0)) == Changes([Change("k0", values[0], 1), Change("k0", None, 61)], 61)
+    assert read(store, watch("k1", 0)) == Changes([Change("k1", values[1], 2)], 61)
+    assert keys.history.last_records(0, keys.records) == {b"k0": None, **dict(keys.records.freeze())}
 
 
 @pytest.mark.parametrize("at_once", [False, True])

@@ -57,8 +57,9 @@ _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: 
 _NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
 _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
-    r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,32}))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
+    r"(\d{4}-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d)(?:\.(\d{1,32}))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
 ).fullmatch
+"""Only some versions of Python read the hour 24."""
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _DIRECTIVES: Final = {
     **{f"%{letter}": f"(?P<{letter}>[0-9][0-9]?)" for letter in "ymdHIMS"},
@@ -243,8 +244,10 @@ def _str_text(value: str) -> str | None:
 
 def _int_text(value: int) -> str:
     """The sign, the number of digits, and the digits. A negative number has the complements of both."""
-    digits = len(str(abs(value)))
-    return f"i{digits:02d}{value}" if value >= 0 else f"h{99 - digits}{10**digits + value:0{digits}d}"
+    digits = len(text := str(abs(value)))
+    if value >= 0:
+        return f"i0{digits}{text}" if digits < 10 else f"i{digits}{text}"
+    return f"h{99 - digits}{10**digits + value:0{digits}d}"
 
 
 def _uuid_text(value: Any) -> str | None:
@@ -257,10 +260,9 @@ def _datetime_text(value: Any) -> str | None:
     """The instant. A time without a zone sorts as if it were UTC, and equals none with a zone."""
     if type(value) is not str or not (found := _DATETIME(value)):
         return "a#" if value is None else None
-    year, month, day, hour, minute, second = map(int, found.groups()[:6])
-    fraction, utc, sign, hours, minutes = found.groups()[6:]
+    whole, fraction, utc, sign, hours, minutes = found.groups()
     try:
-        since = datetime(year, month, day, hour, minute, second) - datetime.min
+        since = datetime.fromisoformat(whole) - datetime.min
     except ValueError:
         return None
     if sign:

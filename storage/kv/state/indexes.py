@@ -1,21 +1,25 @@
 """The indexes of tables, kept in step with every write of a row (storage/kv/messages/index_entries.py).
 
-Entries follow from the records alone. How far each index is built is replicated: the log's time drives the steps,
-and a server whose snapshot lacks an index's entries builds up to the same row. So all servers agree on which indexes
-are ready, and on what those contain.
+Entries follow from the records alone. When an index becomes ready is replicated: the log's time moves a mark through
+its table. The work is each server's own, and no command depends on it. It runs ahead of the mark: a server reads all
+rows into a sorter (sorter.py), and has merged them into the entries when the mark reaches the end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from heapq import merge
+from itertools import islice
+from math import ceil
+from sys import maxsize
 from typing import Final, TypeAlias
 
+from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.index_entries import MARK, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import prefix_span
 from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
 from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.sorter import Sorter
 from storage.kv.state.timers import RecordMap
 
 INDEXES_MAX: Final = 16
@@ -29,7 +33,13 @@ DEFINITION_MARK: Final = MARK.encode()
 
 _ROW_BYTES: Final = 512
 """A step counts a large row as one more for each so many bytes."""
-_SORTED_AT_ONCE: Final = 65_536
+_READ_WORK: Final = 3
+"""The work of reading a row for one index. That of merging an entry is 1."""
+_ROW_WORK: Final = _READ_WORK + 1
+_INDEX_WORK: Final = 32
+"""The work of an index without rows."""
+_BATCH_WORK: Final = 8_192
+_SEARCHED_KEYS: Final = 256
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
 _LASTING: Final = b"\0"
@@ -51,7 +61,7 @@ class Entries(RecordMap):
 class Index:
     """One definition on one table."""
 
-    __slots__ = ("definition", "entries", "key", "next_row", "size", "table")
+    __slots__ = ("definition", "entries", "key", "next_row", "owed_rows", "size", "sorter", "table", "unread")
 
     def __init__(self, key: bytes, table: bytes, definition: Definition) -> None:
         self.key = key
@@ -59,7 +69,13 @@ class Index:
         self.definition = definition
         self.entries = Entries()
         self.next_row: bytes | None = table
-        """The rows before this key have their entries, and no others; None once all rows have."""
+        """The mark; None once the index is ready."""
+        self.unread: bytes | None = table
+        """The rows from this key on have yet to get to the sorter; None if there are none."""
+        self.sorter: Sorter | None = Sorter()
+        """None once `entries` is whole."""
+        self.owed_rows = 0
+        """How many rows were written since the last step. Each adds work, or shortens the mark's way."""
         self.size = 0
 
     def place(self, key: bytes, tree: object) -> bytes | None:
@@ -79,15 +95,32 @@ class Index:
         """The key of the row at a place."""
         return self.table + place.split(b"#", len(self.definition.parts))[-1]
 
-    def add(self, place: bytes | None, record: bytes) -> None:
-        """Enter a row, or its new deadline."""
-        if place and self.entries.put(place, _stub_of(record)) is None:
-            self.size += _ENTRY_BYTES + len(place)
+    def set(self, place: bytes, stub: bytes | None) -> None:
+        """Put or remove one entry."""
+        if self.sorter and place >= self.sorter.next_key:
+            self.sorter.change(place, stub)
+        else:
+            before = self.entries.put(place, stub) if stub else self.entries.delete(place)
+            self.size += (bool(stub) - bool(before)) * (_ENTRY_BYTES + len(place))
 
-    def remove(self, place: bytes | None) -> None:
-        """Take a row out, if it is in."""
-        if place and self.entries.delete(place) is not None:
-            self.size -= _ENTRY_BYTES + len(place)
+    def read(self, rows: Iterable[tuple[bytes, object, bytes]], unread: bytes | None) -> None:
+        """Give the sorter the next rows: the name, the decoded value and the stub of each."""
+        assert self.sorter, "an index with unread rows has a sorter"
+        entry_of = self.definition.entry_of_tree
+        self.sorter.add([(entry.encode() + name, stub) for name, tree, stub in rows if (entry := entry_of(tree))])
+        self.unread = unread
+
+    def merge(self, count: int) -> int:
+        """Move about so many entries out of the sorter; returns the work done."""
+        assert self.sorter, "a whole index has nothing to merge"
+        if pairs := self.sorter.take(count):
+            places = [place for place, _ in pairs]
+            self.entries.update(places, [stub for _, stub in pairs])
+            self.size += _ENTRY_BYTES * len(places) + sum(map(len, places))
+        if not self.sorter.is_done:
+            return count
+        self.sorter = None
+        return len(pairs) + _INDEX_WORK
 
 
 class Indexes:
@@ -118,22 +151,29 @@ class Indexes:
 
     def note(self, records: SortedMap, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Follow a change. It matters only if there are indexes, or the key has DEFINITION_MARK."""
-        if indexes := self.of_row(key):
-            old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))
-            for index in indexes:
-                if index.next_row is not None and key >= index.next_row:
-                    continue
-                left, place = index.place(key, old), index.place(key, new)
-                if left == place and deadline_of(before) == deadline_of(after):
-                    continue
-                self.size -= index.size
-                if left != place:
-                    index.remove(left)
-                if after:
-                    index.add(place, after)
-                self.size += index.size
+        self.note_row(key, before, after)
         if DEFINITION_MARK in key and self.is_on and (table := _table_of(key)):
             self._define(records, key, table)
+
+    def note_row(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
+        """Follow a change in the indexes that there are."""
+        if not (indexes := self.of_row(key)):
+            return
+        old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))
+        for index in indexes:
+            if index.sorter:
+                index.owed_rows += _weight(before or b"")
+                if index.unread is not None and key >= index.unread:
+                    continue
+            left, place = before and index.place(key, old), index.place(key, new)
+            if left == place and deadline_of(before) == deadline_of(after):
+                continue
+            self.size -= index.size
+            if left and left != place:
+                index.set(left, None)
+            if place and after:
+                index.set(place, _stub_of(after))
+            self.size += index.size
 
     def note_all(
         self, records: SortedMap, keys: Iterable[bytes], before: Iterable[bytes | None], after: Iterable[bytes]
@@ -177,8 +217,8 @@ class Indexes:
                 return index
         return None
 
-    def _begin_all(self, records: SortedMap) -> None:
-        for key in records.keys_with(DEFINITION_MARK):
+    def _begin_all(self, records: SortedMap, keys: Iterable[bytes] | None = None) -> None:
+        for key in _marked_keys(records) if keys is None else sorted(keys):
             if table := _table_of(key):
                 self._begin(records, key, table)
 
@@ -201,30 +241,75 @@ class Indexes:
             rows -= 1 + self._build(records, index, rows)
 
     def _build(self, records: SortedMap, index: Index, rows: int) -> int:
-        """Enter about so many more rows; returns how many it counted."""
+        """Move the mark by about so many rows; returns how many it counted."""
         assert index.next_row is not None, "only an index that is not ready is built"
-        self.size -= index.size
-        counted = 0
-        for key, record in records.pairs(index.next_row, prefix_span(index.table)[1]):
-            if counted >= rows:
-                index.next_row = key
-                break
-            index.add(index.place_of_record(key, record), record)
-            counted += 1 + len(record) // _ROW_BYTES
+        _, counted, index.next_row = _next_rows(records, index.table, index.next_row, rows)
+        if index.next_row is None:
+            self._finish(records, index)
         else:
-            index.next_row = None
-            del self.building[index.key]
-        self.size += index.size
+            self._work(records, index, _ROW_WORK * (counted + index.owed_rows))
+            index.owed_rows = 0
         return counted
+
+    def _finish(self, records: SortedMap, index: Index) -> None:
+        self._work(records, index, maxsize)
+        index.next_row = None
+        del self.building[index.key]
+
+    def _work(self, records: SortedMap, index: Index, work: int) -> int:
+        """Do about so much of an index's work; returns how much was not needed."""
+        while work > 0 and index.unread is not None:
+            # Indexes that are at the same row share its decoding.
+            peers = [one for one in self.of_table[index.table] if one.unread == index.unread]
+            most = 1 + min(work, _BATCH_WORK) // (_READ_WORK * len(peers))
+            pairs, counted, unread = _next_rows(records, index.table, index.unread, most)
+            start = len(index.table)
+            rows = [(key[start:], tree_of(value_of(record)), _stub_of(record)) for key, record in pairs]
+            for one in peers:
+                one.read(rows, unread)
+            work -= _READ_WORK * (counted + len(rows) * (len(peers) - 1))
+        self.size -= index.size
+        while work > 0 and index.sorter:
+            work -= index.merge(min(work, _BATCH_WORK))
+        self.size += index.size
+        return work
+
+    # --- building for a restore, before any client sees the records ---------------------------------------------------
+
+    def steps_ahead(self, records: SortedMap, size: int) -> int:
+        """How often `step_ahead` is needed at most, for records of this size in bytes."""
+        rows = sum(len(its) * records.count(*prefix_span(table)) for table, its in self.of_table.items())
+        work = _ROW_WORK * rows + _INDEX_WORK * len(self.building) + _READ_WORK * size // _ROW_BYTES
+        return ceil(work / (_ROW_WORK * STEP_ROWS_MAX)) if rows else 0
+
+    def step_ahead(self, records: SortedMap) -> None:
+        """Do the work of a full step. An index is ready as soon as it is whole."""
+        work = _ROW_WORK * STEP_ROWS_MAX
+        while work > 0 and (index := next(iter(self.building.values()), None)):
+            work = self._work(records, index, work)
+            if not index.sorter:
+                self._finish(records, index)
+
+    def finish(self, records: SortedMap, keys: Iterable[bytes], ahead: Indexes) -> None:
+        """Make these new indexes ready, with the work that `ahead` has done on the same records."""
+        for index in [self.building[key] for key in keys]:
+            if done := ahead.get(index.key):
+                index.entries, index.size, index.sorter, index.unread = done.entries, done.size, done.sorter, done.unread
+                self.size += index.size
+            self._finish(records, index)
+
+    def definition_keys(self) -> list[bytes]:
+        """The keys of all definitions that this level knows."""
+        return [*self._by_key, *(key for key, _ in self._waiting.freeze())]
 
     # --- all at once --------------------------------------------------------------------------------------------------
 
     @classmethod
-    def found_in(cls, records: SortedMap, level: int) -> Indexes:
-        """The indexes that these records define, all yet to be built: at the rise to level 4, and after a restore."""
+    def found_in(cls, records: SortedMap, level: int, keys: Iterable[bytes] | None = None) -> Indexes:
+        """The indexes that these records define, all yet to be built. keys: those that may have a definition."""
         made = cls(level)
         if made.is_on:
-            made._begin_all(records)
+            made._begin_all(records, keys)
         return made
 
     def at_level(self, records: SortedMap, level: int) -> Indexes:
@@ -266,16 +351,15 @@ class Indexes:
             if not (table := _table_of(key)) or not (index := made._begin(records, key, table)):
                 continue
             index.next_row = next_row
-            if next_row is None:
-                del made.building[key]
             if saved and key in saved:
-                index.entries, index.size = saved[key]
+                (index.entries, index.size), index.sorter, index.unread = saved[key], None, None
+                made.size += index.size
+        for index in [*made.building.values()]:
+            if index.next_row is None:
+                made._finish(records, index)
             else:
-                found = index.places(records.pairs(table, next_row or prefix_span(table)[1]))
-                places = {place: _stub_of(record) for place, record in found}
-                index.entries = Entries.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
-                index.size = _ENTRY_BYTES * len(places) + sum(map(len, places))
-            made.size += index.size
+                passed = sum(_weight(record) for _, record in records.pairs(index.table, index.next_row))
+                made._work(records, index, _ROW_WORK * passed)
         if any(len(its) >= INDEXES_MAX for its in made.of_table.values()):
             made._begin_all(records)  # all that are left have to wait
         return made
@@ -296,6 +380,30 @@ def _defined(key: bytes, record: bytes | None) -> Definition | None:
     return definition if definition and key.endswith(b"/" + definition.digest.encode()) else None
 
 
-def _sorted_gently(places: list[bytes]) -> Iterator[bytes]:
-    """In order, without one long call: a snapshot is loaded in a thread, and a sort holds the interpreter's lock."""
-    return merge(*(sorted(places[at : at + _SORTED_AT_ONCE]) for at in range(0, len(places), _SORTED_AT_ONCE)))
+def _weight(record: bytes) -> int:
+    return 1 + len(record) // _ROW_BYTES
+
+
+def _next_rows(
+    records: SortedMap, table: bytes, start: bytes, most: int
+) -> tuple[list[tuple[bytes, bytes]], int, bytes | None]:
+    """About so many rows from a key on, how many they count as, and the key after them; None at the table's end."""
+    pairs: list[tuple[bytes, bytes]] = []
+    counted = 0
+    for pair in records.pairs(start, prefix_span(table)[1]):
+        if counted >= most:
+            return pairs, counted, pair[0]
+        pairs.append(pair)
+        counted += _weight(pair[1])
+    return pairs, counted, None
+
+
+def _marked_keys(records: SortedMap) -> Iterator[bytes]:
+    """In order, the keys that may have a definition. Of a large table only the first rows are read."""
+    start, end = prefix_span(ROOT.encode())
+    while keys := [key for key, _ in islice(records.pairs(start, end), _SEARCHED_KEYS)]:
+        yield from (key for key in keys if DEFINITION_MARK in key)
+        *folders, name = keys[-1].split(b"/", 4)
+        table = keys[-1].removesuffix(name)
+        is_row = len(folders) == 4 and not table.endswith(DEFINITION_MARK)
+        start = prefix_span(table)[1] if is_row else keys[-1] + b"\0"

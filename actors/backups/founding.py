@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,14 +22,14 @@ from actors.app import STORE
 from actors.backups.mark import NAME, Claimant, how_to_skip
 from actors.backups.mark_messages import News
 from actors.config import ConfigError
-from actors.raft.core.messages import EndRestore, FoundingStep, StoreRequest
+from actors.raft.core.messages import EndRestore, FoundingStep, RaftStatusRequest, StoreRequest
 from actors.runtime.actor import AskError
 from storage.backup.catalog import backups_in
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, part_name
-from storage.backup.staging import Begin, Commit, Part, Step, StorePlan
+from storage.backup.staging import BUILD_LEVEL, Begin, Build, Commit, Part, Step, StorePlan
 from storage.backup.target import TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
 from transport.protocol import encode_payload
@@ -99,8 +100,9 @@ async def restore_latest(
             shown = f"{found.source} at {target}"
             checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
-            begin, parts = _upload(found, checked, survey, store)
-            if why := await _send(raft, me.term, begin, parts):
+            level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).value["level"]
+            begin, parts = _upload(found, checked, survey, store, level)
+            if why := await _send(raft, me.term, begin, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
                 raise BackupError(f"{shown} cannot be restored ({why}): mend that, or {how_to_skip(backups)}")
     except DamagedBaseError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
@@ -147,7 +149,7 @@ def _check(
 
 
 def _upload(
-    found: Found, checked: BackupReader | Overlaid, survey: Survey | None, store: dict[str, Any] | None
+    found: Found, checked: BackupReader | Overlaid, survey: Survey | None, store: dict[str, Any] | None, level: int
 ) -> tuple[Begin, Iterator[bytes]]:
     if survey is None or store is None:
         assert found.file is not None
@@ -155,24 +157,30 @@ def _upload(
         return upload_of_state(found.file, checked, has_keys=store is not None)
     now_us, first = next_epoch(checked.head, store["revision"])
     plan = StorePlan("replace", now_us, first, first + len(survey.places))
-    return upload_of_keys(found.read(), survey, STORE, plan, alive={*store["leases"]})
+    return upload_of_keys(found.read(), survey, STORE, plan, level=level, alive={*store["leases"]})
 
 
-async def _send(raft: Ref, term: int, begin: Begin, parts: Iterator[bytes]) -> str:
-    """Send an upload and commit it; returns why the state machine refuses it, or ""."""
+async def _send(raft: Ref, term: int, begin: Begin, parts: Iterator[bytes], *, builds: bool) -> str:
+    """Send an upload and commit it; returns why the state machine refuses it, or "".  builds: also its indexes."""
 
-    async def send(step: Step) -> str:
+    async def outcome_of(step: Step) -> str:
         answer = await _ask(raft, FoundingStep(term, encode_payload(step)))
         if not answer["ok"]:
             raise InterruptedRestoreError(answer["reason"])
-        return "" if answer["outcome"].isdigit() else str(answer["outcome"])
+        return str(answer["outcome"])
 
-    if why := await send(begin):
+    if why := await outcome_of(begin):
         return why
     for number in range(begin.parts):
-        if why := await send(Part(begin.upload, number, await in_thread(lambda: next(parts, b"")))):
+        if why := await outcome_of(Part(begin.upload, number, await in_thread(lambda: next(parts, b"")))):
             return why
-    return await send(Commit(begin.upload, replace=True))
+    for sent in count(1) if builds else ():
+        if not (outcome := await outcome_of(Build(begin.upload))).isdigit():
+            return outcome
+        if sent >= int(outcome):
+            break
+    outcome = await outcome_of(Commit(begin.upload, replace=True))
+    return "" if outcome.isdigit() else outcome
 
 
 async def _ask(raft: Ref, message: FoundingStep | EndRestore) -> dict[str, Any]:

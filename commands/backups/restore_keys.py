@@ -15,7 +15,7 @@ from commands.common.remote import Remote
 from commands.kv import answer_of
 from quorate.errors import StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
+from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
 from storage.kv.messages.etcd_protocol import (
@@ -78,10 +78,14 @@ def restore_keys(
         leases = {lease.ID for lease in alive.leases}
         file.seek(0)
         backup = BackupReader(file, "the backup")
-        begin, parts = upload_of_keys(backup, survey, STORE, plan, alive=leases, parts_min=parts_min)
+        begin, parts = upload_of_keys(
+            backup, survey, STORE, plan, level=status["level"], alive=leases, parts_min=parts_min
+        )
         try:
             with cluster.uploading(begin, revision=survey.head.revision, force=force, replace=replace):
                 cluster.send_parts(begin, parts)
+                if status["level"] >= BUILD_LEVEL:
+                    cluster.build_indexes(begin)
                 return int(cluster.commit(begin, replace=replace))
         except Refused as error:
             if STORE_FULL in str(error):

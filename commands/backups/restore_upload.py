@@ -19,7 +19,7 @@ from commands.backups.key import backup_key_file
 from commands.common.printing import say
 from commands.common.remote import Remote
 from storage.backup.chain import moment_text
-from storage.backup.staging import Abort, Begin, Commit, Part, Step
+from storage.backup.staging import Abort, Begin, Build, Commit, Part, Step
 from transport.address import parse_addresses
 from transport.client.errors import (
     BadRequest,
@@ -45,6 +45,9 @@ LOAD_S: Final = 600.0
 """How long the commit is tried beyond --timeout.  It waits for the class's `restore`."""
 BASE_S: Final = 300.0
 """How long it waits for a whole backup.  Servers drop an upload after twice as long without a step."""
+
+_SILENT_STEPS_MAX: Final = 200
+"""They take a few seconds."""
 
 
 class Saved(Struct, frozen=True):
@@ -117,12 +120,17 @@ class Cluster:
             coming = thread.submit(lambda: next(parts, b""))
             while data := coming.result():
                 coming = thread.submit(lambda: next(parts, b""))
-                try:
-                    self._send(Part(begin.upload, number, data))
-                except OutcomeUnknown:
-                    raise NoLeader("the cluster has stopped answering; nothing was restored: run it again") from None
+                self._stage(Part(begin.upload, number, data))
                 number, size = number + 1, size + len(data)
                 progress.show(0, size)
+
+    def build_indexes(self, begin: Begin) -> None:
+        """Have the servers build the indexes of a whole upload."""
+        steps = self._stage(Build(begin.upload))
+        if steps > _SILENT_STEPS_MAX:
+            say("building the indexes", err=True)
+        for _ in range(1, steps):
+            self._stage(Build(begin.upload))
 
     def commit(self, begin: Begin, *, replace: bool) -> Any:
         """Make the upload the state; returns the servers' answer."""
@@ -185,6 +193,12 @@ class Cluster:
             if not saved.why_not or time.monotonic() - began > (base_s if saved.is_coming else self.server.timeout_s):
                 return saved
             time.sleep(0.2)
+
+    def _stage(self, step: Part | Build) -> Any:
+        try:
+            return self._send(step)
+        except OutcomeUnknown:
+            raise NoLeader("the cluster has stopped answering; nothing was restored: run it again") from None
 
     def _send(self, step: Step, patience_s: float = FAILOVER_S) -> Any:
         return self.ask(lambda client: client.call(RESTORE_STEP, step), patience_s)

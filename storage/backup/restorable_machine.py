@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, zip_longest
 from typing import Protocol
 
-from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Begin, Staging, Upload, decode_step
+from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Begin, Build, Staging, Upload, decode_step
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.errors import BadSnapshotError
 from storage.kv.state.history import History
@@ -48,7 +48,7 @@ class StagingMachine(SessionMachine):
 
     @property
     def staged_bytes(self) -> int:
-        """The size of the parts of a restore in progress."""
+        """The size of the parts that a restore in progress holds in memory."""
         upload = self._staging.upload
         return 0 if upload is None else sum(map(len, upload.parts))
 
@@ -67,7 +67,10 @@ class StagingMachine(SessionMachine):
     @frozen_view
     def snapshot(self) -> Iterable[bytes]:
         """A restore in progress, then the sessions and the state."""
-        return chain(self._staging.snapshot(), super().snapshot())
+        return chain(self._staging.snapshot(self._frozen_parts()), super().snapshot())
+
+    def _frozen_parts(self) -> Iterable[bytes]:
+        return [*self._staging.upload.parts] if self._staging.upload else []
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything by a snapshot. Raises BadSnapshotError."""
@@ -109,6 +112,8 @@ class RestorableMachine(StagingMachine):
         try:
             step = decode_step(command[1:])
         except ValueError:
+            return MALFORMED + frozen_texts.BAD_RESTORE_STEP
+        if isinstance(step, Build):
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
         if isinstance(step, Begin) and step.app != self.app:
             return RESTORE + frozen_texts.OTHER_APP.format(self.app).encode()

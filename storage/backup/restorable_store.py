@@ -1,6 +1,6 @@
 """The key-value store, whose keys a backup can replace at one entry of the log.
 
-The parts gather in staging.py. Each also goes into a draft (store_draft.py), so the commit has little left to do.
+staging.py counts the parts. Their keys go into a draft (store_draft.py), so the commit has little left to do.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from storage.backup.restorable_machine import StagingMachine
-from storage.backup.staging import STAGING_LEVEL, Begin, Outcome, Upload, decode_step
+from storage.backup.staging import BUILD_LEVEL, STAGING_LEVEL, Begin, Build, Building, Outcome, Upload, decode_step
 from storage.backup.store_draft import Draft
 from storage.envelope import MALFORMED, RESTORE
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 from transport import frozen_texts
 
 CATCH_UP_REVISIONS: Final = 32
@@ -26,6 +27,8 @@ class RestorableStore(StagingMachine):
         super().__init__(store)
         self._kv = store
         self._draft: Draft | None = None
+        self.restored_bytes = 0
+        """The size of the last restore, until a snapshot is begun. A start without one would do its work again."""
 
     def advance(self, time_ms: int) -> None:
         """Move the log's time, and keep the draft up to date."""
@@ -47,22 +50,18 @@ class RestorableStore(StagingMachine):
             step = decode_step(command[1:])
         except ValueError:
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
+        if isinstance(step, Build) and self._level < BUILD_LEVEL:
+            return MALFORMED + frozen_texts.BAD_RESTORE_STEP
         if isinstance(step, Begin) and step.plan is None:
             return RESTORE + frozen_texts.NOT_OF_STORE
         self._note_use()
         staging, upload = self._staging, self._staging.upload
-        count = len(upload.parts) if upload else 0
         if self._refuses:
             outcome = staging.end(frozen_texts.RESTORE_BUG)
         else:
             outcome = staging.apply(step, self.time_ms, self._install)
-        if (
-            upload
-            and self._draft
-            and len(upload.parts) > count
-            and (why := self._draft.add(upload.parts[-1], self._level))
-        ):
-            outcome = staging.end(why)
+        if upload and staging.upload is upload and step.upload == upload.begin.upload:
+            outcome = self._build() if isinstance(step, Build) else self._take_parts(upload, self._level)
         if staging.upload is not upload:
             self._begin_draft()
         return RESTORE + str(outcome).encode()
@@ -71,9 +70,31 @@ class RestorableStore(StagingMachine):
         upload, self._draft = self._staging.upload, None
         if upload is not None and upload.begin.plan is not None:
             self._draft = Draft(self._kv.keyspace, upload.begin.plan)
-            for part in upload.parts:
-                self._draft.add(part)
+            self._take_parts(upload, LEVEL)
+            if self._staging.building:
+                for _ in range(self._draft.begin_indexes()):
+                    self._draft.build_indexes()
+
+    def _take_parts(self, upload: Upload, level: int) -> Outcome:
+        """Move the new parts into the draft."""
+        assert self._draft is not None, "each upload has a draft"
+        for number in range(self._draft.part_count, len(upload.parts)):
+            data, upload.parts[number] = upload.parts[number], b""
+            if why := self._draft.add(data, level):
+                return self._staging.end(why)
+        return ""
+
+    def _frozen_parts(self) -> Iterable[bytes]:
+        return self._draft.parts(self._level) if self._draft else ()
+
+    def _build(self) -> int:
+        assert self._draft is not None, "each upload has a draft"
+        if self._staging.building is None:
+            self._staging.building = Building(self._draft.begin_indexes(), self._kv.revision)
+        self._draft.build_indexes()
+        return self._staging.building.steps
 
     def _install(self, _upload: Upload) -> Outcome:
         assert self._draft is not None, "each upload has a draft"
-        return self._draft.install()
+        self.restored_bytes = self._draft.size
+        return self._draft.install(self._staging.building)

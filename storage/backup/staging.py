@@ -5,7 +5,7 @@ restored by it. Rules:
 
 1. Every step may be sent again: the second time it changes nothing, and gets the same answer.
 2. One upload runs at a time. A new one replaces it, so a killed command blocks nothing.
-3. An upload that gets no part for IDLE_MS of the log's time is dropped.
+3. An upload that gets no part and no `Build` for IDLE_MS of the log's time is dropped.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
-from storage.chunk_stream import ChunkStream, chunks_of
+from storage.chunk_stream import END_CHUNK, ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from transport import frozen_texts
 from transport.util.decoding import Decode, decoder
 
 STAGING_LEVEL: Final = 3
 DEADLINES_LEVEL: Final = 4
+BUILD_LEVEL: Final = 6
+"""From this level on the store takes compressed parts, and the step `Build`."""
 IDLE_MS: Final = 600_000
 OUTCOMES_KEPT: Final = 16
 
@@ -35,7 +37,7 @@ Count = Annotated[int, Meta(ge=0, le=1 << 46)]
 Revision = Annotated[int, Meta(ge=0, le=3 << 60)]
 Mode: TypeAlias = Literal["add", "overwrite", "replace"]
 Outcome: TypeAlias = str | int
-"""Why a step is refused, or "". The commit of the store's keys answers how many it has deleted."""
+"""Why a step is refused, or "". `Build` answers a number, and the commit of keys how many it has deleted."""
 
 
 class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -71,6 +73,15 @@ class Part(Struct, tag="part", array_like=True, frozen=True, forbid_unknown_fiel
     data: bytes
 
 
+class Build(Struct, tag="build", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Work on the indexes of a whole upload of keys, so that they are ready at its commit.
+
+    It answers how often to send it. The commit does any work that is left.
+    """
+
+    upload: int
+
+
 class Commit(Struct, tag="commit", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Make the upload the state. replace: also if clients have written since it began."""
 
@@ -84,7 +95,7 @@ class Abort(Struct, tag="abort", array_like=True, frozen=True, forbid_unknown_fi
     upload: int
 
 
-Step: TypeAlias = Begin | Part | Commit | Abort
+Step: TypeAlias = Begin | Part | Build | Commit | Abort
 decode_step: Decode[Step] = decoder(Step)
 
 
@@ -95,6 +106,7 @@ class Upload(Struct, array_like=True):
     ends_ms: int
     was_written: bool = False
     parts: list[bytes] = []
+    """The store empties each part once its draft has the keys."""
 
     @property
     def is_whole(self) -> bool:
@@ -102,7 +114,22 @@ class Upload(Struct, array_like=True):
         return len(self.parts) == self.begin.parts
 
 
-_decode_head = decoder(tuple[dict[int, Outcome], Upload | None, int])
+class Building(Struct, array_like=True, frozen=True):
+    """The answer to an upload's `Build`, and the store's revision at the first one."""
+
+    steps: int
+    revision: int
+
+
+class _Head(Struct, array_like=True):
+    outcomes: dict[int, Outcome]
+    upload: Upload | None
+    parts: int
+    building: Building | None = None
+    """Left out if there is none, as lower levels need it."""
+
+
+_decode_head = decoder(_Head)
 
 
 class Staging:
@@ -110,6 +137,7 @@ class Staging:
 
     def __init__(self) -> None:
         self.upload: Upload | None = None
+        self.building: Building | None = None
         self._outcomes: dict[int, Outcome] = {}
 
     def apply(self, step: Step, time_ms: int, install: Callable[[Upload], Outcome]) -> Outcome:
@@ -129,8 +157,10 @@ class Staging:
             case Part() if step.number == len(upload.parts):
                 upload.parts.append(step.data)
                 upload.ends_ms = time_ms + IDLE_MS
-            case Commit() if not upload.is_whole:
+            case Build() | Commit() if not upload.is_whole:
                 return self.end(frozen_texts.PARTS_MISSING.format(len(upload.parts), upload.begin.parts))
+            case Build():
+                upload.ends_ms = time_ms + IDLE_MS
             case Commit() if upload.was_written and not step.replace:
                 return self.end(frozen_texts.WRITTEN_MEANWHILE)
             case Commit():
@@ -148,18 +178,19 @@ class Staging:
         """End the upload, and remember how."""
         if self.upload is not None:
             self._outcomes = dict([*self._outcomes.items(), (self.upload.begin.upload, outcome)][-OUTCOMES_KEPT:])
-            self.upload = None
+            self.upload = self.building = None
         return outcome
 
-    def snapshot(self) -> Iterable[bytes]:
+    def snapshot(self, parts: Iterable[bytes]) -> Iterable[bytes]:
         """A frozen view: magic, a head and the parts with their lengths, a CRC-32. Empty before the first restore."""
         upload = self.upload
         if upload is None and not self._outcomes:
             return ()
-        parts = upload.parts if upload else []
         bare = upload and msgspec.structs.replace(upload, parts=[])
-        pieces = [msgspec.msgpack.encode((self._outcomes, bare, len(parts))), *parts]
-        return chunks_of(chain([_MAGIC], (len(piece).to_bytes(_LENGTH_BYTES) + piece for piece in pieces)))
+        fields = self._outcomes, bare, len(upload.parts) if upload else 0
+        head = msgspec.msgpack.encode((*fields, self.building) if self.building else fields)
+        pieces = chain.from_iterable((_with_length(part), END_CHUNK) for part in parts)
+        return chunks_of(chain([_MAGIC, _with_length(head)], pieces))
 
     @classmethod
     def read(cls, chunks: Iterable[bytes]) -> tuple[Staging, Iterator[bytes]]:
@@ -176,10 +207,15 @@ class Staging:
             return stream.take(int.from_bytes(stream.take(_LENGTH_BYTES)))
 
         try:
-            staging._outcomes, staging.upload, count = _decode_head(piece())
+            head = _decode_head(piece())
         except ValueError as error:
             raise BadSnapshotError(f"the restore in the snapshot does not decode: {error}") from error
+        staging._outcomes, staging.upload, staging.building = head.outcomes, head.upload, head.building
         if staging.upload is not None:
-            staging.upload.parts = [piece() for _ in range(count)]
+            staging.upload.parts = [piece() for _ in range(head.parts)]
         stream.check("the restore in the snapshot")
         return staging, stream.untouched()
+
+
+def _with_length(piece: bytes) -> bytes:
+    return len(piece).to_bytes(_LENGTH_BYTES) + piece

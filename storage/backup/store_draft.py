@@ -1,24 +1,30 @@
 """The store as it will be after a restore, built part by part beside the one that clients use.
 
-The draft follows from the parts and from the present store alone, however the work was divided. So it is in no
-snapshot: a server builds it again from the parts. Rules for each key:
+The draft follows from the parts and from the present store alone, however the work was divided. So a snapshot has
+only the parts, which the draft gives back, and a server builds it again from them. Rules for each key:
 
 1. A key of the backup without a lease overwrites the store's.
 2. A key of the backup with a lease overwrites no key that stays: a running program may hold that one.
 3. Other keys of the store stay. In the mode "replace" only those with a lease do.
 4. A key of the backup has the backup's deadline, or none. If that has passed, no read shows the key.
+
+After a `Build`, the indexes are ready at the commit, except any that a client has defined since. Without one they
+all begin anew.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from itertools import islice
 from operator import lt
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
+from msgspec.msgpack import encode
+from zstandard import FRAME_HEADER, ZstdCompressor, ZstdError, decompress, frame_content_size
 
-from storage.backup.staging import DEADLINES_LEVEL, StorePlan
+from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, Building, StorePlan
 from storage.kv.messages.etcd_protocol import TTL_MAX_S
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.state.history import History
@@ -35,7 +41,6 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
-from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import RecordMap
 from storage.levels import LEVEL
 from transport import frozen_texts
@@ -43,6 +48,8 @@ from transport.util.decoding import decoder
 
 PART_KEYS_MAX: Final = 4_096
 """The work of one step: this many keys of the backup, and as many leased keys of the store."""
+
+_UNPACKED_BYTES_MAX: Final = 4 << 20
 
 
 class Records(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -56,6 +63,18 @@ class Records(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
 _decode_records = decoder(Records)
 
 
+def encode_part(part: Records, level: int) -> bytes:
+    """A part for a cluster at this level."""
+    return ZstdCompressor(1, write_checksum=True).compress(encode(part)) if level >= BUILD_LEVEL else encode(part)
+
+
+def _decode_part(data: bytes, level: int) -> Records:
+    """Raises ValueError and ZstdError."""
+    if level >= BUILD_LEVEL and data.startswith(FRAME_HEADER) and 0 < frame_content_size(data) <= _UNPACKED_BYTES_MAX:
+        data = decompress(data)
+    return _decode_records(data)
+
+
 class Draft:
     """One restore into one store."""
 
@@ -65,10 +84,14 @@ class Draft:
         self._seen = store.records.copy()
         self.seen_revision = store.revision
         """The draft has the store's writes up to here."""
-        self._backup = SortedMap()
+        self._backup = RecordMap()
+        self._parts: list[tuple[int, dict[int, int]]] = []
+        """The number of keys in each part, and its TTLs."""
+        self._indexes = Indexes()
         self._last_key = b""
-        self._records = RecordMap() if self._replaces else store.records.copy()
-        self._size = 0 if self._replaces else store.size
+        self._records = store.records.copy() if store.records and not self._replaces else self._backup
+        """The result. It is the same map as the backup until they differ, which in a new cluster they never do."""
+        self.size = 0 if self._replaces else store.size
         self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
         """Leased keys of the store that are yet to be copied."""
         self._ttls_ms: dict[int, int] = {}
@@ -81,13 +104,25 @@ class Draft:
         self._shared = self._overwritten = 0
         """How many keys are in both, and how many of these have no lease in the backup."""
 
+    @property
+    def part_count(self) -> int:
+        """How many parts it has taken."""
+        return len(self._parts)
+
+    def parts(self, level: int) -> Iterator[bytes]:
+        """The parts as of now, each made when it is taken."""
+        pairs = self._backup.freeze()
+        contents = ((dict(islice(pairs, count)), ttls_ms) for count, ttls_ms in [*self._parts])
+        return (encode_part(Records([*some], [*some.values()], ttls_ms), level) for some, ttls_ms in contents)
+
     def add(self, data: bytes, level: int = LEVEL) -> str:
         """Take the next part at the cluster's level; returns why it is refused, or ""."""
         try:
-            part = _decode_records(data)
+            part = _decode_part(data, level)
             leased = self._check(part, level)
-        except ValueError:
+        except (ValueError, ZstdError):
             return frozen_texts.IMPOSSIBLE_BACKUP
+        self._parts.append((len(part.keys), part.ttls_ms))
         self.catch_up()
         for key in islice(self._unvisited, PART_KEYS_MAX):
             self._settle(key)
@@ -96,8 +131,9 @@ class Draft:
         keys, self._last_key = part.keys, part.keys[-1]
         self._ttls_ms |= part.ttls_ms
         self._lease_ids |= leased
-        self._backup.update(keys, part.records)
-        self._size += self._records.update(keys, part.records)
+        if self._backup is not self._records:
+            self._backup.update(keys, part.records)
+        self.size += self._records.update(keys, part.records)
         for key in leased:
             self._settle(key)
         if self._seen:
@@ -119,11 +155,19 @@ class Draft:
                 self._count(key, bool(self._seen.get(key)) - bool(before.get(key)))
             self._settle(key)
 
-    def install(self) -> str | int:
+    def begin_indexes(self) -> int:
+        """Find the indexes, after the last part; returns how often `build_indexes` is needed."""
+        self._settle_all()
+        self._indexes = Indexes.found_in(self._records, BUILD_LEVEL)
+        return self._indexes.steps_ahead(self._records, self.size)
+
+    def build_indexes(self) -> None:
+        """Take one step."""
+        self._indexes.step_ahead(self._records)
+
+    def install(self, building: Building | None = None) -> str | int:
         """Make the draft the store; returns why that is refused, or how many keys were deleted."""
-        self.catch_up()
-        for key in self._unvisited:
-            self._settle(key)
+        self._settle_all()
         store, leases = self._store, sorted(lease for lease, keys in self._attached.items() if keys)
         if why := self._refusal(leases):
             return why
@@ -132,13 +176,19 @@ class Draft:
         store.leases.detach_all(self._detached)
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
-        store.records, store.loaded_bytes = self._records, self._size
+        indexes = Indexes.found_in(self._records, store.indexes.level)
+        if building:
+            known = (key for key in indexes.building if self._was_defined(key, building.revision))
+            indexes.finish(self._records, known, self._indexes)
+        store.records, store.indexes, store.loaded_bytes = self._records, indexes, self.size
         store.resume_claims()
-        store.indexes = Indexes.found_in(store.records, store.indexes.level)
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
         store.begin_epoch(self._plan.wall_us)
         return deleted
+
+    def _was_defined(self, key: bytes, revision: int) -> bool:
+        return self._backup.get(key) is not None or revision_of(self._seen.get(key)) <= revision
 
     def _refusal(self, leases: list[int]) -> str:
         store, plan = self._store, self._plan
@@ -146,7 +196,7 @@ class Draft:
             return frozen_texts.RESTORED_KEY_EXISTS
         if store.sweeps:
             return frozen_texts.DELETE_IN_PROGRESS
-        if 0 < plan.quota < self._size:
+        if 0 < plan.quota < self.size:
             return frozen_texts.STORE_FULL
         if store.revision >= plan.first_revision or any(map(store.leases.get, leases)):
             return frozen_texts.NUMBERS_USED
@@ -171,6 +221,11 @@ class Draft:
         self._shared += step
         self._overwritten += 0 if key in self._lease_ids else step
 
+    def _settle_all(self) -> None:
+        self.catch_up()
+        for key in self._unvisited:
+            self._settle(key)
+
     def _settle(self, key: bytes) -> None:
         """Apply the rules to one key."""
         now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
@@ -191,5 +246,10 @@ class Draft:
                 is_spared = is_spared and deadline_of(now) == deadline_of(wanted)
                 record = now if is_spared else next_record(now, revision_of(wanted), value_of(wanted), wide=True)
                 record = with_deadline(record, deadline_of(wanted))
+        if self._records is self._backup:
+            if record == wanted:
+                return
+            self._backup = self._records.copy()
         before = self._records.put(key, record) if record else self._records.delete(key)
-        self._size += (len(key) + len(record) if record else 0) - (len(key) + len(before) if before else 0)
+        self._indexes.note_row(key, before, record)
+        self.size += (len(key) + len(record) if record else 0) - (len(key) + len(before) if before else 0)

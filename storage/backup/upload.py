@@ -23,8 +23,8 @@ from typing import BinaryIO, Final
 
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.overlay import Overlaid
-from storage.backup.staging import Begin, StorePlan
-from storage.backup.store_draft import PART_KEYS_MAX, Records
+from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
+from storage.backup.store_draft import PART_KEYS_MAX, Records, encode_part
 from storage.kv.messages.etcd_protocol import KeyValue
 from storage.kv.messages.keys import all_key_bytes, key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
@@ -86,13 +86,14 @@ def upload_of_keys(
     app: str,
     plan: StorePlan,
     *,
+    level: int = STAGING_LEVEL,
     alive: Collection[int] = (),
     parts_min: int = 0,
 ) -> tuple[Begin, Iterator[bytes]]:
     """The upload of a backup of keys.  alive: the store's leases.  parts_min: empty parts fill it up to so many."""
     total = max(survey.parts, parts_min)
     parts = islice(chain(_parts(backup, survey, plan, alive), repeat(Records())), total)
-    return Begin(secrets.randbits(63), app, total, 0, plan), map(encode_payload, parts)
+    return Begin(secrets.randbits(63), app, total, 0, plan), (encode_part(part, level) for part in parts)
 
 
 def upload_of_state(file: BinaryIO, checked: BackupReader, *, has_keys: bool) -> tuple[Begin, Iterator[bytes]]:

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import islice
 from math import ceil
 from sys import maxsize
 from typing import Final, TypeAlias
 
-from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.index_entries import MARK, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import prefix_span
 from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
@@ -39,7 +37,6 @@ _ROW_WORK: Final = _READ_WORK + 1
 _INDEX_WORK: Final = 32
 """The work of an index without rows."""
 _BATCH_WORK: Final = 8_192
-_SEARCHED_KEYS: Final = 256
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
 _LASTING: Final = b"\0"
@@ -217,8 +214,8 @@ class Indexes:
                 return index
         return None
 
-    def _begin_all(self, records: SortedMap, keys: Iterable[bytes] | None = None) -> None:
-        for key in _marked_keys(records) if keys is None else sorted(keys):
+    def _begin_all(self, records: SortedMap) -> None:
+        for key in records.keys_with(DEFINITION_MARK):
             if table := _table_of(key):
                 self._begin(records, key, table)
 
@@ -294,22 +291,23 @@ class Indexes:
         """Make these new indexes ready, with the work that `ahead` has done on the same records."""
         for index in [self.building[key] for key in keys]:
             if done := ahead.get(index.key):
-                index.entries, index.size, index.sorter, index.unread = done.entries, done.size, done.sorter, done.unread
+                index.entries, index.size, index.sorter, index.unread = (
+                    done.entries,
+                    done.size,
+                    done.sorter,
+                    done.unread,
+                )
                 self.size += index.size
             self._finish(records, index)
-
-    def definition_keys(self) -> list[bytes]:
-        """The keys of all definitions that this level knows."""
-        return [*self._by_key, *(key for key, _ in self._waiting.freeze())]
 
     # --- all at once --------------------------------------------------------------------------------------------------
 
     @classmethod
-    def found_in(cls, records: SortedMap, level: int, keys: Iterable[bytes] | None = None) -> Indexes:
-        """The indexes that these records define, all yet to be built. keys: those that may have a definition."""
+    def found_in(cls, records: SortedMap, level: int) -> Indexes:
+        """The indexes that these records define, all yet to be built: at the rise to level 4, and for a restore."""
         made = cls(level)
         if made.is_on:
-            made._begin_all(records, keys)
+            made._begin_all(records)
         return made
 
     def at_level(self, records: SortedMap, level: int) -> Indexes:
@@ -396,14 +394,3 @@ def _next_rows(
         pairs.append(pair)
         counted += _weight(pair[1])
     return pairs, counted, None
-
-
-def _marked_keys(records: SortedMap) -> Iterator[bytes]:
-    """In order, the keys that may have a definition. Of a large table only the first rows are read."""
-    start, end = prefix_span(ROOT.encode())
-    while keys := [key for key, _ in islice(records.pairs(start, end), _SEARCHED_KEYS)]:
-        yield from (key for key in keys if DEFINITION_MARK in key)
-        *folders, name = keys[-1].split(b"/", 4)
-        table = keys[-1].removesuffix(name)
-        is_row = len(folders) == 4 and not table.endswith(DEFINITION_MARK)
-        start = prefix_span(table)[1] if is_row else keys[-1] + b"\0"

@@ -6,10 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from storage.backup.restorable_store import RestorableStore
-from storage.backup.staging import IDLE_MS, Begin, Commit, Part, StorePlan
-from storage.backup.store_draft import Records
+from storage.backup.staging import IDLE_MS, Begin, Build, Commit, Part, StorePlan
+from storage.backup.store_draft import Records, encode_part
 from storage.envelope import MALFORMED, RAW, RESTORE
+from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.index_entries import Part as Attribute
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
+from storage.kv.state import indexes
 from storage.kv.state.keyspace import PLAUSIBLE_US
 from storage.kv.state.records import first_head, next_record
 from storage.kv.store import KeyValueStore
@@ -19,6 +22,8 @@ NOW = PLAUSIBLE_US.start
 PLAN = StorePlan("overwrite", NOW, NOW, NOW)
 RECORD = first_head(1) + b"saved"
 LEASED = next_record(None, 1, b"saved", 77)
+TABLE = "replicated/shop/main/orders/"
+SAVED, LIVE, LATE = (Definition([Attribute(name)]) for name in "abc")
 
 
 def made(level=3):
@@ -131,3 +136,75 @@ def test_an_abandoned_restore_is_dropped_and_level_2_knows_none():
     machine.advance(IDLE_MS)
     assert b"run it again" in send(machine, commit)
     assert send(made(2), *upload).startswith(MALFORMED)
+
+
+def order(rng):
+    """A row for all three indexes."""
+    return b'{"a":%d,"b":%d,"c":%d}' % (*rng.sample(range(50), 3),)
+
+
+def orders(rng):
+    """A part with a table and the definition of its index."""
+    rows = {f"{TABLE}{number:03}": order(rng) for number in range(400)} | {SAVED.key(TABLE): SAVED.value}
+    return Records([key.encode() for key in rows], [first_head(1) + value for value in rows.values()])
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "replace"])
+def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_server_starts(mode, monkeypatch):
+    """The store's own index is half built meanwhile. One that is defined late must not hold up the commit."""
+    monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 100)
+    rng, machine = Random(1), made(6)
+    lease = run(machine, Grant(60_000)).lease
+    for number in range(300, 600):
+        run(machine, Put(f"{TABLE}{number}", order(rng)))
+    run(machine, Put(LIVE.key(TABLE), LIVE.value))
+    *upload, commit = steps(orders(rng), mode=mode)
+    count, servers = send(machine, *upload, Build(1)), [machine]
+    run(machine, Put(LATE.key(TABLE), LATE.value, lease))
+    for _ in range(int(count)):
+        servers.append(made(6))
+        servers[-1].restore(machine.snapshot())
+        keys = [f"{TABLE}{number}" for number in rng.sample(range(300, 700), 40)]
+        writes = [Delete(key) if rng.random() < 0.3 else Put(key, order(rng), rng.choice([0, lease])) for key in keys]
+        for server in servers:
+            for write in writes:
+                run(server, write)
+            assert send(server, Build(1)) == count
+
+    assert len({send(server, commit) for server in servers}) == 1 < int(count)
+    rows = {key: record for key, (record, _) in content(machine).items() if key.startswith(TABLE.encode())}
+    for server in servers:
+        kept = server.inner.keyspace.indexes
+        assert [*kept.building] == [LATE.key(TABLE).encode()]
+        for definition in [SAVED] if mode == "replace" else [SAVED, LIVE]:
+            index = kept.get(definition.key(TABLE).encode())
+            assert [*dict(index.entries.freeze())] == sorted(dict(index.places(rows.items())))
+        assert [*server.compared_state()] == [*machine.compared_state()]
+
+
+def test_the_announced_steps_leave_the_commit_nothing_to_build_and_no_part_is_kept(monkeypatch):
+    monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 20)
+    machine, (*upload, commit) = made(6), steps(orders(Random(1)))
+    count = int(send(machine, *upload, Build(1)))
+    send(machine, *[Build(1)] * (count - 1))
+    assert machine.staged_bytes == 0
+
+    monkeypatch.delattr(indexes.Index, "merge")
+    assert send(machine, commit) == b"0"
+    assert machine.inner.keyspace.indexes.rows() == [(SAVED.key(TABLE).encode(), None)]
+
+
+def test_compressed_parts_and_builds_wait_for_level_6():
+    part = orders(Random(1))
+    (begin, plain, commit), packed = steps(part), encode_part(part, 6)
+    huge = encode_part(Records([b"a"], [RECORD + bytes(5 << 20)]), 6)
+    assert send(made(6), begin, Part(1, 0, packed), commit) == b"0"
+    for level, data in (5, packed), (6, packed[:-9]), (6, packed[:4]), (6, huge):
+        assert b"impossible" in send(made(level), begin, Part(1, 0, data))
+    assert send(made(6), begin, Build(1)) == send(made(6), begin, commit) != b"0"
+
+    old = made(5)
+    assert send(old, begin, plain, Build(1)).startswith(MALFORMED)
+    snapshot = b"".join(old.snapshot())
+    assert snapshot[8:].startswith(encode_payload([{}, [begin, IDLE_MS, False, []], 1]))
+    assert plain.data in snapshot

@@ -24,7 +24,7 @@ from storage.kv.messages.commit_protocol import (
 )
 from storage.kv.messages.index_entries import Definition, Part, row_key
 from storage.kv.messages.protocol import Changed, KvResult, encode
-from storage.kv.state import indexes, keyspace
+from storage.kv.state import indexes, keyspace, sorter
 from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
 from storage.kv.state.records import first_head
 from storage.kv.store import KeyValueStore
@@ -194,6 +194,7 @@ def test_lookups_agree_with_a_scan_on_every_server(seed: int, monkeypatch: pytes
     monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 4)
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)
     monkeypatch.setattr(etcd, "VISITS_MAX", 12)
+    monkeypatch.setattr(sorter, "RUN_BYTES", 100)
     story = Story(seed)
 
     for number in range(500):
@@ -215,6 +216,32 @@ def test_a_large_table_is_indexed_in_steps_and_no_commit_relies_on_it_before() -
     assert found(store, PLAN, "p7") == ["00007"]
     assert isinstance(insert(store, "new", "free"), Changed)
     assert store.next_end_ms is None
+
+
+@pytest.mark.parametrize("writes", ["none", "anywhere", "deletes ahead"])
+def test_a_build_follows_writes_and_leaves_no_work_to_its_last_step(
+    writes: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sorter, "RUN_BYTES", 10_000)
+    rng, store = Random(1), store_with(3_000, PLAN)
+    rows = {f"{number:05}": f"p{number}" for number in range(3_000)}
+    index, merged = store.keyspace.indexes.get(PLAN.key(TABLE).encode()), 0
+    assert index is not None
+
+    while state(store) == "building":
+        for _ in range(40 * (writes != "none")):
+            name = f"{rng.randrange(3_100):05}" if writes == "anywhere" else max(rows)
+            if writes == "anywhere" and rng.random() < 0.7:
+                rows[name] = f"p{rng.randrange(99)}"
+                store.apply(kv.put(TABLE + name, row(rows[name])))
+            elif rows.pop(name, None):
+                store.apply(kv.delete(TABLE + name))
+        merged = len(index.entries)
+        store.advance(store.time_ms + 1)
+
+    assert len(rows) - merged < 500
+    assert found(store, PLAN) == sorted(rows, key=lambda name: (rows[name], name))
+    assert restarted(store).keyspace.charged_bytes == store.keyspace.charged_bytes
 
 
 def test_a_store_in_memory_ends_a_build_although_its_clock_stands() -> None:

@@ -20,6 +20,7 @@ from actors.raft.core.snapshots import ENTRY_OVERHEAD_BYTES
 from actors.raft.core.witnesses import label
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
+from storage.backup.restorable_store import RestorableStore
 from storage.disk.raft_messages import (
     SnapshotHold,
     SnapshotPiece,
@@ -240,8 +241,12 @@ class SnapshotMaker:
         return isinstance(machine, StagingMachine) and machine.staged_bytes > log_bytes // 2
 
     def tick(self) -> None:
-        """Begin a snapshot that is old or frees much room, also while nothing is applied."""
-        now = self._context.now()
+        """Begin a snapshot that is old, frees much room or follows a large restore, also while nothing is applied."""
+        now, machine = self._context.now(), self._applier.machine
+        if type(machine) is RestorableStore and machine.leftovers:
+            leftovers, machine.leftovers = machine.leftovers, []
+            self._context.spawn(free_in_steps(leftovers), name="free")
+            self._old_at = self._look_at = now  # Else each start and each join would do the restore again.
         if now >= self._look_at:
             self._look_at = now + LOOK_PERIOD_S
             is_replaying = self._core.state.engine.commit - self._applier.applied > self._timing.snapshot_entries

@@ -18,6 +18,7 @@ from transport import frozen_texts
 
 CATCH_UP_REVISIONS: Final = 32
 """How far a draft may fall behind the store while no part comes."""
+LARGE_BYTES: Final = 8 << 20
 
 
 class RestorableStore(StagingMachine):
@@ -27,15 +28,17 @@ class RestorableStore(StagingMachine):
         super().__init__(store)
         self._kv = store
         self._draft: Draft | None = None
-        self.restored_bytes = 0
-        """The size of the last restore, until a snapshot is begun. A start without one would do its work again."""
+        self.leftovers: list[object] = []
+        """What the end of a large restore has made needless. The server frees it in steps."""
 
     def advance(self, time_ms: int) -> None:
         """Move the log's time, and keep the draft up to date."""
         super().advance(time_ms)
+        if self._draft is None:
+            return
         if self._staging.upload is None:
-            self._draft = None
-        elif self._draft is not None and self._kv.revision >= self._draft.seen_revision + CATCH_UP_REVISIONS:
+            self._begin_draft()
+        elif self._kv.revision >= self._draft.seen_revision + CATCH_UP_REVISIONS:
             self._draft.catch_up()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -67,6 +70,8 @@ class RestorableStore(StagingMachine):
         return RESTORE + str(outcome).encode()
 
     def _begin_draft(self) -> None:
+        if self._draft and self._draft.size >= LARGE_BYTES:
+            self.leftovers.append(self._draft)
         upload, self._draft = self._staging.upload, None
         if upload is not None and upload.begin.plan is not None:
             self._draft = Draft(self._kv.keyspace, upload.begin.plan)
@@ -96,5 +101,6 @@ class RestorableStore(StagingMachine):
 
     def _install(self, _upload: Upload) -> Outcome:
         assert self._draft is not None, "each upload has a draft"
-        self.restored_bytes = self._draft.size
+        if (old := self._kv.keyspace).size >= LARGE_BYTES:
+            self.leftovers += old.records, old.indexes, old.history
         return self._draft.install(self._staging.building)

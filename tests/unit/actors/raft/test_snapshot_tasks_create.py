@@ -12,9 +12,12 @@ from actors.config import RaftTiming
 from actors.raft.apply.applier import Applier
 from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
+from storage.backup.restorable_store import LARGE_BYTES
+from storage.backup.store_draft import Records
 from storage.disk.raft_messages import SnapshotSave
 from storage.state_machine import StateMachine
 from tests.unit.actors.raft.core_harness import Stage
+from tests.unit.storage.backup import test_restorable_store_draft as restores
 
 
 class FakeContext:
@@ -94,6 +97,20 @@ def test_a_large_state_is_not_written_anew_for_a_few_entries() -> None:
     applier.applied, applier.bytes_since_snapshot = 1_501, 200_000
     maker.make_if_due()
     assert context.spawned == 1
+
+
+def test_a_large_restore_is_saved_and_its_draft_freed_however_short_the_log_is() -> None:
+    maker, context, applier = bench(snapshot_size=1_000_000)
+    applier.replace(machine := restores.made(6), 2, 6)
+    *upload, commit = restores.steps(Records([b"a"], [restores.RECORD + bytes(LARGE_BYTES)]))
+    restores.send(machine, *upload)
+    maker.tick()
+    assert context.spawned == 0
+
+    restores.send(machine, commit)
+    maker.tick()
+
+    assert (context.spawned, machine.leftovers) == (2, [])
 
 
 def test_a_state_that_may_have_shrunk_is_written_anew_once_a_day() -> None:

@@ -47,6 +47,8 @@ STOP_TIMEOUT_MAX_S = 86_400.0
 HISTORY_AGE_DEFAULT_S = 15 * 60.0
 """Kubernetes relies on ten minutes: every five it compacts to the revision of five minutes before."""
 HISTORY_SIZE_DEFAULT = 256 << 20
+MEMORY_PER_LOG = 32
+"""The log since the last snapshot is in memory, and grows also while the store does not."""
 MEMORY_PER_HISTORY = 12
 """By default at most 1/12 of a memory limit: a history takes up to 2.5 times its size (docs/internals/storage.md)."""
 BACKUP_EVERY_DEFAULT_S = 300.0
@@ -179,6 +181,7 @@ class NodeConfig:
     quota: the store takes no puts from so many bytes on.  0 is off, as for the next two.
     rate_limit: reads and writes a second for each client.
     compact_after: history that is so many seconds old is compacted.
+    memory_guard: without a `quota`, the store refuses growth before it outgrows the memory limit of its containers.
     history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.  None is
         256 MiB, or a twelfth of the process's memory limit if that is less.
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
@@ -242,6 +245,7 @@ class NodeConfig:
     backup_key: Path | None = field(default=None, converter=optional(_path))
     old_backup_key: Path | None = field(default=None, converter=optional(_path))
     restore_plain: bool = False
+    memory_guard: bool = True
 
     @property
     def advertised(self) -> str:
@@ -274,6 +278,8 @@ class NodeConfig:
     def raft_timing(self) -> RaftTiming:
         """Raft's timing for this server's profile."""
         timing = RAFT_TIMING[self.timing_profile]
+        if limit := memory_limit():
+            timing = evolve(timing, snapshot_bytes=min(timing.snapshot_bytes, limit // MEMORY_PER_LOG))
         return evolve(timing, snapshot_entries=self.snapshot_count) if self.snapshot_count else timing
 
     @property

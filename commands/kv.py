@@ -28,9 +28,9 @@ from storage.kv.messages.json_codec import (
     update_report,
 )
 from storage.kv.messages.keys import key_bytes, prefix_span
-from transport.client.errors import ClientError, OutcomeUnknown
+from transport.client.errors import NO_ROOM, ClientError, OutcomeUnknown
 from transport.errors import QuorateError
-from transport.frozen_texts import ETCD_STORE_PREFIX, OWN_PREFIX, STORE_FULL
+from transport.frozen_texts import ETCD_STORE_PREFIX, OWN_PREFIX
 from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import LINEARIZABLE, STALE
 from transport.util.text import shell_quoted, shortened
@@ -285,7 +285,7 @@ def answer_of(result: bytes, kind: type[T]) -> T:
         decoded = None
     if isinstance(decoded, store.Failed):
         if decoded.is_over_quota:
-            raise StoreFull(STORE_FULL)
+            raise StoreFull(NO_ROOM)
         raise QuorateError(decoded.message)
     if not isinstance(decoded, kind):
         raise QuorateError("the servers run another state machine than the key-value store: `info` names it")

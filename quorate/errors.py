@@ -35,7 +35,7 @@ class Compacted(ClientError):  # noqa: N818 - as above
 
 @public
 class StoreFull(ClientError):  # noqa: N818 - as above
-    """The store has reached its quota, and takes no puts or new leases.  Nothing was changed."""
+    """The store has reached its quota or its memory budget, and refuses growth.  Nothing was changed."""
 
     exit_code = 6
 

@@ -49,8 +49,7 @@ from storage.kv.messages.protocol import (
     txn_error,
 )
 from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
-from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
-from transport.frozen_texts import STORE_FULL
+from transport.client.errors import NO_ROOM, BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import ForStore, Stale
 from transport.util.text import counted, is_utf8, shortened
@@ -479,7 +478,7 @@ def result_of(encoded: bytes, kind: type[T]) -> T:
 def exception_of(failed: Failed) -> ClientError:
     """The exception that a program gets for a refusal of the store."""
     if failed.is_over_quota:
-        return StoreFull(STORE_FULL)
+        return StoreFull(NO_ROOM)
     if failed.is_denied:
         return Refused(failed.message)
     if failed.code == "conflict":

@@ -43,7 +43,7 @@ The commands of `quorate`. Each also describes itself with `--help`.
 | 3 | no server could be reached |
 | 4 | no leader, no quorum, or the outcome of a write is unknown |
 | 5 | unhealthy |
-| 6 | the store has reached its quota |
+| 6 | the store is full |
 | 70 | the server stopped on an error that it cannot recover from |
 | 122 | the lock is held by someone else |
 | 126, 127 | the application of `run` cannot be executed, or does not exist |

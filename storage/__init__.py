@@ -5,7 +5,7 @@
 - backup/: backup files, and restoring one through the log
 - state_machine.py, levels.py: the interface of a state machine; which commands and formats a cluster uses
 - envelope.py, sessions.py: wrap any state machine, so that each command of a session is applied once
-- quota.py: which commands a leader refuses while its store is full
+- quota.py: which commands a leader refuses while its store is full; growth.py: what a command adds
 - digests.py: what replicas compare of results and state
 - chunk_stream.py: the chunks of a snapshot
 - errors.py: the errors of files and snapshots

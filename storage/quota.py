@@ -7,6 +7,7 @@ applied, the client gets that result, and otherwise no late copy ever is. The ot
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
@@ -71,28 +72,35 @@ def with_quota(envelope: bytes, limit: int) -> bytes:
 
 def without_additions(envelope: bytes) -> bytes:
     """The envelope, with `OVER_QUOTA` in place of each command that could add to the store."""
+    return without(envelope, _adds)
+
+
+def without(envelope: bytes, refuses: Callable[[object], bool]) -> bytes:
+    """The envelope, with `OVER_QUOTA` in place of each refused command. `refuses` gets them decoded."""
     kind, content = envelope[:1], envelope[1:]
     if kind != SESSION:
-        return RAW + kv.OVER_QUOTA if kind == RAW and _adds(content) else envelope
+        return RAW + kv.OVER_QUOTA if kind == RAW and _is_refused(content, refuses) else envelope
     try:
         batch = decode_commands(content)
     except ValueError:
         return envelope
-    commands = [kv.OVER_QUOTA if _adds(command) else command for command in batch.commands]
-    return SESSION + encode_commands(replace(batch, commands=commands))
+    commands = [kv.OVER_QUOTA if _is_refused(command, refuses) else command for command in batch.commands]
+    return envelope if commands == batch.commands else SESSION + encode_commands(replace(batch, commands=commands))
 
 
-def _adds(command: bytes) -> bool:
-    """Whether a command could add to the store.  As in etcd, a put in either branch of a transaction counts."""
+def _is_refused(command: bytes, refuses: Callable[[object], bool]) -> bool:
     try:
         decoded = kv.decode_command(command)
-        if isinstance(decoded, kv.Limited):
-            decoded = decoded.request
-        if isinstance(decoded, Commit):
-            return bool(decoded.appends) or any(write is not None for write in decoded.writes.values())
-        if isinstance(decoded, etcd.TxnRequest):
-            return any(isinstance(part, _ADDING) for part in etcd.parts_of(decoded))
+        return refuses(decoded.request if isinstance(decoded, kv.Limited) else decoded)
     except (etcd.EtcdError, *UNDECODABLE):
         return False  # the store refuses it, and says why
-    parts = decoded.then + decoded.otherwise if isinstance(decoded, kv.Txn) else [decoded]
+
+
+def _adds(command: object) -> bool:
+    """Whether a command could add to the store.  As in etcd, a put in either branch of a transaction counts."""
+    if isinstance(command, Commit):
+        return bool(command.appends) or any(write is not None for write in command.writes.values())
+    if isinstance(command, etcd.TxnRequest):
+        return any(isinstance(part, _ADDING) for part in etcd.parts_of(command))
+    parts = command.then + command.otherwise if isinstance(command, kv.Txn) else [command]
     return any(isinstance(part, _ADDING) for part in parts)

@@ -120,7 +120,7 @@ def status_view(status: Row) -> str:
             *((("turned away", _turned_away(one))) for one in status.get("turned_away") or ()),
             ("log", f"commit {status['commit_index']}, applied {status['applied_index']}"),
             *([("store", _store(status))] if "store_bytes" in status else ()),
-            *([("ALARM", status["store_full"])] if status.get("store_full") else ()),
+            *(("ALARM", status[alarm]) for alarm in ("store_full", "store_over_budget") if status.get(alarm)),
             *([("mark", status["mark_error"])] if status.get("mark_error") and status["cluster_id"] else ()),
             *([("founding", status["restored"])] if status.get("restored") else ()),
             *([("quarantine", status["quarantine"])] if status.get("quarantine") else ()),
@@ -154,6 +154,8 @@ def _shipping(unshipped_s: float) -> str:
 
 def _store(status: Row) -> str:
     quota = f" of {amount(status['store_quota_bytes'])}" if status["store_quota_bytes"] else ""
+    if ratio := status.get("store_budget_ratio"):
+        quota = f", {ratio:.0%} of its memory budget"
     return f"{counted(status['store_keys'], 'key')}, {amount(status['store_bytes'])}{quota}"
 
 

@@ -47,7 +47,7 @@ from storage.kv.messages.json_codec import (
     reads_of,
 )
 from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
-from transport.frozen_texts import STORE_FULL
+from transport.client.errors import NO_ROOM
 from transport.protocol import (
     LINEARIZABLE,
     NO_GATEWAY,
@@ -415,7 +415,7 @@ def _failure(failed: store.Failed, **more: Any) -> ApiError:
     if failed.is_denied:
         return ApiError(403, "forbidden", failed.message)
     if failed.is_over_quota:
-        return ApiError(507, "store_full", STORE_FULL)
+        return ApiError(507, "store_full", NO_ROOM)
     revision = {"revision": failed.revision} if failed.code in ("conflict", "compacted") else {}
     return ApiError(_KV_STATUS[failed.code], failed.code, failed.message, **revision, **more)
 

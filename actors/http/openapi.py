@@ -262,7 +262,7 @@ _ERRORS: Final = {
     500: "The server failed.",
     503: "Nothing was done: there is no leader, or the server is overloaded or has diverged. Try again.",
     504: "No answer in time: a write may or may not have been done.",
-    507: "The store has reached `--quota`: nothing was done.",
+    507: "The store has reached `--quota` or its memory budget: nothing was done.",
 }
 NO_METHOD: Final = (405, "The path has no such method; the header `Allow` names those that it has.")
 """The response to an unsupported method, which belongs to every path and to no operation."""

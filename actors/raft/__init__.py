@@ -3,6 +3,7 @@
 - actor.py: the actor; turn.py: what it does after each batch of messages
 - wall_clock.py: real time in the log, by which keys expire
 - proposals.py: what clients propose
+- memory_guard.py: refusing growth before memory runs out; memory_budget.py: its rules
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns
 - recovery.py: when a majority is lost for good

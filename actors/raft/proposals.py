@@ -6,6 +6,7 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -13,6 +14,7 @@ from msgspec import Struct
 from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
+from actors.raft.memory_guard import MemoryGuard
 from actors.raft.turn import LogClock
 from transport.protocol import Numbers
 
@@ -168,7 +170,10 @@ class Proposals:
         log_clock: LogClock,
         repeats: Repeats,
         now: Callable[[], float],
+        guard: MemoryGuard | None = None,
     ) -> None:
+        self.awaits_apply = False
+        """Whether the guard's window is full, so that proposals need a turn after the next entry is applied."""
         self.waiting: list[Proposal] = []
         """What no turn has taken yet."""
         self._core = core
@@ -176,6 +181,7 @@ class Proposals:
         self._log_clock = log_clock
         self._repeats = repeats
         self._now = now
+        self._guard = guard
 
     def propose(self) -> None:
         """Append what waits, or refuse it. Each command is answered by its key once its outcome is known."""
@@ -197,13 +203,32 @@ class Proposals:
             return  # they could not be committed sooner, and one entry costs all servers less than many
         if self._log_clock.awaits_clocks():
             return  # the answer to a heartbeat brings the next turn
+        self._append_write()
+
+    def _append_write(self) -> None:
+        """Append what one write takes, as far as the guard's window allows."""
+        journal = self._core.state.journal
+        guard = self._guard if self._guard and self._guard.window < inf else None
+        bytes_max: float = WRITE_BYTES
+        if guard:
+            unapplied = journal.entries(self._applier.applied + 1, journal.last_index)
+            bytes_max = min(bytes_max, guard.window - sum(len(data) for data, _, _ in unapplied))
+            if bytes_max <= 0:
+                self._wait_for_window()
+                return
         # The end of the write brings the next turn.  So something has to be appended before the rest may wait.
         last_index = journal.last_index
         while self.waiting and journal.last_index == last_index:
-            proposals, self.waiting = _one_write(self.waiting) if len(self.waiting) > 1 else (self.waiting, [])
+            proposals, self.waiting = _one_write(self.waiting, bytes_max)
             while proposals:
                 fresh, proposals = self._repeats.sift(proposals)
-                self._append(fresh)
+                self._append([(key, guard.screen(command)) for key, command in fresh] if guard else fresh)
+
+    def _wait_for_window(self) -> None:
+        self.awaits_apply = True
+        if _size(self.waiting) >= _WAITING_BYTES_MAX:
+            self._applier.refuse([key for key, _ in self.waiting], "overloaded")
+            self.waiting = []
 
     def _append(self, proposals: Sequence[Proposal]) -> None:
         if not self._log_clock.is_known:
@@ -229,12 +254,12 @@ def _size(proposals: Sequence[Proposal]) -> int:
     return sum(len(command) for _, command in proposals)
 
 
-def _one_write(waiting: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
+def _one_write(waiting: list[Proposal], bytes_max: float) -> tuple[list[Proposal], list[Proposal]]:
     """The proposals of the next write, and those that wait on."""
     size = 0
     for count, (_, command) in enumerate(waiting, 1):
         size += len(command)
-        if size >= WRITE_BYTES:
+        if size >= bytes_max:
             rest = waiting[count:]
             passing = _passing(rest)
             taken = waiting[:count] + [one for one in rest if one[0] in passing]

@@ -74,7 +74,7 @@ class ContainerWatch:
             return
         self._of_memory = (
             f"memory is near the limit of this container or service, at {use.used >> 20} of {use.limit >> 20} MiB, "
-            "and replicas with the same data may all be killed at once: raise the limit, or delete data and set --quota"
+            "and replicas with the same data may all be killed at once: raise the limit, or delete data"
         )
         if any(self._logged_share < step <= use.share for step in (_NEAR_SHARE, _GRAVE_SHARE)):
             self._logged_share = use.share

@@ -75,7 +75,9 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
         with _copy_of_store(remote, cluster_id, owner, force=force) if replace else nullcontext() as present:
             return asyncio.run(_restore(remote, file, survey, present, force=force))
     except StoreFull:
-        raise StoreFull("the store is full before all keys are restored: raise --quota, and add --force") from None
+        raise StoreFull(
+            "the store is full before all keys are restored: raise --quota or the memory limit, and add --force"
+        ) from None
 
 
 @contextmanager

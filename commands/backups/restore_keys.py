@@ -29,7 +29,7 @@ from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Page, encode, list_keys
 from storage.kv.state.records import is_lock
 from transport.client.errors import BadRequest, Refused
-from transport.frozen_texts import STORE_FULL
+from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
 
 CLOCK_SKEW_S: Final = 300
@@ -88,8 +88,10 @@ def restore_keys(
                     cluster.build_indexes(begin)
                 return int(cluster.commit(begin, replace=replace))
         except Refused as error:
-            if STORE_FULL in str(error):
-                raise StoreFull("the store would be over its quota: raise --quota; nothing was restored") from None
+            # A leader gives up a restore that memory has no room for.
+            if STORE_FULL in str(error) or RESTORE_GIVEN_UP in str(error):
+                advice = "raise --quota or the servers' memory limit"
+                raise StoreFull(f"the store has no room for the backup: {advice}; nothing was restored") from None
             raise
 
 

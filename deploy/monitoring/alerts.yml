@@ -154,9 +154,9 @@ groups:
         expr: max by (job) (quorate_store_full) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has reached its quota, and refuses puts"
+          summary: "{{ $labels.job }} has a full store, and refuses growth"
           description: >-
-            Delete keys, or raise --quota on every server.
+            Delete keys, or raise the memory limit or --quota on every server.
             See docs/reference/clusters.md#set-limits.
 
       - alert: QuorateStoreNearQuota
@@ -166,6 +166,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }} uses over 80% of its quota"
           description: Delete keys, or raise --quota on every server.
+
+      - alert: QuorateStoreNearBudget
+        expr: max by (job) (quorate_store_budget_ratio) > 0.7
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} uses over 70% of its memory budget"
+          description: Delete keys, or raise the memory limit on every server.
 
       # Fit the time to your queues, and leave out those that hold items on purpose: {queue!="history"}.
       # The labels class and queue need a token that may read replicated/.

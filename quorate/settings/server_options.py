@@ -231,7 +231,13 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "--quota",
         type=Size(),
         help="Refuse puts and new leases once keys and values reach this size, such as 2GiB or 500MB.  Like etcd's "
-        "--quota-backend-bytes.  [default: no limit]",
+        "--quota-backend-bytes.  It replaces --memory-guard.  [default: none]",
+    ),
+    Setting(
+        ["--memory-guard/--no-memory-guard"],
+        envvar=environment("--memory-guard"),
+        default=True,
+        help="Refuse writes that add data before the store outgrows the memory limit of its containers.  [default: on]",
     ),
     _option(
         "--rate-limit",

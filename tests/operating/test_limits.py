@@ -2,14 +2,13 @@
 
 import asyncio
 import subprocess
-from contextlib import closing
 from hashlib import sha256
-from http.client import HTTPConnection
 
 import pytest
 
 from quorate import Client, StoreFull
 from tests.support.command import environment
+from tests.support.other_ports import etcdctl, http
 from tests.support.releases import program_of
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -26,23 +25,6 @@ def start(cluster, count, *options):
     for server in cluster.servers:
         server.wait_status("it has started", lambda status: not status["starting"])
     return cluster.servers
-
-
-def http(server, method, path, body=b"", *, source="127.0.0.1", token=""):
-    """One request, from the address `source`."""
-    port = server.port + (2 if path.startswith("/v3") else 1)
-    with closing(HTTPConnection("127.0.0.1", port, DEADLINE_S, (source, 0))) as connection:
-        connection.request(method, path, body, {"Authorization": f"Bearer {token}"} if token else {})
-        response = connection.getresponse()
-        response.text = response.read().decode()
-        return response
-
-
-def etcdctl(server, *words):
-    """All that it prints."""
-    line = ["etcdctl", f"--endpoints=127.0.0.1:{server.port + 2}", "--dial-timeout=60s", "--command-timeout=60s"]
-    done = subprocess.run([*line, *words], capture_output=True, text=True, check=False)
-    return done.stdout + done.stderr
 
 
 async def test_a_full_store_refuses_puts_until_keys_are_deleted(cluster):

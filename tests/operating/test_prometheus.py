@@ -56,6 +56,7 @@ HEALTHY = {
     "quorate_gateway_unknown_outcomes_total": "7x30",
     "quorate_store_bytes": "90x30",
     "quorate_store_quota_bytes": "0x30",
+    "quorate_store_budget_ratio": "0.5x30",
     "quorate_store_full": "0x30",
     'quorate_queue_items class="site",queue="outbox",state="ready"': "5000x30",
     'quorate_queue_items class="site",queue="outbox",state="failed"': "0x30",
@@ -94,6 +95,7 @@ FAULTS = [
     ("DiskFailing", "a", "quorate_storage_failing", "0x29 1"),
     ("DiskSlow", "a", 'quorate_storage_commit_seconds_bucket file="raft.db",le="0.1"', "0+90x30"),
     ("StoreFull", "ab", "quorate_store_full", "0x29 1"),
+    ("StoreNearBudget", "ab", "quorate_store_budget_ratio", "0.8x30"),
     ("StoreNearQuota", "ab", "quorate_store_quota_bytes", "100x30"),
     ("QueueBacklog", "ab", 'quorate_queue_oldest_seconds class="site",queue="outbox"', "0+60x30"),
     ("QueueBacklog", "a", 'quorate_queue_oldest_seconds class="",queue=""', "0+60x30"),  # the other has restarted

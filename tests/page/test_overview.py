@@ -118,6 +118,7 @@ def test_each_threshold_changes_the_answer(browser, shared):
         (50, 0, {}, ("none", "No limit is set")),
         (79, 100, {}, ("ok", "79% of the limit")),
         (80, 100, {"store_quota_bytes": 1 << 40}, ("warn", "80% of the limit")),
+        (60, 100, {"store_budget_ratio": 0.9}, ("warn", "90% of the budget")),
         (95, 100, {}, ("bad", "95% of the limit")),
         (10, 100, {"store_full": "full"}, ("bad", "The store is full")),
     ):

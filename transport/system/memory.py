@@ -1,5 +1,7 @@
 """How much memory this process takes, and may take."""
 
+import ctypes
+import mmap
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -28,6 +30,20 @@ def resident_bytes() -> int:
         if process := _process(os.getpid()):
             return int(process.memory_info().rss)
     return 0
+
+
+def anonymous_bytes() -> int:
+    """The resident size of this process on Linux, without mapped files; 0 if it cannot be read."""
+    with suppress(OSError):
+        resident, shared = map(int, Path("/proc/self/statm").read_bytes().split()[1:3])
+        return (resident - shared) * mmap.PAGESIZE
+    return 0
+
+
+def trim_heap() -> None:
+    """Have glibc return freed memory to the kernel.  By itself it returns only the end of its heap."""
+    if IS_LINUX and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(ctypes.c_size_t(0))
 
 
 @cache

@@ -107,7 +107,8 @@ DEFINITIONS: Final = (
     Metric("store_keys", "gauge", "Keys in the store."),
     Metric("store_bytes", "gauge", "Size of the keys and values, with 8 to 33 bytes more for each."),
     Metric("store_quota_bytes", "gauge", "This server's `--quota`; 0 without one."),
-    Metric("store_full", "gauge", "1 while the store has reached the quota."),
+    Metric("store_budget_ratio", "gauge", "The share of its memory budget that the store takes; 0 without one."),
+    Metric("store_full", "gauge", "1 while the store refuses growth."),
     Metric(
         "queue_items",
         "gauge",
@@ -173,6 +174,7 @@ def raft_samples(raft: Json) -> Samples:
         "raft_peer_lag": _known(peers, "lag"),
         "raft_peer_heard_seconds": _known(peers, "heard_s_ago"),
         **{name: _one(raft.get(name, 0)) for name in ("store_keys", "store_bytes", "store_quota_bytes")},
+        "store_budget_ratio": _one(raft.get("store_budget_ratio", 0)),
         "store_full": _one(int(bool(raft.get("store_full")))),
         "storage_failing": _one(int(bool(raft["storage_error"] or raft.get("disk_stuck_s")))),
     }

@@ -256,7 +256,7 @@ def health_report(
         "ready": all(check["ok"] for check in (*healthy, *ready)),
         "checks": [*healthy, *ready],
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
-        "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
+        "alarms": [raft[alarm] for alarm in ("store_full", "store_over_budget") if raft and raft.get(alarm)],
         # These fail the command `health`, but no probe: a restart would not end them.
         "differences": [*raft.get("differences", ())] if raft else [],
         "other_clusters": view.other_clusters if view else [],

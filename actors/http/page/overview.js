@@ -86,7 +86,7 @@ export function aboutBackups(status) {
 
 // --- memory ---
 
-/** The nearer of two limits counts: the container's kills the server, and the quota refuses writes. */
+/** The nearer of two limits counts: the container's kills the server, and the quota or the budget refuses writes. */
 export function aboutMemory(status) {
   const { used_bytes: used, limit_bytes: limit } = status.memory ?? {};
   const { store_bytes: stored, store_quota_bytes: quota } = status;
@@ -98,8 +98,8 @@ export function aboutMemory(status) {
   if (status.store_full) return answer("bad", "The store is full", ofStore, "Writes that add data are refused.", ofServer);
   if (!limit && !quota) return answer("none", status.memory ? "No limit is set" : "Unknown", ofServer, ofStore);
   const ofLimit = limit ? used / limit : 0;
-  const share = Math.max(ofLimit, quota ? stored / quota : 0);
-  const title = `${Math.floor(share * 100)}% of the ${limit && share === ofLimit ? "limit" : "quota"}`;
+  const share = Math.max(ofLimit, quota ? stored / quota : (status.store_budget_ratio ?? 0));
+  const title = `${Math.floor(share * 100)}% of the ${limit && share === ofLimit ? "limit" : quota ? "quota" : "budget"}`;
   const calm = used && !doubt(status) ? "ok" : "none";
   return answer(share >= GRAVE_SHARE ? "bad" : share >= NEAR_SHARE ? "warn" : calm, title, ofServer, ofStore);
 }

@@ -72,6 +72,7 @@ def for_world(world):
         "actors.server.node.check_descriptors": _nothing,
         "actors.server.node.LogTap": _Inert,
         "actors.server.container.ContainerWatch.start": _nothing,
+        "actors.raft.memory_guard.memory_use": _nothing,
         "actors.runtime.stalls.HandlerWatch.start": _nothing,
         "actors.runtime.system.zmq": SimpleNamespace(Context=_Inert),
         "actors.runtime.system.Mailbox": _Mailbox,

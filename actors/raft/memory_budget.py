@@ -1,0 +1,173 @@
+"""How much memory the store may take under a container's limit. This is a pure core; memory_guard.py feeds it.
+
+1. A server's budget is what the other processes leave of the limit, less a reserve and a spare for the store's peaks.
+2. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
+3. A store that is small beside the limit is never full: refusing its writes would save no server.
+4. A cluster from before the budget is exempt until it has been within it. It is full only near the kill.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from storage.growth import Growth
+from transport.wire import message
+
+PEAK_FACTOR: Final = 1.6
+"""A backup, a snapshot or a return from the bucket takes up to so many times the store's memory."""
+RESERVE_BYTES: Final = 24 << 20
+RESERVE_SHARE: Final = 1 / 32
+"""These two stay free for requests and for a leader's buffers."""
+EMPTY_SERVER_BYTES: Final = 48 << 20
+SMALL_SHARE: Final = 1 / 50
+MEMORY_PER_SIZE_MAX: Final = 6
+"""A store takes no more with its history and its log. The rest of the process is the program that embeds it."""
+REPORT_LASTS_S: Final = 10.0
+WARNING_SHARE: Final = 0.7
+CLEAR_SHARE: Final = 0.95
+"""A full store stays so down to this share of its budget, or each snapshot would end the alarm for a moment."""
+OVERDRAFT_SHARE: Final = 1 / 16
+"""Jobs and keys with a lease may grow a full store by this share."""
+SMALL_WRITE_BYTES: Final = 4 << 10
+WINDOW_BYTES_MIN: Final = 256 << 10
+_MEMORY_PER_COMMAND_BYTE: Final = 32
+"""Tiny rows with indexes take so much."""
+_REUSE_FACTOR: Final = 3
+"""A process that grows again has used up what it had freed. So each new byte cancels so many freed ones."""
+
+
+class Usage(Struct, frozen=True):
+    """One server's memory, in bytes. The default is that of a server without a limit."""
+
+    size: int = 0
+    """Of its store, by `storage.growth.size_of`."""
+    held: float = 0
+    """The memory of that store, with its history and its log."""
+    budget: float = inf
+    margin: float = inf
+    """What the container has left above its reserve. At 0 it is near the kill."""
+    limit: int = 0
+
+    @property
+    def room(self) -> float:
+        """What is left of the budget."""
+        return self.budget - self.held
+
+    @property
+    def share(self) -> float:
+        """How much of the budget is taken."""
+        return self.held / max(self.budget, 1)
+
+    def grown_to(self, other: Usage) -> Usage:
+        """This usage once the server has applied what the other one has."""
+        more = max(0, other.size - self.size) * (other.held / other.size if other.held else 1)
+        return replace(self, size=other.size, held=self.held + more, margin=self.margin - more)
+
+
+@message("raft.memory")
+class MemoryReport(Struct, frozen=True):
+    """From a voter to all other servers, from level 6 on."""
+
+    usage: Usage
+    is_exempt: bool
+
+
+class Gauge:
+    """Tells the store's memory from that of its process, which seldom shrinks when keys are deleted."""
+
+    def __init__(self) -> None:
+        self._peak_size = self._peak_held = 0
+
+    def read(self, size: int, *, own: int, used: int, limit: int) -> Usage:
+        """own: the memory of this process. used: that of its container."""
+        taken = max(0, own - EMPTY_SERVER_BYTES)
+        freed = self._freed(size, taken)
+        held = min(taken - freed, MEMORY_PER_SIZE_MAX * size)
+        reserve = RESERVE_BYTES + RESERVE_SHARE * limit
+        margin = limit - reserve - used
+        budget = max(0, margin + freed + held) / PEAK_FACTOR
+        # What is freed is an estimate, so it never stands in for the whole reserve.
+        return Usage(size, held, budget, margin + min(freed, reserve / 2), limit)
+
+    def _freed(self, size: int, taken: int) -> float:
+        if size < self._peak_size:
+            deleted = (self._peak_size - size) * min(self._peak_held / self._peak_size, MEMORY_PER_SIZE_MAX)
+            grown = taken - self._peak_held
+            if grown > -deleted:
+                return max(0, deleted - max(_REUSE_FACTOR * grown, -grown))
+        self._peak_size, self._peak_held = size, taken
+        return 0
+
+
+class MemoryBudget:
+    """One server's view of the cluster's memory. Each has one, so a new leader decides at once."""
+
+    def __init__(self, *, is_exempt: bool = False) -> None:
+        self.is_exempt = is_exempt
+        self.usage = Usage()
+        """The least that each server of a majority has."""
+        self.is_over = False
+        """Whether the store has used up its budget."""
+        self._reports: dict[str, tuple[float, Usage]] = {}
+        self._overdraft = 0.0
+
+    def hear(self, now: float, server: str, usage: Usage) -> None:
+        """Take a voter's report, which may be this server's own."""
+        self._reports[server] = now, usage
+
+    def decide(self, now: float, own: Usage, voters: Collection[str]) -> None:
+        """Judge by the reports. A silent voter helps no majority."""
+        self._reports = {server: one for server, one in self._reports.items() if now - one[0] < REPORT_LASTS_S}
+        usages = [usage.grown_to(own) for server, (_, usage) in self._reports.items() if server in voters]
+        quorum = len(voters) // 2 + 1
+        if len(usages) < quorum:
+            return
+        margin = sorted(one.margin for one in usages)[-quorum]
+        self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
+        self.is_over = self.share >= (CLEAR_SHARE if self.is_over else 1)
+        self.is_exempt &= self.share >= CLEAR_SHARE
+        if not self.is_full:
+            self._overdraft = 0
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether any voter has reported a limit."""
+        return any(usage.limit for _, usage in self._reports.values())
+
+    @property
+    def share(self) -> float:
+        """How near the store is to its budget."""
+        usage = self.usage
+        return min(usage.share, usage.size / (SMALL_SHARE * usage.limit)) if usage.limit else 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether growth is refused."""
+        return self.is_over and (not self.is_exempt or self.usage.margin <= 0)
+
+    @property
+    def room(self) -> float:
+        """How much more memory the store may take."""
+        usage = self.usage
+        return max(usage.margin if self.is_exempt else usage.room, SMALL_SHARE * usage.limit - usage.size)
+
+    @property
+    def window(self) -> float:
+        """How many bytes of commands may be in the log before their memory is measured."""
+        return max(WINDOW_BYTES_MIN, self.room / _MEMORY_PER_COMMAND_BYTE)
+
+    def admits(self, growth: Growth) -> bool:
+        """Whether a full store takes a command."""
+        if growth.written > SMALL_WRITE_BYTES and self.usage.margin < -RESERVE_BYTES / 2:
+            return False  # A value of the same length may compress less than the one that it replaces.
+        if growth.added <= 0:
+            return True
+        if not growth.is_work or self._overdraft + growth.added > OVERDRAFT_SHARE * self.usage.size:
+            return False
+        self._overdraft += growth.added
+        return True

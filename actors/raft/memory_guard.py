@@ -1,0 +1,196 @@
+"""Keeps the store within its budget (memory_budget.py): it measures, reports, and screens what a leader appends.
+
+A burst is not refused for what it might take. It waits, while the log takes a window at a time and that is measured.
+Applying never looks at memory: a refused command is replaced before the log, as under a quota (storage/quota.py).
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from actors.config import NodeConfig
+from actors.raft.core.core import RaftCore
+from actors.raft.memory_budget import WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
+from storage.backup.staging import Abort, Begin, Part, decode_step
+from storage.envelope import RESTORE
+from storage.growth import growth_of, new_index_bytes, size_of, unbuilt_index_bytes
+from storage.kv.state.indexes import DEFINITION_MARK
+from storage.kv.state.keyspace import Keyspace
+from storage.quota import with_quota, without
+from transport.protocol import encode_payload
+from transport.system.memory import anonymous_bytes, memory_use, trim_heap
+from transport.telemetry.logs import logger
+from transport.util.text import amount
+
+BUDGET_FROM_LEVEL: Final = 6
+EXEMPT_FILE: Final = "budget-exempt"
+_LOOK_S: Final = 1.0
+_LOOK_WITHOUT_LIMIT_S: Final = 10.0
+_TRIM_S: Final = 1.0
+_REFUSAL_LOGGED_S: Final = 60.0
+_MEASURED_SHARE: Final = 0.5
+"""From this share of the budget on, the store's size tells how large it may get."""
+_ADVICE: Final = "delete data, or raise the servers' memory limit"
+
+_log = logger("quorate.storage")
+
+
+class MemoryGuard:
+    """One server's guard. keyspace: gives the store; None while it loads, and for another state machine."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        config: NodeConfig,
+        keyspace: Callable[[], Keyspace | None],
+        send: Callable[[Iterable[tuple[str, object]]], None],
+        now: Callable[[], float],
+    ) -> None:
+        self._core, self._keyspace, self._send, self._now = core, keyspace, send, now
+        self._is_on = config.memory_guard and not config.quota
+        self._exempt_file = config.data_dir / EXEMPT_FILE
+        self._has_file = self._exempt_file.exists()
+        self._budget = MemoryBudget(is_exempt=self._has_file)
+        self._gauge = Gauge()
+        self._own = Usage()
+        self.window = inf
+        """How many bytes of the log may be unapplied. It is infinite where nothing has to be screened."""
+        self._unmeasured = 0
+        self._look_at = self._trim_at = self._log_refusal_at = -inf
+        self._promised = self._promised_until = 0
+        """The memory of indexes whose definitions are in the log, and the index of the last such entry."""
+        self._logged = False, False
+        self._note_level()
+
+    # --- measuring and reporting --------------------------------------------------------------------------------------
+
+    def look(self, applied_bytes: int = 0) -> None:
+        """Measure and report, if enough time has passed or enough was applied."""
+        self._unmeasured += applied_bytes
+        now = self._now()
+        if now < self._look_at and self._unmeasured < self.window:
+            return
+        state, budget = self._core.state, self._budget
+        if not self._note_level() or (keys := self._keyspace()) is None:
+            return
+        self._own, self._unmeasured = self._measure(now, keys), 0
+        budget.hear(now, state.self_id, self._own)
+        self._decide(now)
+        self._look_at = now + (_LOOK_S if budget.has_limits else _LOOK_WITHOUT_LIMIT_S)
+        if budget.has_limits and state.is_voter:
+            report = MemoryReport(self._own, budget.is_exempt)
+            self._send([(peer, report) for peer in state.peers])
+
+    def receive(self, server: str, report: MemoryReport) -> None:
+        """Take another server's report."""
+        now = self._now()
+        self._look_at = min(self._look_at, now + _LOOK_S)
+        if server == self._core.state.leader:
+            self._budget.is_exempt = report.is_exempt
+        self._budget.hear(now, server, report.usage)
+        if self._own.size and self._keyspace() is not None:
+            self._decide(now)
+
+    def _measure(self, now: float, keys: Keyspace) -> Usage:
+        if self._own.share >= WARNING_SHARE and now >= self._trim_at:
+            trim_heap()
+            self._trim_at = now + max(_TRIM_S, 100 * (self._now() - now))
+        if not self._is_on or (use := memory_use()) is None:
+            return Usage(size_of(keys))
+        return self._gauge.read(size_of(keys), own=anonymous_bytes(), used=use.used, limit=use.limit)
+
+    def _note_level(self) -> bool:
+        """Whether the cluster's level has a budget. A cluster that has served below it is exempt."""
+        state = self._core.state
+        if 0 < state.cluster_level < BUDGET_FROM_LEVEL and not state.configuration.restoring:
+            self._budget.is_exempt = True
+        return state.cluster_level >= BUDGET_FROM_LEVEL
+
+    def _decide(self, now: float) -> None:
+        if not self._is_on:
+            return
+        budget = self._budget
+        budget.decide(now, self._own, self._core.state.configuration.voters)
+        self.window = budget.window
+        if budget.is_exempt != self._has_file and budget.has_limits:
+            with suppress(OSError):  # The next decision tries again.
+                if budget.is_exempt:
+                    self._exempt_file.touch()
+                else:
+                    self._exempt_file.unlink(missing_ok=True)
+                self._has_file = budget.is_exempt
+        if (budget.is_over, budget.is_full) != self._logged:
+            self._logged = budget.is_over, budget.is_full
+            if budget.is_over:
+                _log.warning("alarm: %s", self._alarm())
+            else:
+                _log.info("the alarm is over: the store is within its memory budget")
+
+    # --- what a leader appends ----------------------------------------------------------------------------------------
+
+    def screen(self, envelope: bytes) -> bytes:
+        """The envelope, without what the cluster has no room for."""
+        if envelope[:1] == RESTORE:
+            return self._screen_restore(envelope)
+        if (self._budget.is_full or DEFINITION_MARK in envelope) and (keys := self._keyspace()):
+            return without(envelope, partial(self._refuses, keys))
+        return envelope
+
+    def _refuses(self, keys: Keyspace, command: object) -> bool:
+        if (needed := new_index_bytes(command, keys)) and not self._admits_index(keys, needed):
+            return True
+        return self._budget.is_full and not self._budget.admits(growth_of(command, keys))
+
+    def _admits_index(self, keys: Keyspace, needed: int) -> bool:
+        """Nothing stops a build, so all of it has to fit."""
+        if self._core.applied_index >= self._promised_until:
+            self._promised = 0
+        if needed + self._promised + unbuilt_index_bytes(keys) <= self._budget.room:
+            self._promised += needed
+            self._promised_until = self._core.state.journal.last_index + 1
+            return True
+        if self._now() >= self._log_refusal_at:
+            self._log_refusal_at = self._now() + _REFUSAL_LOGGED_S
+            _log.warning("a new index of %s does not fit, so calls scan its table: %s", amount(needed), _ADVICE)
+        return False
+
+    def _screen_restore(self, envelope: bytes) -> bytes:
+        """A restore may use the spare while it lasts. That of founders is never refused: they have no other state."""
+        budget, keys = self._budget, self._keyspace()
+        if keys is None or self._core.state.configuration.restoring:
+            return envelope
+        with suppress(ValueError):
+            match decode_step(envelope[1:]):
+                case Begin(plan=plan) if plan and plan.mode != "replace" and budget.share >= _MEASURED_SHARE:
+                    return envelope if budget.is_exempt else with_quota(envelope, int(keys.size / min(budget.share, 1)))
+                case Part(upload=upload) if budget.usage.margin <= 0:
+                    return RESTORE + encode_payload(Abort(upload))
+        return envelope
+
+    # --- what people see ----------------------------------------------------------------------------------------------
+
+    def status(self) -> dict[str, Any]:
+        """The fields for `status`."""
+        budget = self._budget
+        alarm = {"store_full" if budget.is_full else "store_over_budget": self._alarm()} if budget.is_over else {}
+        return {"store_budget_ratio": round(budget.share, 3), **alarm}
+
+    def warnings(self) -> list[str]:
+        """The lines for `health` before the alarm."""
+        budget = self._budget
+        if budget.is_over:
+            return []
+        if budget.share >= WARNING_SHARE:
+            return [f"the store has taken {budget.share:.0%} of its memory budget, and will refuse growth: {_ADVICE}"]
+        if self._own.share >= 1 and self._own.margin > 0:
+            return ["this server has too little memory for the store, which grows on while a majority has room"]
+        return []
+
+    def _alarm(self) -> str:
+        usage = self._budget.usage
+        taken = f"{amount(int(usage.held))} of memory for a budget of {amount(int(usage.budget))}"
+        if self._budget.is_full:
+            return f"the store is full, with {taken}, and refuses growth: {_ADVICE}"
+        return f"the store takes {taken}, so its servers may not come back from a backup: {_ADVICE}"

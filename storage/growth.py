@@ -1,0 +1,156 @@
+"""Estimates what a command would add to the key-value store. Only a leader asks, before the log (quota.py)."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import Commit, appended_key
+from storage.kv.messages.index_entries import Definition, definition_in, table_of, tree_of
+from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.state.indexes import DEFINITION_MARK
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import is_lock, value_of
+from storage.kv.state.timers import is_claim
+
+KEY_OVERHEAD_BYTES: Final = 100
+LOCK_BYTES_MAX: Final = 1 << 10
+_SAMPLED_ROWS: Final = 64
+_ENTRY_OVERHEAD_BYTES: Final = 125
+
+
+class Growth(NamedTuple):
+    """What one command does to the store's size."""
+
+    added: int
+    """The bytes that it adds, less those that it removes. A lock adds none."""
+    written: int
+    is_work: bool = False
+    """Whether a job sends it, or all its keys end with a lease."""
+
+
+class _Write(NamedTuple):
+    key: bytes
+    value: bytes | int | None
+    """A number adds to a counter, and None deletes."""
+    lease: int = 0
+
+
+def size_of(keys: Keyspace) -> int:
+    """The bytes of a store, with an overhead for each key."""
+    return keys.charged_bytes + KEY_OVERHEAD_BYTES * len(keys.records)
+
+
+def growth_of(command: object, keys: Keyspace) -> Growth:
+    """The growth by a decoded command. Of a transaction, the worse branch counts."""
+    branches = _branches(command)
+    puts = [write for writes in branches for write in writes if write.value is not None]
+    if not puts:
+        return Growth(0, 0)
+    added = max(sum(_added(write, keys) for write in set(writes)) for writes in branches)
+    written = sum(len(write.value) for write in puts if isinstance(write.value, bytes))
+    return Growth(added, written, _is_of_job(command) or all(write.lease for write in puts))
+
+
+def new_index_bytes(command: object, keys: Keyspace) -> int:
+    """The memory of the indexes that a decoded command defines."""
+    total = 0
+    for key, value, _ in {write for writes in _branches(command) for write in writes if DEFINITION_MARK in write.key}:
+        table = key_bytes(table_of(key_text(key) + "/"))
+        if table and isinstance(value, bytes) and not keys.indexes.get(key) and (definition := definition_in(value)):
+            total += _index_bytes(keys, definition, table, table)
+    return total
+
+
+def unbuilt_index_bytes(keys: Keyspace) -> int:
+    """The memory that the builds in progress have yet to take."""
+    building = keys.indexes.building.values()
+    return sum(_index_bytes(keys, one.definition, one.table, one.next_row or one.table) for one in building)
+
+
+def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, start: bytes) -> int:
+    """The memory of the entries from a row on, by a sample from both ends: old rows may lack a new field."""
+    span = start, prefix_span(table)[1]
+    rows = dict(islice(keys.records.pairs(*span), _SAMPLED_ROWS))
+    rows.update(islice(keys.records.pairs(*span, reverse=True), _SAMPLED_ROWS))
+    entries = sorted(
+        entry.encode() + key[len(table) :]
+        for key, record in rows.items()
+        if (entry := definition.entry_of_tree(tree_of(value_of(record)))) is not None
+    )
+    if not entries:
+        return 0
+    sample_bytes = len(zlib.compress(b"".join(entries))) + _ENTRY_OVERHEAD_BYTES * len(entries)
+    return sample_bytes * keys.records.count(*span) // len(rows)
+
+
+def _added(write: _Write, keys: Keyspace) -> int:
+    key, value, lease = write
+    record, overhead = keys.record(key), KEY_OVERHEAD_BYTES + len(key)
+    before = overhead + len(value_of(record)) if record else 0
+    if value is None:
+        return -before
+    if isinstance(value, int):
+        return 0 if record else overhead
+    if lease and is_lock(key, lease) and len(value) <= LOCK_BYTES_MAX:
+        return 0
+    return overhead + len(value) - before
+
+
+def _branches(command: object) -> list[list[_Write]]:
+    match command:
+        case kv.Txn():
+            return [[write for one in ops for write in _writes(one)] for ops in (command.then, command.otherwise)]
+        case etcd.TxnRequest():
+            both = command.success, command.failure
+            return [[write for one in ops for write in _writes(etcd.operation_of(one))] for ops in both]
+    return [[*_writes(command)]]
+
+
+def _writes(command: object) -> Iterator[_Write]:
+    match command:
+        case kv.Put():
+            yield _Write(key_bytes(command.key), command.value, command.lease)
+        case kv.PutIf(key=key, value=value) | kv.Cas(key=key, new=value):
+            yield _Write(key_bytes(key), value)
+        case kv.PutMany():
+            yield from map(_Write, map(key_bytes, command.keys), command.values)
+        case kv.Delete():
+            yield _Write(key_bytes(command.key), None)
+        case Commit():
+            yield from map(_Write, map(key_bytes, command.writes), command.writes.values())
+            for position, (prefix, item) in enumerate(command.appends):
+                yield _Write(key_bytes(appended_key(prefix, 0, position)), item)
+        case _:
+            yield from _etcd_writes(command)
+
+
+def _etcd_writes(command: object) -> Iterator[_Write]:
+    match command:
+        case etcd.PutRequest(ignore_value=False):
+            yield _Write(command.key, command.value, command.lease)
+        case etcd.DeleteRangeRequest(range_end=b""):
+            yield _Write(command.key, None)
+        case etcd.LoadRequest():
+            yield from (_Write(one.key, one.value if one.version else None) for one in command.kvs)
+        case etcd.TxnRequest():
+            # Either branch of a nested one may run, so only its puts count.
+            for part in etcd.parts_of(command):
+                if isinstance(part, etcd.PutRequest):
+                    yield from _etcd_writes(part)
+
+
+def _is_of_job(command: object) -> bool:
+    """Whether a command depends on a consumer's claim."""
+    match command:
+        case Commit():
+            named = [*command.writes, *(start for start, _, _ in command.counts)]
+        case kv.Txn():
+            named = [compare.key for compare in command.when]
+        case _:
+            return False
+    return any(is_claim(key_bytes(key)) for key in named)

@@ -227,11 +227,11 @@ bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's 
 bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="jobs idle" only prints some
 	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
 
-bench-work-before: $(READY) ## Jobs and lookups a second beside 0.5.0's; it fails below 0.95 of those (2 minutes)
+bench-work-before: $(READY) ## Jobs, lookups and changes a second beside 0.5.0's; it fails below 0.95 of those (2 minutes)
 	@$(RUN) -m bench.work_before
 
-bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes)
-	@$(RUN) -m bench.million
+bench-million: $(BENCH_READY) ## Calls on a million rows beside PostgreSQL (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="lookup expiry claim" prints those beside a thousand rows
+	@$(RUN) -m bench.million $(or $(ROWS),--out docs/results)
 
 bench-bucket: MEGABYTES = 1000
 bench-bucket: $(READY) $(WEED) ## What shipping to a bucket saves and costs (7 minutes; micromamba), into docs/internals/performance.md; MEGABYTES=1000; ROWS="lost stop" only prints some

@@ -1,9 +1,9 @@
 """Puts, gets, `.aio` calls and gRPC of this checkout, beside those of the release before.
 
-    python -m bench.before [--rounds 13] [--seconds 0.3] [--before COMMIT] [WORD ...]
+    python -m bench.before [--rounds 13] [--seconds 0.3] [--before COMMIT] [--least 0.95] [WORD ...]
 
 Each side has three servers and one client of its own code. The sides alternate as in side_by_side.py, and ratios are
-taken within a round. The exit code is 1 if a load's median ratio is below 0.95. `--before .` shows the noise.
+taken within a round. The exit code is 1 if a load's median ratio is below `--least`. `--before .` shows the noise.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ def main(docstring: str, side: type[CheckoutSide], loads: Mapping[str, str], rou
     parser = arguments(docstring)
     parser.add_argument("words", nargs="*", metavar="WORD", help="measure only the loads with one of these words")
     parser.add_argument("--before", default="d927d23f", help="a commit or a folder; default: release 0.5.0")
+    parser.add_argument("--least", type=float, default=RATIO_MIN, help="the lowest median ratio that passes")
     parser.set_defaults(rounds=rounds, seconds=seconds)
     options = parser.parse_args()
     if options.rounds < 2 or options.seconds <= 0:
@@ -88,10 +89,10 @@ def main(docstring: str, side: type[CheckoutSide], loads: Mapping[str, str], rou
                 low, ratio, high = quantiles((a / b for a, b in zip(now, before, strict=True)), method="inclusive")
                 rates = f"{median(now):,.0f}/s | {median(before):,.0f}/s"
                 print(f"| {title} | {rates} | **{ratio:.2f}x** | {low:.2f} to {high:.2f} |", flush=True)
-                if ratio < RATIO_MIN:
+                if ratio < options.least:
                     slower.append(title)
     if slower:
-        raise SystemExit(f"below {RATIO_MIN} of {options.before}: {'; '.join(slower)}")
+        raise SystemExit(f"below {options.least} of {options.before}: {'; '.join(slower)}")
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ from bench.needs import postgres_version, require
 from bench.reports.calls import CallsResult, Comparison, Run, table
 from bench.side_by_side import ROOT, CheckoutSide, checkout_of
 from bench.workloads.loads import parse_load
-from bench.workloads.shop import ARTICLES, Calls, Door, carry_out
+from bench.workloads.shop import ARTICLES, PART_KINDS, PARTS, Calls, Door, carry_out
 
 T = TypeVar("T")
 
@@ -87,7 +87,8 @@ class Row(NamedTuple):
         return bool(self.delay_ms) and isinstance(self.load, Calls) and self.load == Calls(*self.load[:2])
 
 
-def _beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int = 1, tasks: int = 0) -> Row:
+def beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int = 1, tasks: int = 0) -> Row:
+    """A row with the same load on both systems."""
     ours, theirs = (Calls(system, kind, processes, tasks) for system in (QUORATE, POSTGRES))
     # Several processes run long enough to show a call that starves.
     return Row(title, ours, POSTGRES, theirs, delay_ms, longer=4 if processes > 1 else 1)
@@ -103,22 +104,22 @@ def _beside_0_2_0(title: str, in_flight: int) -> Row:
 
 
 ROWS: Final = {
-    "booking-2ms": _beside_postgres("a booking", "booking", 2),
-    "transfer-2ms": _beside_postgres("a transfer", "transfer", 2),
-    "order10-2ms": _beside_postgres("an order of 10 rows", "order of 10", 2),
-    "order50-2ms": _beside_postgres("an order of 50 rows", "order of 50", 2),
-    "page-2ms": _beside_postgres("a page of 100 rows", "page", 2),
-    "query-2ms": _beside_postgres("a query of one row", "query", 2),
-    "hot-2ms": _beside_postgres("8 processes change one row", "hot row", 2, processes=8),
+    "booking-2ms": beside_postgres("a booking", "booking", 2),
+    "transfer-2ms": beside_postgres("a transfer", "transfer", 2),
+    "order10-2ms": beside_postgres("an order of 10 rows", "order of 10", 2),
+    "order50-2ms": beside_postgres("an order of 50 rows", "order of 50", 2),
+    "page-2ms": beside_postgres("a page of 100 rows", "page", 2),
+    "query-2ms": beside_postgres("a query of one row", "query", 2),
+    "hot-2ms": beside_postgres("8 processes change one row", "hot row", 2, processes=8),
     "web-2ms": _web("on a follower's host", 1),
     "web-all-2ms": _web("on all three hosts", HOSTS),
-    "five-2ms": _beside_postgres("a booking with five voters", "booking", 2)._replace(hosts=5),
-    "booking": _beside_postgres("a booking", "booking"),
-    "transfer": _beside_postgres("a transfer", "transfer"),
-    "order10": _beside_postgres("an order of 10 rows", "order of 10"),
-    "page": _beside_postgres("a page of 100 rows", "page"),
-    "query": _beside_postgres("a query of one row", "query"),
-    "booking-64": _beside_postgres("64 bookings in flight", "booking", tasks=64),
+    "five-2ms": beside_postgres("a booking with five voters", "booking", 2)._replace(hosts=5),
+    "booking": beside_postgres("a booking", "booking"),
+    "transfer": beside_postgres("a transfer", "transfer"),
+    "order10": beside_postgres("an order of 10 rows", "order of 10"),
+    "page": beside_postgres("a page of 100 rows", "page"),
+    "query": beside_postgres("a query of one row", "query"),
+    "booking-64": beside_postgres("64 bookings in flight", "booking", tasks=64),
     "watches": Row(
         "a command beside 1,000 watches of two other rows each",
         Calls(QUORATE, "restock", tasks=1, watches=1_000),
@@ -145,6 +146,12 @@ class Site:
         self.books = Counter[str]()
         self._system, self._stack, self._ports = system, stack, ports
         self._web_ports: list[int] = []
+
+    def add_parts(self) -> None:
+        """Fill the large table, and wait for its index."""
+        self.shop.fill("parts", PARTS)
+        with ExitStack() as stack:
+            self.shop.door.connect(stack)("parts_from", 1)
 
     def door_of(self, load: Calls) -> Door:
         """Where a load's calls go. The web application starts when it is first needed, from the last host on."""
@@ -177,6 +184,8 @@ class Testbed:
         for load in loads:
             if isinstance(load, Calls) and load.system not in self._sites:
                 self._sites[load.system] = Site(stack, load.system, ports, has_delay=has_delay, hosts=rows[0].hosts)
+                if any(isinstance(one, Calls) and one.kind in PART_KINDS for one in loads):
+                    self._sites[load.system].add_parts()
             elif isinstance(load, Puts) and load.source not in self._checkouts:
                 side = CheckoutSide(load.source, checkout_of(load.source, _folder(stack)), _folder(stack), ports)
                 self._checkouts[load.source] = side

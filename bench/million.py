@@ -1,28 +1,30 @@
-"""Whether a lookup, an expiry and a claim cost the same with a million rows as with a thousand.
+"""Calls on a table of a million rows, beside PostgreSQL and beside a table of a thousand.
 
-    [ROWS_MAX=1000000] python -m bench.million [ROW ...]
+    [ROWS_MAX=1000000] python -m bench.million [--out docs/results] [ROW ...]
 
-Each size has a cluster of its own, as in work.py. Its table has so many rows with an index and an expiry, and its queue
-so many items.
+Beside PostgreSQL, the method and the shop are those of calls.py. Each call goes to random rows.
+
+For `lookup`, `expiry` and `claim`, each size has a cluster of its own, as in work.py. Its table has so many rows with
+an index and an expiry, and its queue so many items.
 """
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from functools import partial
 from time import monotonic, sleep
 from typing import Final
 
-from bench.calls import alternate, new_result, run_command
+from bench import calls, pages
+from bench.calls import Row, alternate, beside_postgres, run_command
 from bench.harness.ports import Ports
 from bench.reports.calls import CallsResult, Comparison, Run
 from bench.work import CONSUMERS_WARM_UP_S, Load, Testbed, expect
 from bench.workloads.service import steps
-from bench.workloads.shop import PATIENCE_S
+from bench.workloads.shop import PARTS, PATIENCE_S, SHELF
 from quorate import consume
 
-SIZES: Final = int(os.environ.get("ROWS_MAX", "1000000")), 1_000
+SIZES: Final = PARTS, 1_000
 
 
 def _expiries(testbed: Testbed, seconds: float) -> Run:
@@ -50,16 +52,28 @@ def _claims(testbed: Testbed, seconds: float) -> Run:
     return Run(rate)
 
 
-ROWS: Final[dict[str, tuple[str, Load]]] = {
+ROWS: Final[dict[str, Row | tuple[str, Load]]] = {
+    "query": beside_postgres(f"a query of one row among {PARTS:,}", "part"),
+    "query-64": beside_postgres(f"64 queries in flight among {PARTS:,} rows", "part", tasks=64),
+    "page": beside_postgres(f"a page of {SHELF} by index among {PARTS:,} rows", "parts by price"),
+    "command": beside_postgres(f"a purchase among {PARTS:,} rows", "purchase of a part"),
+    "command-64": beside_postgres(f"64 purchases in flight among {PARTS:,} rows", "purchase of a part", tasks=64),
     "lookup": ("a lookup by index", partial(Testbed.lookups, by_index=True)),
     "expiry": ("a row that is set for 1 ms, and read until it is gone", _expiries),
     "claim": ("a job that is claimed, and appended again by its handler", _claims),
 }
 
 
-def compare(rows: list[tuple[str, Load]], rounds: int, seconds: float) -> CallsResult:
+def compare(rows: list[Row | tuple[str, Load]], rounds: int, seconds: float) -> CallsResult:
     """Measure these rows."""
-    result, ports = new_result(rounds, has_postgres=False), Ports()
+    result = calls.compare([row for row in rows if isinstance(row, Row)], rounds, seconds)
+    if others := [row for row in rows if not isinstance(row, Row)]:
+        result.comparisons.extend(_compare_sizes(others, rounds, seconds))
+    return result
+
+
+def _compare_sizes(rows: list[tuple[str, Load]], rounds: int, seconds: float) -> list[Comparison]:
+    comparisons, ports = [], Ports()
     with ExitStack() as stack:
         testbeds = [Testbed(stack, ports, size) for size in SIZES]
         for testbed, size in zip(testbeds, SIZES, strict=True):
@@ -69,9 +83,9 @@ def compare(rows: list[tuple[str, Load]], rounds: int, seconds: float) -> CallsR
             names = f"{title}, among {SIZES[0]:,}", f"among {SIZES[1]:,}"
             loads = {name: partial(load, testbed, seconds) for name, testbed in zip(names, testbeds, strict=True)}
             ours, theirs = alternate(loads, rounds)
-            result.comparisons.append(Comparison(names[0], 0, names[1], ours, theirs, []))
-    return result
+            comparisons.append(Comparison(names[0], 0, names[1], ours, theirs, []))
+    return comparisons
 
 
 if __name__ == "__main__":
-    run_command(__doc__, ROWS, compare)
+    run_command(__doc__, ROWS, compare, pages.MILLION, rounds=5, on_request=("lookup", "expiry", "claim"))

@@ -46,6 +46,7 @@ GROWTH = "growth.csv"
 SCALE = "scale.json"
 CALLS = "calls.json"
 WORK = "work.json"
+MILLION = "million.json"
 BACKUPS = "backups.json"
 EXPORTS = "exports.json"
 BUCKET = "bucket.json"
@@ -120,7 +121,7 @@ def read(path: Path, kind: type[T]) -> T:
 
 def headlines(folder: Path) -> str:
     """The README's figures: an application's calls, if they were measured, and then the store's."""
-    results = [read(folder / file, CallsResult) for file in (CALLS, WORK) if (folder / file).exists()]
+    results = [read(folder / file, CallsResult) for file in (CALLS, WORK, MILLION) if (folder / file).exists()]
     calls = [_beside_postgres(results)] if results else []
     return "\n\n".join([*calls, _beside_etcd(folder)])
 
@@ -231,6 +232,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-disks": (DISKS, lambda path: disks_table(read(path, DisksResult))),
     "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
     "make bench-work": (WORK, lambda path: calls_table(read(path, CallsResult))),
+    "make bench-million": (MILLION, lambda path: calls_table(read(path, CallsResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, of_growth),

@@ -1,8 +1,9 @@
-"""Jobs and lookups a second of this checkout, beside those of the release before.
+"""Jobs, lookups and changes a second of this checkout, beside those of the release before.
 
-    python -m bench.work_before [--rounds 21] [--seconds 0.4] [--before COMMIT] [WORD ...]
+    [USERS=4000] python -m bench.work_before [--rounds 21] [--seconds 0.4] [--before COMMIT] [--least 0.95] [WORD ...]
 
-The method and the exit code are those of before.py.
+The method and the exit code are those of before.py. Lookups and changes are lone calls on random rows of a table
+with an index. USERS is its size.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ LOADS: Final = {
     "jobs of a command, 6 at a time": "command 6",
     "lookups by index": "index 1",
     "lookups by key": "key 1",
+    "changes by key": "change 1",
 }
 
 

@@ -29,6 +29,8 @@ _CONFLICTS: Final = psycopg.errors.SerializationFailure, psycopg.errors.Deadlock
 _TABLES: Final = """
     CREATE TABLE items (id int PRIMARY KEY, name text, price int, stock int);
     CREATE TABLE articles (LIKE items INCLUDING ALL);
+    CREATE TABLE parts (LIKE items INCLUDING ALL);
+    CREATE INDEX ON parts (price);
     CREATE TABLE seats (id text PRIMARY KEY, who text);
     CREATE TABLE orders (id text PRIMARY KEY, total bigint)
 """
@@ -39,6 +41,15 @@ class Statement(NamedTuple):
 
     sql: str
     answer: Callable[[list[Any]], object]
+
+
+def _purchase(table: str) -> Statement:
+    return Statement(
+        "WITH asked AS (SELECT %s::text AS id), "
+        f"sold AS (UPDATE {table} SET stock = stock - 1 WHERE id = %s::int RETURNING name, price, stock), "
+        "noted AS (INSERT INTO orders SELECT id, price FROM asked, sold) SELECT * FROM sold",
+        lambda rows: Item(*rows[0]),
+    )
 
 
 STATEMENTS: Final = {
@@ -58,11 +69,12 @@ STATEMENTS: Final = {
         f"SELECT name, price, stock FROM items WHERE id >= %s ORDER BY id LIMIT {PAGE}",
         lambda rows: [Item(*row) for row in rows],
     ),
-    "buy": Statement(
-        "WITH asked AS (SELECT %s::text AS id), "
-        "sold AS (UPDATE articles SET stock = stock - 1 WHERE id = %s::int RETURNING name, price, stock), "
-        "noted AS (INSERT INTO orders SELECT id, price FROM asked, sold) SELECT * FROM sold",
-        lambda rows: Item(*rows[0]),
+    "buy": _purchase("articles"),
+    "buy_part": _purchase("parts"),
+    "part": Statement("SELECT name, price, stock FROM parts WHERE id = %s::int", lambda rows: Item(*rows[0])),
+    "parts_from": Statement(
+        f"SELECT name, price, stock FROM parts WHERE price >= %s::int ORDER BY price LIMIT {SHELF}",
+        lambda rows: [Item(*row) for row in rows],
     ),
     "article": Statement("SELECT name, price, stock FROM articles WHERE id = %s::int", lambda rows: Item(*rows[0])),
     "shelf": Statement(
@@ -148,11 +160,11 @@ class PostgresShop:
         self.fill("items", ITEMS)
 
     def fill(self, table: str, count: int) -> None:
-        """Add so many items or articles."""
+        """Add so many rows to a table."""
         with psycopg.connect(self.doors[0].dsn, autocommit=True) as database:
             with database.cursor().copy(f"COPY {table} FROM STDIN") as rows:
                 for key in range(count):
-                    rows.write_row((key, *astuple(new_item(key))))
+                    rows.write_row((key, *astuple(new_item(table, key))))
             database.execute(f"VACUUM ANALYZE {table}")
 
     def settle(self) -> None:

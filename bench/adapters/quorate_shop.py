@@ -98,9 +98,9 @@ class QuorateShop:
         self.fill("items", ITEMS)
 
     def fill(self, table: str, count: int) -> None:
-        """Add so many items or articles."""
+        """Add so many rows to a table."""
         for start in range(0, count, _FILL_STEP):
-            Shop.on(self._client).fill(table, start, start + _FILL_STEP)
+            Shop.on(self._client).fill(table, start, min(start + _FILL_STEP, count))
 
     def settle(self) -> None:
         """Return when all vote and the first leads, so that every run has the same places."""

@@ -8,6 +8,7 @@ It reads lines such as "function 6 0.4": what, how many at a time, for how many 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,11 +21,11 @@ sys.path.insert(0, str(Path.cwd()))
 
 from quorate import Queue, Replicated, SyncClient, Table, command, consume, query
 
-USERS: Final = 4_000
+USERS: Final = int(os.environ.get("USERS", "4000"))
 JOBS_PER_S: Final = 3_000
 """A round works off as many jobs as take its seconds at this rate."""
 FILL_STEP: Final = 4_000
-PATIENCE_S: Final = 60
+PATIENCE_S: Final = 300
 
 _last_job_runs = Event()
 
@@ -33,6 +34,7 @@ _last_job_runs = Event()
 class _User:
     email: str
     name: str
+    visits: int = 0
 
 
 def _user(key: int) -> _User:
@@ -54,9 +56,15 @@ class _Service(Replicated, name="service"):
     done: Table[int, None]
 
     @command
-    def add_users(self) -> None:
-        for key in range(USERS):
+    def add_users(self, first: int) -> None:
+        for key in range(first, USERS)[:FILL_STEP]:
             self.users[key] = _user(key)
+
+    @command
+    def visit(self, key: int) -> _User:
+        user = self.users[key]
+        user.visits += 1
+        return user
 
     @query
     def look_up(self, by: str, key: int) -> _User:
@@ -96,11 +104,13 @@ def _work_off(service: _Service, handler: str, concurrency: int, seconds: float)
     return {"done": count - service.clear(), "seconds": took_s}
 
 
-def _look_up(service: _Service, by: str, seconds: float) -> dict[str, float]:
+def _call(service: _Service, kind: str, seconds: float) -> dict[str, float]:
     done, began = 0, perf_counter()
     while perf_counter() < began + seconds:
-        if service.look_up(by, key := randrange(USERS)) != _user(key):
-            raise SystemExit(f"a lookup by {by} has found the wrong user")
+        key = randrange(USERS)
+        user = service.visit(key) if kind == "change" else service.look_up(kind, key)
+        if user.email != _user(key).email:
+            raise SystemExit(f"a call of the kind {kind!r} has found the wrong user")
         done += 1
     return {"done": done, "seconds": perf_counter() - began}
 
@@ -109,12 +119,13 @@ def main() -> None:
     """Answer until the input ends."""
     with SyncClient(sys.argv[1], timeout_s=PATIENCE_S) as client:
         service = _Service.on(client)
-        service.add_users()
+        for first in range(0, USERS, FILL_STEP):
+            service.add_users(first)
         service.look_up("index", 0)
         print("ready", flush=True)
         for kind, at_once, seconds in map(str.split, sys.stdin):
-            if kind in ("key", "index"):
-                answer = _look_up(service, kind, float(seconds))
+            if kind in ("key", "index", "change"):
+                answer = _call(service, kind, float(seconds))
             else:
                 answer = _work_off(service, kind, int(at_once), float(seconds))
             print(json.dumps(answer), flush=True)

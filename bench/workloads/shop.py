@@ -6,6 +6,7 @@ bench/adapters/postgres_shop.py has the same shop in SQL.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack
@@ -27,6 +28,9 @@ ARTICLES: Final = 100_000
 """What the web application sells. There are so many that a worker has seldom seen the one that it is asked for."""
 SHELF: Final = 20
 """The articles of one page."""
+PARTS: Final = int(os.environ.get("ROWS_MAX", "1000000"))
+"""The rows of the large table, which has an index by price."""
+_PRIME: Final = 2_654_435_761
 WATCHED: Final = range(ITEMS // 2, ITEMS)
 """The items that watches may read. A restock changes none of them."""
 WARM_UP_S: Final = 0.1
@@ -42,9 +46,9 @@ class Item:
     stock: int
 
 
-def new_item(key: int) -> Item:
-    """An item as the shop begins with it."""
-    return Item(f"item {key:07} " + "x" * 50, price_of(key), STOCK)
+def new_item(table: str, key: int) -> Item:
+    """A row as the shop begins with it."""
+    return Item(f"item {key:07} " + "x" * 50, _part_price(key) if table == "parts" else price_of(key), STOCK)
 
 
 def price_of(key: int) -> int:
@@ -52,19 +56,25 @@ def price_of(key: int) -> int:
     return key + 1
 
 
+def _part_price(key: int) -> int:
+    """Each price occurs once, and the rows of a page by price lie far apart."""
+    return price_of(key * _PRIME % PARTS)
+
+
 class Shop(Replicated, name="shop"):
     """Plain code, which does nothing to be fast."""
 
     items: Table[int, Item]
     articles: Table[int, Item]
+    parts: Table[int, Item] = Table(index=["price"])
     seats: Table[str, str]
     orders: Table[str, int]
 
     @command
     def fill(self, table: str, start: int, stop: int) -> None:
-        """Add the items or articles from start to stop."""
+        """Add the rows of a table from start to stop."""
         for key in range(start, stop):
-            getattr(self, table)[key] = new_item(key)
+            getattr(self, table)[key] = new_item(table, key)
 
     @command
     def book(self, seat: str, who: str) -> bool:
@@ -102,6 +112,24 @@ class Shop(Replicated, name="shop"):
         article.stock -= 1
         self.orders[name] = article.price
         return article
+
+    @command
+    def buy_part(self, name: str, key: int) -> Item:
+        """Take one piece of a part, and note the order."""
+        part = self.parts[key]
+        part.stock -= 1
+        self.orders[name] = part.price
+        return part
+
+    @query
+    def part(self, key: int) -> Item:
+        """One row."""
+        return self.parts[key]
+
+    @query
+    def parts_from(self, price: int) -> list[Item]:
+        """The parts from a price on."""
+        return [part for _, part in self.parts.by("price").range(price, limit=SHELF)]
 
     @query
     def article(self, key: int) -> Item:
@@ -176,6 +204,23 @@ def _visit() -> Call:
     return Call("buy", (uuid4().hex, key), price_of(key), {"orders": price_of(key)})
 
 
+def _part(key: int) -> Call:
+    return Call("part", (key,), _part_price(key))
+
+
+def _buy_part(key: int) -> Call:
+    return Call("buy_part", (uuid4().hex, key), _part_price(key), {"orders": _part_price(key)})
+
+
+def _parts_from(price: int) -> Call:
+    return Call("parts_from", (price,), [*range(price, price + SHELF)])
+
+
+PART_KINDS: Final[Mapping[str, Callable[[], Call]]] = {
+    "part": lambda: _part(randrange(PARTS)),
+    "purchase of a part": lambda: _buy_part(randrange(PARTS)),
+    "parts by price": lambda: _parts_from(price_of(randrange(PARTS - SHELF))),
+}
 KINDS: Final[Mapping[str, Callable[[], Call]]] = {
     "booking": lambda: Call("book", (uuid4().hex, "ann"), True, {"seats": 1}),
     "transfer": _transfer,
@@ -186,6 +231,7 @@ KINDS: Final[Mapping[str, Callable[[], Call]]] = {
     "hot row": lambda: _restock(0),
     "restock": lambda: _restock(randrange(WATCHED.start)),
     "visit": _visit,
+    **PART_KINDS,
 }
 """What makes the next call of each kind."""
 

@@ -567,7 +567,8 @@ class _Consumer:
 
     def _may_run_again(self, job: Job) -> bool:
         """Whether the attempts that still run in this process allow another. If not, it fails or is parked."""
-        copies = copies_of(job)
+        if not (copies := copies_of(job)):
+            return True
         if earlier := next(filter(may_end, copies), None):
             if not self._is_stopping:
                 job.unload()

@@ -35,7 +35,7 @@ from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Ending
 from storage.kv.state.claims import Name
 from transport.client.errors import ClientError
-from transport.system.greenlets import hub_of_caller, thread_starter
+from transport.system.greenlets import hub_of_caller, original, thread_starter
 from transport.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -59,8 +59,57 @@ _IDLE_THREADS: Final = 16
 _IDLE_S: Final = 5.0
 """A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
 
-timed_runs: Final[set[Job]] = set()
-"""The jobs with a time limit whose handlers run in this process (overdue.py)."""
+
+class TimedRuns:
+    """The jobs with a time limit whose handlers run in this process, by the item that each is at (overdue.py)."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def __contains__(self, job: Job) -> bool:
+        return job in self._items
+
+    def clear(self) -> None:
+        """Begin anew. In a forked child, a thread of the parent may have held the lock."""
+        self._lock = original("_thread", "RLock")()
+        self._items: dict[Job, str] = {}
+        self._jobs: dict[str, tuple[Job, ...]] = {}
+
+    def at(self, item_id: str) -> tuple[Job, ...]:
+        """The jobs whose handlers are at this item."""
+        return self._jobs.get(item_id, ())
+
+    def add(self, job: Job) -> None:
+        """Note that a handler begins."""
+        with self._lock:
+            self._place(job, job.item_id)
+
+    def move(self, job: Job, item_id: str) -> None:
+        """Note that a command goes on to another item of its commit."""
+        with self._lock:
+            if job in self._items:
+                self._place(job, item_id)
+
+    def discard(self, job: Job) -> None:
+        """Note that a handler has ended."""
+        with self._lock:
+            if job in self._items:
+                self._leave(job, self._items.pop(job))
+
+    def _place(self, job: Job, item_id: str) -> None:
+        if (before := self._items.get(job)) != item_id:
+            self._items[job], self._jobs[item_id] = item_id, (*self.at(item_id), job)
+            if before is not None:
+                self._leave(job, before)
+
+    def _leave(self, job: Job, item_id: str) -> None:
+        if others := tuple(other for other in self._jobs[item_id] if other is not job):
+            self._jobs[item_id] = others
+        else:
+            del self._jobs[item_id]
+
+
+timed_runs: Final = TimedRuns()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=timed_runs.clear)
 
@@ -97,8 +146,6 @@ class Job(ClaimFence):
         self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
         self.item_id = prefix + self.item_name.place
         """It is the same at each attempt."""
-        self.running_id = self.item_id
-        """The item that its handler is at. A command goes on to those that share its commit."""
         self.item: Any = None
         """The value, once it is decoded."""
         self.renewed_at = monotonic()
@@ -221,7 +268,7 @@ class Handler:
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
                 return  # Other consumers may be idle.
             began = monotonic()
-            jobs[0].running_id = job.item_id
+            timed_runs.move(jobs[0], job.item_id)
             try:
                 invocation.run(transaction)
             except ClientError as error:

@@ -36,10 +36,12 @@ class Overdue:
 
     def slots(self) -> int:
         """How many slots they keep. The first `concurrency` keep none, so that a few do not hold up the queue."""
-        return max(0, sum(map(may_end, self._jobs)) - self._concurrency)
+        return max(0, sum(map(may_end, self._jobs)) - self._concurrency) if self._jobs else 0
 
     def is_full(self) -> bool:
         """Whether so many hang that the consumer must take no items. It logs when that begins."""
+        if not self._jobs:
+            return False
         self._jobs = [job for job in self._jobs if job in timed_runs]
         is_full = sum(map(_is_hung, self._jobs)) >= HUNG_MAX
         if is_full and not self._was_full:
@@ -50,8 +52,8 @@ class Overdue:
 
 def copies_of(job: Job) -> list[Job]:
     """The earlier attempts at its item that still run, under any consumer of this process."""
-    alike = [run for run in timed_runs.copy() if run.running_id == job.item_id]
-    return [run for run in alike if may_share_store(run.client, job.client)]
+    alike = timed_runs.at(job.item_id)
+    return [run for run in alike if may_share_store(run.client, job.client)] if alike else []
 
 
 def may_end(job: Job) -> bool:

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from storage.kv.messages.protocol import LONG_MARK, is_long
+from storage.kv.messages.protocol import asks_much, is_long
 from transport.util.decoding import decoder
 
 RAW: Final = b"\x00"
@@ -56,9 +56,9 @@ def unwrap_queries(envelope: bytes) -> list[bytes]:
 
 def is_long_read(envelope: bytes) -> bool:
     """Whether one of the queries is long, and so may wait until others are answered. A watch never is."""
-    if LONG_MARK not in envelope:
-        return False
+    if envelope[:1] != MANY:
+        return is_long(envelope[1:])
     try:
-        return any(map(is_long, unwrap_queries(envelope) if envelope[:1] == MANY else [envelope[1:]]))
+        return asks_much(envelope) and any(map(is_long, unwrap_queries(envelope)))
     except ValueError:
         return False

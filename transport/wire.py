@@ -183,7 +183,7 @@ def pack(header: Header, body: bytes) -> bytes:
     return _LENGTH.pack(len(head)) + head + body
 
 
-def unpack(frame: bytes | memoryview) -> tuple[Header, bytes]:
+def unpack(frame: bytes) -> tuple[Header, bytes]:
     """The header and the body of a frame of this protocol version.
 
     Raises OtherVersionError for a frame of another version, and WireError for anything that is not a frame.
@@ -198,10 +198,10 @@ def unpack(frame: bytes | memoryview) -> tuple[Header, bytes]:
         raise WireError(f"a header does not decode: {error}") from error
     if header.version != PROTOCOL_VERSION:
         raise OtherVersionError(f"protocol version {header.version}, this is version {PROTOCOL_VERSION}")
-    return header, bytes(frame[start:])
+    return header, frame[start:]
 
 
-def _refuse_other_version(head: bytes | memoryview) -> None:
+def _refuse_other_version(head: bytes) -> None:
     """Raise OtherVersionError when an undecodable header is a later layout rather than garbage."""
     try:
         fields = _decode_any(head)

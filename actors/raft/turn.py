@@ -107,6 +107,8 @@ class Sleeps:
 
     def since(self, fresh_at: float) -> float:
         """How long this machine has slept since this server was up to date, at ``fresh_at``."""
+        if not self._sleeps:
+            return 0.0
         return sum([slept_s for woke_at, slept_s in self._sleeps if fresh_at < woke_at + self._doubt_s])
 
 

@@ -894,7 +894,7 @@ class System:
         ask = header.ask
         if routing_id is not None:
             head = Head(header.kind, routing_id=routing_id)
-            ask = max(ask, 0)  # a client is asked nothing
+            ask = ask if ask > 0 else 0  # a client is asked nothing
         else:
             head = Head(header.kind, origin.sender, origin.address, header.actor)
             if not origin.sender or not origin.address:

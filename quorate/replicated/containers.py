@@ -150,7 +150,7 @@ class Table(Container, MutableMapping[K, V]):
 
     def __getitem__(self, key: K) -> V:
         rows, stored = self._rows, self._key + self._keys.encode(key)
-        if rows.lacks(stored):
+        if rows.may_read_more(self._keys) and rows.lacks(stored):
             rows.prefetch().expect_beside(key, self._origin())
         value: V = rows.get(stored, self._codec)
         if value is ABSENT:
@@ -165,7 +165,7 @@ class Table(Container, MutableMapping[K, V]):
 
     def __delitem__(self, key: K) -> None:
         rows, stored = self._rows, self._key + self._keys.encode(key)
-        if rows.lacks(stored):
+        if rows.may_read_more(self._keys) and rows.lacks(stored):
             rows.prefetch().expect_beside(key, self._origin())
         if not rows.has(stored):
             raise KeyError(key)

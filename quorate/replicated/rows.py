@@ -108,6 +108,10 @@ class Rows:
             raise self.query_error(label)
         return transaction
 
+    def may_read_more(self, keys: KeyCodec) -> bool:
+        """False at a run's first key, if the method is known to read only one row of that table."""
+        return self._habits.opening is None or keys in self._habits.scattered or bool(self._transaction.read)
+
     def lacks(self, key: str) -> bool:
         """Whether reading a row would cost a fetch."""
         return key not in self._rows and self._transaction.lacks(key)

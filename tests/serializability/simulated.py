@@ -24,6 +24,7 @@ from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
 from quorate.replicated.calls.lanes import LoopLane
 from quorate.replicated.calls.links import LoopLink
 from quorate.replicated.workers import claims, failures
+from quorate.sync_client import run_at_once
 from storage.kv.messages.protocol import Changes, decode_result
 from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore
@@ -178,6 +179,9 @@ class _LockstepLink(LoopLink):
         self.asked = SimpleQueue[Awaitable[Any] | None]()
         self.answered = SimpleQueue[tuple[Any, BaseException | None]]()
 
+    def read_direct(self, query: bytes) -> bytes | None:
+        return None if self.is_own_server_a_detour() else run_at_once(self.read_own(query, LINEARIZABLE))
+
     async def _send(self, request: Any, body: bytes, timeout_s: float, /) -> Any:
         return self._wait(request(body, timeout_s=timeout_s))
 
@@ -203,7 +207,8 @@ async def _join_directly(lane: Any, client: Any, call: calls.Call) -> None:
         await _join(lane, client, call)
         return
     call._clock, call._limit = calls.Clock(), call.deadline
-    link, caches = _LockstepLink(client, call), vars(lane).setdefault("direct_caches", [])
+    link: Any = _LockstepLink(client, call)
+    caches = vars(lane).setdefault("direct_caches", [])
     link.is_local, cache = True, caches.pop() if caches else Cache(lane._scope)
     settle = DirectQuery(link, cache, call).settle if call.is_query else Batch(link, cache, [call]).settle_direct
     await _in_lockstep(link, settle)

@@ -170,14 +170,23 @@ def _send(socket: UnixSocket, body: bytes, until: float) -> None:
 
 
 def _receive(socket: UnixSocket, until: float) -> bytes:
-    data = bytearray()
-    while len(data) < LENGTH.size or len(data) < LENGTH.size + LENGTH.unpack_from(data)[0]:
-        if not socket.wait(until - monotonic()):
-            raise _socket_error(ETIMEDOUT)
-        if not (part := socket.recv(READ_BYTES)):
-            raise _socket_error(ECONNRESET)
-        data += part
-    return bytes(data[LENGTH.size :])
+    data = _receive_some(socket, until)
+    while len(data) < LENGTH.size:
+        data += _receive_some(socket, until)
+    parts = [data[LENGTH.size :]]
+    missing = LENGTH.unpack_from(data)[0] - len(parts[0])
+    while missing > 0:
+        parts.append(_receive_some(socket, until))
+        missing -= len(parts[-1])
+    return b"".join(parts)
+
+
+def _receive_some(socket: UnixSocket, until: float) -> bytes:
+    if not socket.wait(until - monotonic()):
+        raise _socket_error(ETIMEDOUT)
+    if not (data := socket.recv(READ_BYTES)):
+        raise _socket_error(ECONNRESET)
+    return data
 
 
 class CommitTimes:

@@ -204,7 +204,7 @@ class Dialer:
         links = self._links.values()
         return (
             self._frames_closed + sum(link.frames for link in links),
-            sum((link.bytes_to for link in links), self._bytes_closed),
+            sum((Counter(link.bytes_to) for link in links), self._bytes_closed),
         )
 
     def _dial(self, address: str, urgent: bool) -> Link | None:
@@ -301,7 +301,7 @@ class Dialer:
         if lane in self._monitors:
             self._monitors.pop(lane).close()
         self._frames_closed += link.frames
-        self._bytes_closed += link.bytes_to
+        self._bytes_closed.update(link.bytes_to)
         link.close(linger_ms)
         if (link.address, not link.urgent) not in self._links:
             self._down.pop(link.address, None)

@@ -18,7 +18,7 @@ frames do without; small ones are half as long, and quicker to make and read.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from enum import StrEnum
 from itertools import count
@@ -56,6 +56,10 @@ class LinkState(StrEnum):
     CLOSED = "closed"
 
 
+_UP = LinkState.UP
+"""Every send compares with it, and a member of an enum is slow to look up."""
+
+
 class Link:
     """Sends frames to one server on one lane; used from the event loop's thread only."""
 
@@ -78,7 +82,7 @@ class Link:
         self.stalled = False
         self.frames = 0
         self._answers = 0
-        self.bytes_to: Counter[str] = Counter()
+        self.bytes_to: dict[str, int] = defaultdict(int)
         """Bytes of frames by the actor they were for."""
         self._socket = socket = route.socket
         # Below the method of pyzmq, which looks for options that no link has.
@@ -134,7 +138,7 @@ class Link:
     def send(self, letter: Letter) -> bool:
         """Send, or hold while dialing. False when refused: down, window full, too large. Never waits."""
         self.last_used = now = self._clock()
-        if self.state is not LinkState.UP:
+        if self.state is not _UP:
             return self._hold(letter, now)
         limits, sequence = self._limits, self._sequence + 1
         if (
@@ -311,7 +315,7 @@ class Link:
             "lane": "urgent" if self.urgent else "bulk",
             "state": self.state.value,
             "frames": self.frames,
-            "bytes": self.bytes_to.total(),
+            "bytes": sum(self.bytes_to.values()),
             "held": len(self._held),
             "unacknowledged_frames": len(self._under_way),
             "unacknowledged_bytes": self._under_way_bytes,

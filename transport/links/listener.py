@@ -466,7 +466,7 @@ class Listener:
         why = f"a request of {len(frame)} bytes; the limit of a key file with limited rights is {LIMITED_BYTES_MAX}"
         self._drops.quietly("request too large")
         with suppress(WireError):
-            header, _ = unpack(frame[:HEAD_BYTES_MAX])
+            header, _ = unpack(bytes(frame[:HEAD_BYTES_MAX]))
             self._answer(routing_id, header, Response(header.ask, Code.TOO_LARGE, b"", why))
         self._requests.note_too_large(connection)
 

@@ -52,8 +52,9 @@ class UnixSocket(_socket.socket):
 
     def wait(self, timeout_s: float, *, to_send: bool = False) -> bool:
         """Wait until the socket is ready or has ended; False if the time is over.  Greenlets run meanwhile."""
-        timeout_s = max(timeout_s, 0)
-        if timeout_s and hub_of_caller() is not None:
+        if timeout_s <= 0:
+            timeout_s = 0
+        elif hub_of_caller() is not None:
             green: Any = import_module("gevent.socket")
             wait: Callable[..., None] = green.wait_write if to_send else green.wait_read
             with suppress(_TimeIsOverError):

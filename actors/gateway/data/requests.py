@@ -184,10 +184,19 @@ class Kind(Enum):
     """Several queries in one envelope."""
 
 
+# Every request meets these, and a member of an enum is slow to look up.
+_LOCAL, _FORWARDED, _RAW, _QUERY = Phase.LOCAL, Phase.FORWARDED, Kind.RAW, Kind.QUERY
+
+
 def refusal(request_id: int, code: str, why: str = "") -> Response:
     """The answer to a request that failed.  Only servers use `not_leader`; a client is told `no_leader`."""
     code = Code.NO_LEADER if code == NOT_LEADER else code
     return Response(request_id, code, b"", why or _TEXTS.get(code, ""))
+
+
+def _timeout_s(asked_ms: int, limits: GatewayLimits) -> float:
+    asked_s = asked_ms / 1000 if asked_ms > 0 else 0.001
+    return asked_s if asked_s < limits.timeout_max_s else limits.timeout_max_s
 
 
 class ClientCall:
@@ -223,7 +232,7 @@ class ClientCall:
         self.sender = sender
         self.id = request.id
         self.began = now
-        self.deadline = now + min(max(request.timeout_ms, 1) / 1000, limits.timeout_max_s)
+        self.deadline = now + _timeout_s(request.timeout_ms, limits)
         self.kind, self.commands, self.parts, self.consistency = _PARSERS[request.op](request.payload)
         self.count = len(self.parts)
         self.size = len(request.payload)
@@ -296,11 +305,11 @@ class ClientCall:
         """The answer to the client.  watermark: applied index and age in ms of the state that answered a query."""
         if self.failures:
             return self._refusal()
-        if self.kind is Kind.RAW:
+        if self.kind is _RAW:
             results = [self.results[position][1:] for position in range(len(self.commands))]
             return Response(self.id, OK, encode_payload(results))
         result = self.results[0]
-        if self.kind is Kind.QUERY:
+        if self.kind is _QUERY:
             return Response(self.id, OK, encode_payload([result, *watermark]))
         if self.kind is Kind.QUERIES:
             result = self._padded(result, *self.put_off) if self.put_off else result
@@ -373,7 +382,7 @@ def _parse_read(payload: bytes) -> _Parsed:
     if consistency not in (LINEARIZABLE, STALE, ATTESTED, LOCAL):
         raise ValueError(f"the consistency is {LINEARIZABLE}, {STALE}, {ATTESTED} or {LOCAL}, not {consistency!r}")
     if isinstance(asked, bytes):
-        return Kind.QUERY, [RAW + asked], [asked], consistency
+        return _QUERY, [RAW + asked], [asked], consistency
     if consistency == ATTESTED:
         raise ValueError(f"an {ATTESTED} read is one query, not several")
     return Kind.QUERIES, [wrap_queries(asked)], asked, consistency
@@ -421,7 +430,7 @@ class PeerCall:
         self.sent = [command for _, command in msg.batch]
         self.count = len(self.sent)
         self.size = sum(map(len, self.sent))
-        self.deadline = now + min(max(msg.timeout_ms, 1) / 1000, limits.timeout_max_s)
+        self.deadline = now + _timeout_s(msg.timeout_ms, limits)
 
 
 class LongReads:
@@ -600,7 +609,7 @@ class GatewayCore:
                 if code == APPLIED_HERE:
                     self._note_answered_here(key)
                     code = OK
-                elif call.phase is Phase.FORWARDED:
+                elif call.phase is _FORWARDED:
                     self._is_first = False
                 call.record(key, code, result)
                 if not call.outstanding:
@@ -726,7 +735,7 @@ class GatewayCore:
             if call.is_long and not self._begin_long_read(now, call):
                 continue
             call.leader = leader.leader
-            call.phase = Phase.LOCAL if is_local else Phase.FORWARDED
+            call.phase = _LOCAL if is_local else _FORWARDED
             if not is_local:
                 to_leader.setdefault(call.reads, []).append(call)
             elif call.reads:
@@ -775,14 +784,16 @@ class GatewayCore:
         if expected:
             self._effects.append(ToRaft(Expect(expected)))
 
-    def _with_keys(self, call: ClientCall | PeerCall) -> Iterator[tuple[int, bytes]]:
+    def _with_keys(self, call: ClientCall | PeerCall) -> list[tuple[int, bytes]]:
         """The commands of an attempt that begins, each with a new key."""
         call.base = self._next_key
         call.outstanding = len(call.sent)
-        self._next_key += call.outstanding
-        for key in range(call.base, self._next_key):
-            self._by_key[key] = call
-        return enumerate(call.sent, call.base)
+        batch = []
+        for command in call.sent:
+            self._by_key[self._next_key] = call
+            batch.append((self._next_key, command))
+            self._next_key += 1
+        return batch
 
     def _drop_keys(self, call: ClientCall | PeerCall) -> None:
         for key in range(call.base, call.base + len(call.sent)):

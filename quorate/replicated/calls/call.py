@@ -122,11 +122,11 @@ class Call:
     guard: Guard | None
     timeout_s: float
     _clock: Clock
+    pid: int = field(default_factory=getpid)
+    """The process in which it began. No other may send it."""
     _run: Callable[[Transaction], Any] = field(init=False)
     _limit: float = field(init=False)
     began: float = field(init=False)
-    pid: int = field(init=False, default_factory=getpid)
-    """The process in which it began. No other may send it."""
     trail: Trail = field(init=False, default_factory=Trail)
     context: Context = field(init=False, default_factory=copy_context)
     transaction: Transaction = field(init=False)
@@ -214,7 +214,7 @@ class Call:
         """The call, and for its first batch also its followers."""
         calls, followers, self.followers = [self], self.followers, ()
         for method, guard in followers:
-            call = Call(method, guard, self.time_left, self._clock)
+            call = Call(method, guard, self.time_left, self._clock, self.pid)
             call.context, call.follows = self.context, calls[-1]
             calls.append(call)
         return calls

@@ -159,6 +159,8 @@ def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | No
     """Why a call deserves a warning, if it does."""
     if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
+    if call.fetches < MANY_FETCHES and took_s < SLOW_S:
+        return None
     attempts = max(1 + call.losses, call.commits)
     if call.fetches >= MANY_FETCHES * attempts:
         return Cause.SCAN if _scan_of(call).pages >= call.fetches / attempts / 2 else Cause.FETCHES

@@ -11,24 +11,22 @@ from time import monotonic
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Call
 from quorate.replicated.calls.fetcher import Cache
-from quorate.replicated.calls.links import Link
+from quorate.replicated.calls.links import LocalLink
 from quorate.replicated.transactions.snapshot import fetch_of
 from quorate.replicated.transactions.transaction import Pending, Restart
-from quorate.sync_client import run_at_once
 from storage.kv.messages.commit_protocol import Fetched
 from storage.kv.messages.protocol import decode_result, encode
-from transport.protocol import LINEARIZABLE
 from transport.util.interrupts import is_from_signal
 
 
 class DirectQuery:
-    """One query, over a link that blocks. The cache must hold no rows, and is left without any."""
+    """One query, over the local socket. The cache must hold no rows, and is left without any."""
 
     _is_fresh = False
     _batch: Batch | None = None
     _error: BaseException | None = None
 
-    def __init__(self, link: Link, cache: Cache, call: Call) -> None:
+    def __init__(self, link: LocalLink, cache: Cache, call: Call) -> None:
         self._link, self._cache, self._call = link, cache, call
 
     def settle(self) -> None:
@@ -59,11 +57,9 @@ class DirectQuery:
 
     def _fetch(self) -> bool:
         """Make the snapshot fresh; False if the server gives no rows, or a batch has to choose the server."""
-        if self._link.is_own_server_a_detour():
-            return False
         call, snapshot, began = self._call, self._cache.snapshot, monotonic()
         query = fetch_of([*snapshot.missed, *self._cache.hot, *snapshot.expected], None)
-        result = run_at_once(self._link.read_own(encode(query), LINEARIZABLE))
+        result = self._link.read_direct(encode(query))
         waited_s = monotonic() - began
         call.count_wait(waited_s)
         call.running_s -= waited_s

@@ -96,7 +96,8 @@ class Cache:
     def end_batch(self) -> None:
         """Note what is hot, and drop what is over the limits."""
         used = self.snapshot.used
-        self.hot = [*islice(used & self._last_used, _HOT_QUESTIONS)]
+        again = used & self._last_used
+        self.hot = [*islice(again, _HOT_QUESTIONS)] if again else []
         self._last_used = used if len(used) <= 1_024 else set()
         self.snapshot.trim()
 

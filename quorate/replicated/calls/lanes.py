@@ -136,7 +136,8 @@ class ThreadLane(_Lane):
             self._crowded_until = call.began + SHARING_S
             # An interrupt may have left a call here.
             self._under_way.difference_update([one for one in self._under_way.copy() if one.is_over])
-        return bool(call.followers) or call.began < max(self._crowded_until, self._contested_until.get(call.label, 0))
+        is_contested = call.began < self._contested_until.get(call.label, 0.0)
+        return is_contested or call.began < self._crowded_until or bool(call.followers)
 
     def _settle_direct(self, client: SyncClient, call: Call) -> None:
         try:

@@ -22,6 +22,7 @@ from quorate.internals import (
     propose_own_blocking,
     read_own,
     read_own_blocking,
+    thread_of,
 )
 from quorate.key_value import result_of
 from quorate.replicated.calls.call import Call
@@ -33,6 +34,7 @@ from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused, Unreachable
 from transport.frozen_texts import NOT_A_COMMAND
+from transport.protocol import LINEARIZABLE
 from transport.system.greenlets import sleep_in_process, stay_in_process
 
 _REQUEST_MIN_S: Final = 0.1
@@ -97,7 +99,11 @@ class Link(ABC):
         return self._timeout_s()
 
     def _timeout_s(self) -> float:
-        return max([_REQUEST_MIN_S, *[call.time_left for call in self._calls if not call.is_over]])
+        longest_s = _REQUEST_MIN_S
+        for call in self._calls:
+            if not call.is_over and (left_s := call.time_left) > longest_s:
+                longest_s = left_s
+        return longest_s
 
     @abstractmethod
     async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any: ...
@@ -157,6 +163,14 @@ class LocalLink(BlockingLink):
     async def read_own(self, query: bytes, consistency: str) -> bytes | None:
         """The answer of that server; None if it gives none soon."""
         return read_own_blocking(self._client, query, consistency, self._begin_request())
+
+    def read_direct(self, query: bytes) -> bytes | None:
+        """The linearizable answer of that server; None if it gives none soon, or is a detour."""
+        thread = thread_of(self._client)
+        if is_own_server_a_detour(thread.client):
+            return None
+        answer: bytes | None = thread.read_own(query, LINEARIZABLE, self._begin_request())
+        return answer
 
     async def propose(self, command: bytes) -> bytes:
         """The result of a command."""

@@ -41,8 +41,8 @@ CACHED_INSTANCES_MAX: Final = 128
 class _Lanes:
     """The lanes of one client, for one connection to its cluster in one process."""
 
-    def __init__(self, connection: object, timeout_s: float) -> None:
-        self.connection = connection
+    def __init__(self, pid: int, connection: object, timeout_s: float) -> None:
+        self.pid, self.connection = pid, connection
 
         def new_lane(kind: type[ThreadLane | LoopLane], scope: str, home: Any) -> Any:
             return kind(scope, timeout_s, home)
@@ -60,12 +60,12 @@ def runner_of(client: AnyClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
     if is_in_method.get() and not has_interrupted(Call.run.__code__):
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
-    connection = os.getpid(), connection_of(client)
+    pid, connection = os.getpid(), connection_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
-        return Runner(client, _Lanes(connection, timeout_of(client)))
+        return Runner(client, _Lanes(pid, connection, timeout_of(client)))
     lanes = _lanes.get(client)
-    if lanes is None or lanes.connection != connection:
-        lanes = _lanes[client] = _Lanes(connection, timeout_of(client))
+    if lanes is None or lanes.pid != pid or lanes.connection != connection:
+        lanes = _lanes[client] = _Lanes(pid, connection, timeout_of(client))
     return Runner(client, lanes)
 
 
@@ -79,20 +79,21 @@ class Runner(Struct):
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
         client = self._client
         assert isinstance(client, SyncClient), "the backend has refused a Client"
-        call = Call(method, guard, timeout_of(client), Clock())
+        call, hub = Call(method, guard, timeout_of(client), Clock(), self._lanes.pid), hub_of_caller()
         lane_of = self._lanes.of_queries if call.is_query else self._lanes.of_commands
-        lane: ThreadLane = lane_of(ThreadLane, scope, hub_of_caller())
+        lane: ThreadLane = lane_of(ThreadLane, scope, hub)
         with Meter(call) as meter:
             try:
                 lane.settle(client, call)
-                while isinstance(way := call.ending, Leave):
+                while type(way := call.ending) is Leave:
                     meter.call = call = call.again()
                     calls = [call]
                     batch = Batch(blocking_link(client, calls), Cache(scope), calls)
                     batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
             finally:
                 call.is_over = True
-                stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
+                if hub is not None:
+                    stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
             return call.outcome()
 
     async def run_async(
@@ -102,11 +103,11 @@ class Runner(Struct):
         client = self._client
         lane_of = self._lanes.of_queries if getattr(method, "is_query", False) else self._lanes.of_commands
         lane: LoopLane = lane_of(LoopLane, scope, asyncio.get_running_loop())
-        call = first = Call(method, guard, timeout_of(client), lane.clock)
+        call = first = Call(method, guard, timeout_of(client), lane.clock, self._lanes.pid)
         with Meter(call) as meter:
             try:
                 await lane.join(client, call)
-                while isinstance(way := call.ending, Leave):
+                while type(way := call.ending) is Leave:
                     meter.call = call = call.again()
                     calls = [call]
                     if way is Leave.LONG:

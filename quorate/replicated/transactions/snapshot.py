@@ -188,28 +188,33 @@ class Snapshot:
     def require(self, questions: Sequence[Question]) -> None:
         """Ask for all unknown answers together: fetch them through `on_miss`, or else raise Restart."""
         while questions := [question for question in questions if question not in self._known]:
-            for question in questions:
-                if isinstance(question, str):
-                    check_key(question.removesuffix("\0"))
-                elif not asks_index(question):
-                    for key in question[:2]:
-                        check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
-            self.missed += questions
-            if self.on_miss is None:
-                raise Restart
-            self.on_miss()
+            self._miss(questions)
+
+    def _miss(self, questions: Sequence[Question]) -> None:
+        for question in questions:
+            if isinstance(question, str):
+                check_key(question.removesuffix("\0"))
+            elif not asks_index(question):
+                for key in question[:2]:
+                    check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
+        self.missed += questions
+        if self.on_miss is None:
+            raise Restart
+        self.on_miss()
 
     def _answer(self, question: Question) -> Any:
-        if question not in self._known:
-            self.require([question])
+        while question not in self._known:
+            self._miss([question])
         self.used.add(question)
         return self._known[question]
 
     def learn(self, query: Fetch, answer: Fetched) -> bool:
         """Take in an answer, and move to its revision; returns whether all that was used or guessed still holds."""
-        new: dict[Question, Any] = dict(zip(query.keys, answer.rows, strict=False))
-        new.update(zip(query.pages, answer.pages, strict=False))
-        new.update(zip(query.counts, answer.counts, strict=False))
+        new: dict[Question, Any] = dict(zip(query.keys, answer.rows, strict=False)) if answer.rows else {}
+        if answer.pages:
+            new.update(zip(query.pages, answer.pages, strict=False))
+        if answer.counts:
+            new.update(zip(query.counts, answer.counts, strict=False))
         self._unasked = []
         if self.expected:
             self._note_second_pages(query, answer)
@@ -218,7 +223,7 @@ class Snapshot:
         self.missed.clear()
         self.expected.clear()
         self._was_cut = len(answer.pages) < len(query.pages)
-        self.changed = [key for key in self.guessed if key in new and _is_found(new[key])]
+        self.changed = [key for key in self.guessed if key in new and _is_found(new[key])] if self.guessed else []
         self.has_only_misguessed = bool(self.changed) and all(
             self._known.get(question) == new[question] for question in self.used if question in new
         )

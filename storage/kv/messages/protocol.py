@@ -409,7 +409,7 @@ _FEW_KEYS: Final = 32
 
 def asks_much(queries: bytes) -> bool:
     """Whether one of the queries in these bytes may be long: a quick test, which is False for most."""
-    return LONG_MARK in queries
+    return queries.find(LONG_MARK) >= 0  # `in` first tries its operand as a number, which costs an exception.
 
 
 def is_long(query: bytes) -> bool:
@@ -417,7 +417,7 @@ def is_long(query: bytes) -> bool:
 
     An application's own query may look like one. It is then only answered later than others.
     """
-    if LONG_MARK not in query[:_TAG_BYTES]:
+    if query.find(LONG_MARK, 0, _TAG_BYTES) < 0:
         return False
     try:
         asked = decode_query(query)

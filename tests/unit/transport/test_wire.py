@@ -34,11 +34,10 @@ HEADER = Header(PROTOCOL_VERSION, "raft", "test.sample", "raft", 42, -5, ORIGIN)
 
 
 def test_a_frame_survives_the_round_trip() -> None:
-    """Every field of a header and every byte of a body come back, from bytes and from a memoryview."""
+    """Every field of a header and every byte of a body come back."""
     frame = pack(HEADER, b"\x00body\xff")
 
     assert unpack(frame) == (HEADER, b"\x00body\xff")
-    assert unpack(memoryview(frame)) == (HEADER, b"\x00body\xff")
 
 
 def test_a_message_survives_the_round_trip() -> None:

@@ -148,3 +148,17 @@ def test_the_commits_of_tasks_take_the_quicker_way_also_when_that_changes():
             ways.append(way := times.tries_follower())
             times.note(follower_s if way else 1.0, by_follower=way)
         assert sum(ways[-32:]) == expected
+
+
+@pytest.mark.parametrize("step", [1, 3, LENGTH.size, 7, 100])
+@pytest.mark.parametrize("body", [b"", b"an answer"])
+def test_an_answer_is_read_whole_wherever_it_is_cut(body, step):
+    """Also within its length. An answer that ends early is an error."""
+
+    def bringing(data):
+        pieces = (data[at : at + step] for at in range(0, len(data), step))
+        return SimpleNamespace(wait=lambda _: True, recv=lambda _: next(pieces, b""))
+
+    assert _receive(bringing(framed(body)), 0) == body
+    with pytest.raises(ConnectionResetError):
+        _receive(bringing(framed(body)[:-1]), 0)

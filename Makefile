@@ -228,7 +228,7 @@ bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL an
 	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
 
 bench-work-before: $(READY) ## Jobs, lookups and changes a second beside 0.5.0's; it fails below 0.95 of those (2 minutes)
-	@$(RUN) -m bench.work_before
+	@$(RUN) -m bench.work_before $(ROWS)
 
 bench-million: $(BENCH_READY) ## Calls on a million rows beside PostgreSQL (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="lookup expiry claim" prints those beside a thousand rows
 	@$(RUN) -m bench.million $(or $(ROWS),--out docs/results)

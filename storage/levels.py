@@ -61,6 +61,6 @@ NEW_AT: Final = {
         "commands in one round trip beside a follower",
         "counts in an index that fetch no rows",
     ),
-    6: ("snapshots of compressed pages with their indexes",),
+    6: ("snapshots of compressed pages with their indexes", "restores that end with their indexes ready"),
 }
 """What users gain with each level, as `status` says it."""

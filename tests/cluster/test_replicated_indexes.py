@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,7 +11,8 @@ import pytest
 from quorate import Duplicate, Refused, Replicated, SyncClient, Table, command, query
 from quorate.testing import count_requests
 from tests.cluster.harness import generate
-from tests.support.cluster import Cluster
+from tests.cluster.test_shipping import start
+from tests.support.cluster import Cluster, Server
 from tests.support.command import PROGRAM
 from tests.support.releases import LEVEL_4, program_of
 from tests.support.waiting import wait_until
@@ -58,6 +60,29 @@ class Site(OldSite, name="site"):
         """A write that rests on a count."""
         number = self.count(prefix)
         self.users[-1 - number] = User(f"{prefix}{number}")
+
+
+@pytest.mark.slow
+def test_no_lookup_waits_for_its_index_after_a_return_from_backups_or_a_restore(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    (tmp_path / "target").mkdir()
+    server = start(cluster.add("--backup-to", str(tmp_path / "target")))
+    with SyncClient(server.address, timeout_s=60) as client:
+        for first in range(0, 40_000, 4_000):
+            OldSite.on(client).add({key: f"{key}@x" for key in range(first, first + 4_000)})
+        assert Site.on(client).ids_of("7@x") == [7]
+    assert server.cli("backup", str(tmp_path / "backup")).code == 0
+    assert server.stop() == 0
+    shutil.rmtree(server.data_dir)
+    cluster.servers.append(Server(cluster.folder, "apart", cluster.port(1)))
+
+    for one in cluster.servers:
+        start(one)
+        assert one is server or one.cli("restore", str(tmp_path / "backup")).code == 0
+        with SyncClient(one.address, timeout_s=60) as client, count_requests() as cost:
+            assert Site.on(client).ids_of("39999@x") == [39_999]
+        assert cost.fetches == 1
 
 
 @pytest.mark.long

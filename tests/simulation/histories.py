@@ -39,6 +39,7 @@ from storage.kv.state.claims import state_prefix
 from storage.kv.state.records import deadline_of, key_value
 from storage.kv.state.timers import ELAPSED
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.loops import EPOCH_S
 from tests.simulation.life.service import leads, until
@@ -327,13 +328,13 @@ class History(World):
             plan = staging.StorePlan("replace", now_us, first, first + len(survey.places))
             found.file.seek(0)
             alive = {lease.id for state in self._witness.states for lease in state.leases.values()}
-            begin, parts = upload_of_keys(BackupReader(found.file, "it"), survey, STORE, plan, alive=alive)
+            begin, parts = upload_of_keys(BackupReader(found.file, "it"), survey, STORE, plan, level=LEVEL, alive=alive)
             steps = [begin, *(staging.Part(begin.upload, *part) for part in enumerate(parts))]
         if self.rng.random() < 0.4:
             await self._outage()
         leader = await self._leader()
         with self._baseless.since(time.time()):
-            for step in (*steps, staging.Commit(begin.upload, replace=True)):
+            for step in (*steps, staging.Build(begin.upload), staging.Commit(begin.upload, replace=True)):
                 await leader.call(lambda node, step=step: node._requests.send(RESTORE_STEP, step, None))
             self.seen["restore"] += self._witness.states[-1].revision >= first
             if self.rng.random() < 0.3:

@@ -65,3 +65,10 @@ class InvalidWriteError(StorageError):
 
 class BadSnapshotError(StorageError):
     """The bytes given to a state machine are not a snapshot it made."""
+
+
+class DamagedPageError(StorageError):
+    """A compressed page of the store has changed in memory. Other servers do not have this fault."""
+
+    def __init__(self) -> None:
+        super().__init__("a page of the store does not match its checksum")

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import Final, Protocol, TypeVar, runtime_checkable
 
+from storage.errors import DamagedPageError
 from transport.frozen_texts import MACHINE_RAISED
 from transport.util.public import public
 from transport.util.text import text_of
@@ -89,7 +90,7 @@ def machine_error_text(error: Exception) -> str:
 
 
 def depends_on_machine(error: BaseException) -> bool:
-    """Whether an error, or one that led to it, says that this machine lacks memory, descriptors or a working disk.
+    """Whether an error, or one that led to it, says that this machine lacks sound memory, descriptors or a disk.
 
     Other errors of the system and RecursionError do not count: a client can cause them on every server at once.
     """
@@ -97,7 +98,7 @@ def depends_on_machine(error: BaseException) -> bool:
     while waiting:
         one = waiting.pop()
         # Extension modules raise SystemError where they mishandle a failed allocation.
-        if isinstance(one, MemoryError | SystemError):
+        if isinstance(one, MemoryError | SystemError | DamagedPageError):
             return True
         if isinstance(one, OSError) and isinstance(one.errno, int) and one.errno in _SHORTAGES:
             return True

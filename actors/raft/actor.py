@@ -88,6 +88,7 @@ from storage.disk.raft_messages import (
 )
 from storage.kv.state.history import Retention
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.pages import this_thread
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.quota import Quota, with_quota, without_additions
@@ -224,6 +225,7 @@ class RaftActor(Actor):
         self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing, self._keyspace)
         self._chunks = ChunkSender(self.context, self._core, self._send)
         self._evidence = loaded.evidence
+        self._damaged_pages = this_thread.damaged_pages
         self._comparison = Comparison(
             self._core,
             self._applier,
@@ -747,6 +749,10 @@ class RaftActor(Actor):
         self._is_writing = False
         if applier.has_due:
             applier.read_on()
+        if this_thread.damaged_pages != self._damaged_pages:
+            # No answer of this turn leaves: the clients ask again.
+            _log.error("%s", self._replays.found_damage(applier.applied, self.context.now()))
+            raise StartAnew("its state was dropped for a damaged page")
         if applier.answers:
             age_ms = self._age_ms() if applier.needs_age else AGE_UNKNOWN_MS
             answers = applier.take_answers()

@@ -14,13 +14,16 @@ of QKV4, the deletes in progress, the history's floor and tombstones, and the ow
 QKV6 is QKV5 with the wall time and its past (state/timers.py) in the rest, and how far each index is built
 (state/indexes.py). A store writes it only while it has deadlines or an index. Level 1 (storage/levels.py) writes QKV3,
 which has each key as its text (messages/keys.py), and no compaction.
+
+Level 6 writes QKV7 while a store has pages or a ready index. It is QKV6 with maps (map_snapshot.py) in place of the
+keys: that of the records, a frame with the key and size of each ready index, and the maps of their entries.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from itertools import compress
+from itertools import chain, compress
 from operator import not_
 from struct import Struct
 
@@ -31,12 +34,13 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
+from storage.kv.map_snapshot import compared_pairs, compared_timers, frame_of, map_pieces, read_frame, read_map
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.history import History, KeyChange, block_of
 from storage.kv.state.history_block import Block
-from storage.kv.state.indexes import Indexes, IndexRow
+from storage.kv.state.indexes import Entries, Indexes, IndexRow
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LeaseRow, Leases, OwnerRow
 from storage.kv.state.records import is_whole, revision_of
@@ -47,7 +51,9 @@ from transport.util.decoding import Decode, decoder
 _MAGIC = b"QKV4"
 _THIRD_MAGIC = b"QKV5"
 _TIMED_MAGIC = b"QKV6"
+_PAGED_MAGIC = b"QKV7"
 _FIRST_MAGIC = b"QKV3"
+_PAGED_LEVEL = 6
 _HEADER = Struct(">4sQQI")
 _LENGTHS = Struct(">II")
 _CHANGE = Struct(">QIII")
@@ -56,11 +62,13 @@ _REST = Struct(">I")
 _Rest = tuple[int, int, list[LeaseRow], int]
 _ThirdRest = tuple[_Rest, list[Sweep], tuple[int, Tombstones] | None, list[OwnerRow]]
 _Times = tuple[int, int, list[tuple[int, int]], list[IndexRow]]
+_Saved = dict[bytes, tuple[Entries, int]]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
 _decode_third_rest: Decode[_ThirdRest] = decoder(_ThirdRest)
 _decode_timed_rest: Decode[tuple[_ThirdRest, _Times]] = decoder(tuple[_ThirdRest, _Times])
+_decode_sizes: Decode[dict[bytes, int]] = decoder(dict[bytes, int])
 _decode_first_rest: Decode[_FirstRest] = decoder(_FirstRest)
 
 
@@ -72,42 +80,56 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     records: Iterable[tuple[bytes, bytes]] = keys.records.freeze()
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     if keys.finishes_steps:
-        past = FrozenHistory(keys.history if with_history else History(), keys.size)
+        past = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
         indexes = keys.indexes.rows()
         cuts = keys.cuts.after(past.floor) if with_history else []
-        is_timed = bool(keys.records.timed_count or cuts or indexes)
-        header = _HEADER.pack(_TIMED_MAGIC if is_timed else _THIRD_MAGIC, keys.revision, len(keys.records), len(past))
+        saved = keys.indexes.saved() if keys.saves_pages and with_history else {}
+        if keys.saves_pages and with_history and (saved or keys.records.has_pages()):
+            magic, body = _PAGED_MAGIC, _maps(keys.records.copy(), saved)
+        else:
+            magic, body = _TIMED_MAGIC if keys.records.timed_count or cuts or indexes else _THIRD_MAGIC, _pairs(records)
+        header = _HEADER.pack(magic, keys.revision, len(keys.records), len(past))
         sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
         times = keys.wall_ms, keys.overdue_ms, cuts, indexes
 
         def whole_rest() -> object:
             third = rest, sweeps, (past.floor, past.tombstones), owners
-            return (third, times) if is_timed else third
+            return third if magic == _THIRD_MAGIC else (third, times)
 
-        return chunks_of(_pieces(header, records, past.pieces(), whole_rest))
+        return chunks_of(_pieces(header, body, past.pieces(), whole_rest))
     changes = keys.history.tail() if with_history else []
     sizes = keys.revision, len(keys.records), len(changes)
     if keys.has_versions:
-        return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), records, map(_written, changes), lambda: rest))
+        return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), _pairs(records), map(_written, changes), lambda: rest))
     if keys.has_spelled_keys:
         records = sorted((key_text(key).encode(), record) for key, record in records)
     changes = [KeyChange(one.revision, key_text(one.key).encode(), one.before, one.after) for one in changes]
     return chunks_of(
-        _pieces(_HEADER.pack(_FIRST_MAGIC, *sizes), records, map(_written, changes), lambda: _first_rest(rest))
+        _pieces(_HEADER.pack(_FIRST_MAGIC, *sizes), _pairs(records), map(_written, changes), lambda: _first_rest(rest))
     )
+
+
+def compared_chunks(keys: Keyspace) -> Iterator[bytes]:
+    """What replicas compare as of now. From level 6 on a start rebuilds no index and no order, so these count too."""
+    chunks = write_snapshot(keys, with_history=False)
+    return chain(chunks, _derived(keys.records.copy(), keys.indexes.saved())) if keys.saves_pages else chunks
 
 
 def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     """The state in a snapshot of any format. Raises BadSnapshotError when the chunks are not a whole snapshot."""
     stream = ChunkStream(chunks)
     magic, revision, count, past = _HEADER.unpack(stream.take(_HEADER.size))
-    if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC, _TIMED_MAGIC):
+    if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC, _TIMED_MAGIC, _PAGED_MAGIC):
         raise BadSnapshotError("a snapshot of the key-value store does not begin like this")
     is_first = magic == _FIRST_MAGIC
-    keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic in (_THIRD_MAGIC, _TIMED_MAGIC))
+    keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic not in (_FIRST_MAGIC, _MAGIC))
+    saved: _Saved = {}
     try:
         if is_first:
             keys.records, keys.has_spelled_keys = _first_records(_records(stream, count))
+        elif magic == _PAGED_MAGIC:
+            keys.records, keys.saves_pages = read_map(stream, RecordMap), True
+            saved = {key: (read_map(stream, Entries), size) for key, size in read_frame(stream, _decode_sizes).items()}
         else:
             keys.records = RecordMap.of_sorted(_records(stream, count))
         if keys.finishes_steps:
@@ -123,8 +145,8 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     third, (keys.wall_ms, keys.overdue_ms, cuts, indexes) = _rest(rest, magic)
     (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
     keys.cuts = Cuts(cuts)
-    if magic == _TIMED_MAGIC:
-        keys.indexes = Indexes.loaded(keys.records, indexes)
+    if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
+        keys.indexes = Indexes.loaded(keys.records, indexes, _PAGED_LEVEL if keys.saves_pages else None, saved)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:
         keys.history.floor, keys.history.tombstones = beginning
@@ -153,15 +175,33 @@ def _possible_steps(blocks: list[Block], floor: int) -> list[tuple[Sweep, int]]:
 
 
 def _pieces(
-    header: bytes, records: Iterable[tuple[bytes, bytes]], past: Iterable[bytes | None], rest: Callable[[], object]
+    header: bytes, body: Iterable[bytes], past: Iterable[bytes | None], rest: Callable[[], object]
 ) -> Iterator[bytes | None]:
     yield header
-    for key, record in records:
-        yield _LENGTHS.pack(len(key), len(record)) + key + record
+    yield from body
     yield from past
     # Encoded only now: with a million keys on leases this takes long, and the server can work between two chunks.
     encoded = msgspec.msgpack.encode(rest())
     yield _REST.pack(len(encoded)) + encoded
+
+
+def _pairs(records: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    return (_LENGTHS.pack(len(key), len(record)) + key + record for key, record in records)
+
+
+def _maps(records: RecordMap, saved: _Saved) -> Iterator[bytes]:
+    yield from map_pieces(records)
+    yield frame_of({key: size for key, (_, size) in saved.items()})
+    for entries, _ in saved.values():
+        yield from map_pieces(entries)
+
+
+def _derived(records: RecordMap, saved: _Saved) -> Iterator[bytes]:
+    yield from compared_timers(records)
+    for key, (entries, size) in saved.items():
+        yield frame_of((key, size, len(entries)))
+        yield from compared_pairs(entries)
+        yield from compared_timers(entries)
 
 
 def _first_rest(rest: _Rest) -> _FirstRest:
@@ -200,7 +240,7 @@ def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[RecordMap, boo
 def _rest(encoded: bytes, magic: bytes) -> tuple[_ThirdRest, _Times]:
     timeless: _Times = 0, 0, [], []
     try:
-        if magic == _TIMED_MAGIC:
+        if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
             return _decode_timed_rest(encoded)
         if magic == _THIRD_MAGIC:
             return _decode_third_rest(encoded), timeless

@@ -85,7 +85,7 @@ from storage.kv.messages.protocol import (
     surely_fit,
     txn_error,
 )
-from storage.kv.snapshot import read_snapshot, write_snapshot
+from storage.kv.snapshot import compared_chunks, read_snapshot, write_snapshot
 from storage.kv.state.claims import apply_claim
 from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
 from storage.kv.state.keyspace import Keyspace
@@ -205,6 +205,7 @@ class KeyValueStore(StateMachine):
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
         self._keys.has_elapsed_claims = level >= 5
         self._keys.reserved_ms = reserved_ms if level >= 5 else None
+        self._keys.saves_pages = level >= 6
         self._level = level
         self._keys.indexes = self._keys.indexes.at_level(self._keys.records, level)
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
@@ -281,14 +282,15 @@ class KeyValueStore(StateMachine):
 
     @frozen_view
     def compared_state(self) -> Iterable[bytes]:
-        """The snapshot without the last changes, of which a restored server knows fewer."""
-        return write_snapshot(self._keys, with_history=False)
+        """The state without the last changes, of which a restored server knows fewer."""
+        return compared_chunks(self._keys)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError."""
         keys = read_snapshot(chunks)
         keys.has_versions |= self._keys.has_versions
         keys.has_wide_records, keys.value_bytes_max = self._keys.has_wide_records, self._keys.value_bytes_max
+        keys.saves_pages |= self._keys.saves_pages
         keys.finishes_steps |= self._keys.finishes_steps
         keys.has_elapsed_claims, keys.reserved_ms = self._keys.has_elapsed_claims, self._keys.reserved_ms
         keys.wall_ms = keys.wall_ms or self._keys.wall_ms

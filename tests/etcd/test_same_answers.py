@@ -11,9 +11,11 @@ from typing import Any
 import pytest
 
 from tests.etcd.random_requests import Requests
-from tests.etcd.servers import Message, endpoint
+from tests.etcd.servers import Message, endpoint, form
 from tests.etcd.wires import Grpc, Json
 from tests.support.cluster import Cluster
+from tests.support.pages import TINY_PAGES
+from tests.support.patient import PATIENT
 
 pytestmark = pytest.mark.etcd
 
@@ -104,8 +106,10 @@ class Comparison:
 
 
 @pytest.fixture(params=[Json, Grpc])
-def comparison(request: pytest.FixtureRequest, three: Cluster, etcd: str, seed: int) -> Iterator[Comparison]:
-    """Of two empty stores."""
+def comparison(request: pytest.FixtureRequest, cluster: Cluster, etcd: str, seed: int) -> Iterator[Comparison]:
+    """Of two empty stores. Behind gRPC, Quorate keeps its keys in pages."""
+    cluster.program = TINY_PAGES if request.param is Grpc else PATIENT
+    three = form(cluster)
     addresses = [etcd, *map(endpoint, [three.leader(), *three.followers()])]
     with ExitStack() as stack:
         yield Comparison(seed, *(stack.enter_context(closing(request.param(address))) for address in addresses))

@@ -12,6 +12,7 @@ No clock and no I/O. One `Replays` outlives the incarnations of the raft actor. 
 from math import inf
 from typing import Final
 
+from storage.errors import DamagedPageError
 from storage.state_machine import depends_on_machine
 from transport.telemetry.logs import describe_error
 
@@ -67,6 +68,12 @@ class Replays:
         self.index, self._furthest = error.index, max(error.index, self._furthest)
         self._why, self._failed_at, self.retry_at = str(error), now, now + self._pause_s
         return f"{error}: {plan}"
+
+    def found_damage(self, applied: int, now: float) -> str:
+        """Note that a read, a digest or a snapshot has met a damaged page; returns a line as `failed` does."""
+        self.index, self._furthest = max(self.index, applied), max(self._furthest, applied)
+        self._why, self._failed_at = str(DamagedPageError()), now
+        return f"{self._why}: this server drops its state and replays its log. Have the machine's memory tested"
 
     def error(self, applied: int) -> str:
         """Why this server is not healthy; "" once it has got past the entries that failed."""

@@ -19,7 +19,7 @@ from storage.kv.messages.commit_protocol import PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange
 from storage.kv.state.records import deadline_of, value_of
-from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.sorted_map import HotMap
 
 _ENTRY_BYTES: Final = 120
 """About what a key takes in memory beside its own bytes and its value's."""
@@ -37,8 +37,8 @@ class Excerpt:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.size = 0
-        self._rows = SortedMap()
-        self._absent = SortedMap()
+        self._rows = HotMap()
+        self._absent = HotMap()
         self._edges: list[bytes] = []
         """Start, end, start, end, ... of the spans in which every row is known, in order."""
         self._counts: dict[Span, int] = {}

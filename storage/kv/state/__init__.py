@@ -1,6 +1,7 @@
 """What the store holds. Every change goes through `Keyspace`, which keeps the other parts in step.
 
 - keyspace.py, sorted_map.py: the keys, and the map that holds them
+- map_block.py, pages.py: that map's blocks, and their compressed pages
 - records.py: the binary format of a key's value, revisions and lease
 - indexes.py: builds the indexes of tables, and keeps them current
 - claims.py: delayed, claimed and failed items of queues

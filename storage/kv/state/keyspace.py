@@ -88,6 +88,8 @@ class Keyspace:
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
     has_elapsed_claims: bool = False
     """Whether it is at level 5 or above, where claims end by the log's time (timers.py)."""
+    saves_pages: bool = False
+    """Whether it is at level 6 or above, where snapshots hold pages and indexes."""
     reserved_ms: ReservedMs | None = field(default=None, eq=False)
     """From level 5 on: the rule by which items are held back from their queue (claims.py)."""
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
@@ -152,6 +154,7 @@ class Keyspace:
         else:
             record = next_record(before, revision, value, lease, wide=self.has_wide_records)
         block[key] = record
+        self.records.grew(len(record) - len(before or b""))
         if deadline is not None:
             self.records.put(key, record := with_deadline(record, deadline))
         self.revision = revision

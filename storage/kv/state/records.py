@@ -114,6 +114,7 @@ def put_records(
         block[key] = record
         olds.append(before)
         news.append(record)
+    records.grew(sum(map(len, news)) - sum(map(len, filter(None, olds))))
     return olds, news
 
 

@@ -1,202 +1,365 @@
-"""A map from bytes to bytes, sorted by key, with frozen views that cost next to nothing to take.
+"""A map from bytes to bytes, sorted by key, which compresses what was not written lately. Frozen views are cheap.
 
-The pairs are in blocks of at most 512, each a plain dict. The blocks are in order of their keys; a block is sorted when
-it is iterated. A view shares the blocks, and a shared block is copied before it changes. So a view of any size is taken
-in microseconds, and memory grows only by the blocks that change while the view is in use.
+The pairs are in blocks (map_block.py), in order of their keys. A view shares the blocks, and a shared block is copied
+before it changes. So memory grows only by the blocks that change while the view is in use.
 
-Measured with 1 M keys of 20 bytes and values of 100 against a dict beside sortedcontainers' SortedList of its keys: a
-view in 0.1 ms instead of 70 to 200, a full garbage collection in 1 ms instead of 30 (the collector does not track a
-dict of bytes, but every list), 650,000 inserts a second instead of 310,000. In return 1.0 million overwrites
-instead of 2.1 and 1.1 million look-ups instead of 4.4, neither of which is what a replicated write waits for.
-Python 3.14 tracks every dict: there a full collection takes 50 ms.
+A pair is hot once it is written. All maps of a process share one budget for hot pairs, and a map may keep as many bytes
+hot as the budget has left. Beyond that, a write packs the map's oldest hot blocks into pages. So a small map is never
+packed, a large one leaves room for the next, and no map touches another, which may belong to another thread.
+
+Which pairs are hot, and where blocks and pages end, differs between servers. No result depends on it.
 """
 
 from __future__ import annotations
 
+import weakref
 from bisect import bisect_left, bisect_right
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Self
+from operator import attrgetter
+from sys import maxsize
+from typing import Final, Self
+
+from storage.kv.state.map_block import MapBlock
+from storage.kv.state.pages import PAIR_BYTES, weight_of
+from transport.system.memory import memory_limit
 
 BLOCK_PAIRS_MAX = 512
+"""Of a block without pages. One with pages holds twice as many."""
+HOT_BYTES_MAX: Final = 64 << 20
+"""The budget for hot pairs. Under a memory limit it is a sixteenth of that at most."""
+
+_COUNT: Final = attrgetter("count")
+
+
+@dataclass(slots=True)
+class Budget:
+    """How many more bytes may be hot."""
+
+    left: int
 
 
 class SortedMap:
-    """The map. Not for use by several threads."""
+    """The map. Not for use by several threads. A method that meets a damaged page raises DamagedPageError."""
 
     BLOCKS_SMALLER_BY = 1
-    """Smaller blocks make short ranges quicker, and views slower."""
+    """Smaller blocks make short ranges of hot pairs quicker."""
+    budget = Budget(min(HOT_BYTES_MAX, (memory_limit() or maxsize) // 16))
+    _charged = 0
+    """What a map has taken from the budget."""
 
     def __init__(self) -> None:
+        self._budget = self.budget
         self._pairs_max = max(4, BLOCK_PAIRS_MAX // self.BLOCKS_SMALLER_BY)
-        self._count = 0
-        self._blocks: list[dict[bytes, bytes]] = [{}]
+        self._count = self._size = 0
+        self._blocks = [MapBlock()]
         self._firsts = [b""]
         """A lower bound of the keys of each block, and above all keys of the block before."""
-        self._epoch = 0
-        """How many views were taken."""
-        self._epochs = [0]
-        """The epoch each block was made in: a view taken later shares it."""
+        self._epoch = object()
+        """Replaced when a view is taken, which then shares all blocks."""
+        self._written: OrderedDict[bytes, None] = OrderedDict()
+        """The lower bounds of the blocks whose hot pairs this map pays for, the oldest first."""
+        self._hot_bytes = 0
+        """The weight of those pairs."""
+        self._original: weakref.ref[SortedMap] | None = None
+        """Of a copy: the map that pays for the shared blocks."""
+
+    def __del__(self) -> None:
+        if self._charged:
+            self._budget.left += self._charged
 
     @classmethod
     def of_sorted(cls, pairs: Iterator[tuple[bytes, bytes]]) -> Self:
         """Build a map from pairs in ascending key order."""
         made = cls()
-        while block := dict(islice(pairs, made._pairs_max)):
-            made._count += len(block)
-            made._blocks.append(block)
-            made._firsts.append(next(iter(block)))
-            made._epochs.append(0)
-        if made._count:
-            # The empty block that every map begins with; the first of the others takes its lower bound.
-            del made._blocks[0], made._firsts[1], made._epochs[0]
+        made._extend(pairs)
         return made
 
     def __len__(self) -> int:
         return self._count
 
+    def size(self) -> int:
+        """The bytes of all keys and values, as they are without compression."""
+        return self._size
+
+    def has_pages(self) -> bool:
+        """Whether any pair is packed."""
+        return any(block.pages for block in self._blocks)
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
     def get(self, key: bytes) -> bytes | None:
         """The value of a key, None when there is none."""
-        return self._blocks[bisect_right(self._firsts, key) - 1].get(key)
+        block = self._blocks[bisect_right(self._firsts, key) - 1]
+        return block.get(key) if block.pages else block.hot.get(key)
 
     def get_all(self, keys: Iterable[bytes]) -> list[bytes | None]:
         """`get` of each key, but quicker."""
         blocks, firsts = self._blocks, self._firsts
-        return [blocks[bisect_right(firsts, key) - 1].get(key) for key in keys]
-
-    def put(self, key: bytes, value: bytes) -> bytes | None:
-        """Set the value of a key; returns the one before, None when there was none."""
-        block = self.block_for(key)
-        before = block.get(key)
-        block[key] = value
-        return before
-
-    def block_for(self, key: bytes) -> dict[bytes, bytes]:
-        """The dict in which the caller must now set this key. A new value is made of the old one with one search."""
-        number = bisect_right(self._firsts, key) - 1
-        block = self._blocks[number] if self._epochs[number] == self._epoch else self._copied(number)
-        if key not in block:
-            self._count += 1
-            if len(block) >= self._pairs_max:
-                return self._split(number, key)
-        return block
-
-    def delete(self, key: bytes) -> bytes | None:
-        """Remove a key; returns its value, None when it was not there."""
-        number = bisect_right(self._firsts, key) - 1
-        if key not in self._blocks[number]:
-            return None
-        block = self._blocks[number] if self._epochs[number] == self._epoch else self._copied(number)
-        before = block.pop(key)
-        self._count -= 1
-        if len(block) < self._pairs_max // 4:
-            self._merge(max(number - 1, 0))
-        return before
+        return [
+            block.get(key) if (block := blocks[bisect_right(firsts, key) - 1]).pages else block.hot.get(key)
+            for key in keys
+        ]
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The pairs from `start` up to, but without, `end`, in order. The map must not change meanwhile."""
         return chain.from_iterable(self._runs(start, end, -1 if reverse else 1))
 
     def _runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
-        """The pairs of a range, block by block."""
         numbers = range(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
         for block in map(self._blocks.__getitem__, numbers[::step]):
-            if len(numbers) == 1:
-                keys = sorted([key for key in block if start <= key < end])
+            if block.pages or len(numbers) == 1:
+                yield from block.runs(start, end, step)
             else:
                 # Much of a block is in order already, so this is quicker than comparing each key with both ends.
-                keys = sorted(block)
-                keys = keys[bisect_left(keys, start) : bisect_left(keys, end)]
-            keys = keys[::step]
-            yield zip(keys, map(block.__getitem__, keys), strict=True)
+                keys = sorted(block.hot)
+                keys = keys[bisect_left(keys, start) : bisect_left(keys, end)][::step]
+                yield zip(keys, map(block.hot.__getitem__, keys), strict=True)
 
     def count(self, start: bytes, end: bytes) -> int:
-        """The number of pairs in a range.  Only the first and the last block are scanned."""
-        blocks = self._blocks_of(start, end)
+        """The number of pairs in a range.  Only the first and the last block are read."""
+        blocks = self._blocks[self._numbers_of(start, end)]
         outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
-        return sum(map(len, blocks[1:-1])) + len([key for block in outer for key in block if start <= key < end])
+        return sum(map(_COUNT, blocks[1:-1])) + sum(block.count_between(start, end) for block in outer)
 
     def keys_with(self, part: bytes) -> list[bytes]:
-        """In order, the keys that contain these bytes. A million keys take about 20 ms."""
-        return [key for block in self._blocks if part in b"".join(block) for key in sorted(block) if part in key]
-
-    def size(self) -> int:
-        """The bytes of all keys and values, computed by a full scan."""
-        return sum(sum(map(len, block)) + sum(map(len, block.values())) for block in self._blocks)
-
-    def copy(self) -> Self:
-        """A map with the same pairs, which shares the blocks as a view does."""
-        made = type(self)()
-        made._count, made._blocks, made._firsts = self._count, [*self._blocks], [*self._firsts]
-        made._epochs = [-1] * len(self._blocks)
-        self._epoch += 1
-        return made
-
-    def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
-        """Put one or more pairs in ascending key order; returns by how much `size` has grown. Appending is quickest."""
-        size = sum(map(len, keys)) + sum(map(len, values))
-        if len(keys) < self._pairs_max // 4 or keys[0] <= max(self._blocks[-1], default=self._firsts[-1]):
-            replaced = zip(keys, map(self.put, keys, values), strict=True)
-            return size - sum(len(key) + len(before) for key, before in replaced if before is not None)
-        for at in range(0, len(keys), self._pairs_max):
-            some = slice(at, at + self._pairs_max)
-            self._blocks.append(dict(zip(keys[some], values[some], strict=True)))
-            self._firsts.append(keys[at])
-            self._epochs.append(self._epoch)
-        self._count += len(keys)
-        return size
-
-    def changed_since(self, copy: SortedMap) -> set[bytes]:
-        """The keys in which the map differs from an earlier `copy` of it. Blocks that they share are not read."""
-        now, then = ({id(block): block for block in one._blocks} for one in (self, copy))
-        new, old = {}, {}
-        for number in now.keys() - then.keys():
-            new.update(now[number])
-        for number in then.keys() - now.keys():
-            old.update(then[number])
-        return {key for key, _ in new.items() ^ old.items()}
-
-    def freeze(self) -> Iterator[tuple[bytes, bytes]]:
-        """All pairs as of now, in order, whatever happens to the map afterwards."""
-        self._epoch += 1
-        return _pairs(tuple(self._blocks))
-
-    def _blocks_of(self, start: bytes, end: bytes) -> list[dict[bytes, bytes]]:
-        return self._blocks[bisect_right(self._firsts, start) - 1 : bisect_left(self._firsts, end)]
+        """In order, the keys that contain these bytes. Unless they contain NOTED_PART, every page is unpacked."""
+        return [key for block in self._blocks for key in block.keys_with(part)]
 
     def _numbers_of(self, start: bytes, end: bytes) -> slice:
         return slice(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
 
-    def _copied(self, number: int) -> dict[bytes, bytes]:
-        block = self._blocks[number] = self._blocks[number].copy()
-        self._epochs[number] = self._epoch
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def put(self, key: bytes, value: bytes) -> bytes | None:
+        """Set the value of a key; returns the one before, None when there was none."""
+        hot = self.block_for(key)
+        before = hot.get(key)
+        hot[key] = value
+        self.grew(len(value) - len(before or b""))
+        return before
+
+    def block_for(self, key: bytes) -> dict[bytes, bytes]:
+        """The dict in which the caller must now set this key, before it calls `grew`.
+
+        The dict has the key's old value, if there is one. So a new value is made of it with one search.
+        """
+        number = bisect_right(self._firsts, key) - 1
+        block = self._blocks[number]
+        if block.epoch is not self._epoch:
+            block = self._own(number)
+        if key in block.hot:
+            return block.hot
+        if block.pages and (value := block.take_cold(key)) is not None:
+            block.hot[key] = value
+            self._hot_bytes += len(value)
+        else:
+            if block.count >= (2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max):
+                self._split(number, key)
+                block = self._own(bisect_right(self._firsts, key) - 1)
+            block.count += 1
+            self._count += 1
+            self._size += len(key)
+        self._hot_bytes += len(key) + PAIR_BYTES
+        return block.hot
+
+    def grew(self, value_bytes: int) -> None:
+        """Note by how much the values have grown that were set through `block_for`. Its dicts are void from now on."""
+        self._size += value_bytes
+        self._hot_bytes += value_bytes
+        if added := self._hot_bytes - self._charged:
+            self._budget.left -= added
+            self._charged = self._hot_bytes
+            if self._hot_bytes > self._budget.left:
+                self._cool(added)
+
+    def delete(self, key: bytes) -> bytes | None:
+        """Remove a key; returns its value, None when it was not there."""
+        number = bisect_right(self._firsts, key) - 1
+        block = self._blocks[number]
+        before = block.get(key) if block.pages else block.hot.get(key)
+        if before is None:
+            return None
+        if block.epoch is not self._epoch:
+            block = self._own(number)
+        if block.hot.pop(key, None) is None:
+            block.take_cold(key)
+        else:
+            self._hot_bytes -= len(key) + len(before) + PAIR_BYTES
+        block.count -= 1
+        self._count -= 1
+        self._size -= len(key) + len(before)
+        if key in block.stale:
+            block.deletes += 1
+            if block.deletes > block.count // 8:  # Deletes must free memory, though they make nothing hot.
+                self._pack(number)
+        if block.count < self._pairs_max // 4:
+            both = self._blocks[max(number - 1, 0) : max(number + 1, 2)]
+            if len(both) == 2 and (not block.count or sum(map(_COUNT, both)) <= 3 * self._pairs_max // 4):
+                self._join(max(number - 1, 0))
+        self.grew(0)
+        return before
+
+    def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
+        """Put one or more pairs in ascending key order; returns by how much `size` has grown. Appending is quickest."""
+        before, pairs = self._size, zip(keys, values, strict=True)
+        if len(keys) >= self._pairs_max // 4 and self._is_above_all(keys[0]):
+            self._extend(pairs)
+        else:
+            for key, value in pairs:
+                self.put(key, value)
+        return self._size - before
+
+    def _is_above_all(self, key: bytes) -> bool:
+        last = self._blocks[-1]
+        return key > self._firsts[-1] and key > max(chain(last.hot, last.pages[-1].read() if last.pages else (), [b""]))
+
+    def _extend(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
+        while hot := dict(islice(pairs, self._pairs_max)):
+            self._append(hot)
+            self.grew(0)
+
+    def _append(self, hot: dict[bytes, bytes]) -> None:
+        self._add_block(next(iter(hot)), MapBlock(len(hot), hot))
+        self._size += weight_of(hot) - PAIR_BYTES * len(hot)
+
+    # --- views and snapshots ------------------------------------------------------------------------------------------
+
+    def copy(self) -> Self:
+        """A map with the same pairs, which shares the blocks as a view does."""
+        made = type(self)()
+        made._count, made._size, made._original = self._count, self._size, weakref.ref(self)
+        made._blocks, made._firsts = [*self._blocks], [*self._firsts]
+        self._epoch = object()
+        return made
+
+    def freeze(self) -> Iterator[tuple[bytes, bytes]]:
+        """All pairs as of now, in order, whatever happens to the map afterwards."""
+        self._epoch = object()
+        return chain.from_iterable(chain.from_iterable(map(MapBlock.all_runs, [*self._blocks])))
+
+    def changed_since(self, copy: SortedMap) -> set[bytes]:
+        """The keys in which the map differs from an earlier `copy` of it. Pages that they share are not read."""
+        moved: set[tuple[bytes, bytes]] = set()
+        stale: set[bytes] = set()
+        now, then = {*self._blocks}, {*copy._blocks}
+        for block in now ^ then:
+            moved.symmetric_difference_update(block.hot.items())
+            stale.symmetric_difference_update(block.stale)
+        new, old = ({page for block in blocks for page in block.pages} for blocks in (now - then, then - now))
+        repacked: set[tuple[bytes, bytes]] = set()
+        for page in sorted(new ^ old, key=attrgetter("first")):
+            repacked.symmetric_difference_update(page.unpack().items())
+        suspects = stale | {key for key, _ in moved | repacked}
+        return {key for key in sorted(suspects) if self.get(key) != copy.get(key)}
+
+    def frozen_blocks(self) -> Iterator[tuple[bytes, MapBlock]]:
+        """Each block as of now, with its lower bound."""
+        self._epoch = object()
+        return zip([*self._firsts], [*self._blocks], strict=True)
+
+    def load(self, blocks: Iterable[tuple[bytes, MapBlock]], size: int) -> None:
+        """Fill a new map with the `frozen_blocks` of one of this size. Hot pairs stay hot while the budget lasts."""
+        self._blocks, self._firsts, self._size = [], [], size
+        for first, block in blocks:
+            has_room = weight_of(block.hot) <= max(0, self._budget.left - self._hot_bytes // 4)
+            self._add_block(first, block if has_room else block.packed())
+            self._charge()
+
+    # --- blocks -------------------------------------------------------------------------------------------------------
+
+    def _add_block(self, first: bytes, block: MapBlock) -> None:
+        self._blocks.append(block)
+        self._firsts.append(first)
+        self._count += block.count
+        if block.hot:
+            self._pay_for(-1)
+
+    def _own(self, number: int) -> MapBlock:
+        """Replace a block that may be shared by a copy."""
+        if self._original is not None and self._original() is None:
+            self._inherit()
+        self._pay_for(number)
+        block = self._blocks[number] = self._blocks[number].copy(self._epoch)
         return block
 
-    def _split(self, number: int, new: bytes) -> dict[bytes, bytes]:
-        """Make room for a new key in a full block; returns the half to which it belongs."""
-        block = self._blocks[number]
-        block[new] = b""
-        keys = sorted(block)
-        # Keys that come in order leave full blocks behind them.
-        half = self._pairs_max if number == len(self._blocks) - 1 else self._pairs_max // 2
-        lower, upper = keys[:half], keys[half:]
-        self._blocks[number : number + 1] = {key: block[key] for key in lower}, {key: block[key] for key in upper}
-        self._firsts.insert(number + 1, upper[0])
-        self._epochs.insert(number + 1, self._epoch)
-        home = self._blocks[number + (new >= upper[0])]
-        del home[new]
-        return home
+    def _split(self, number: int, new: bytes) -> None:
+        """Make room for a new key in a full block that this map owns."""
+        if self._blocks[number].pages:
+            self._pack(number)
+            pages = self._blocks[number].pages
+            if not (half := len(pages) // 2):
+                return
+            border, halves = pages[half].first, [*map(MapBlock.of_pages, (pages[:half], pages[half:]))]
+        else:
+            hot = self._blocks[number].hot
+            keys = sorted([*hot, new])
+            # Keys that come in order leave full blocks behind them.
+            half = len(hot) if number == len(self._blocks) - 1 else len(hot) // 2
+            parts = ({key: hot[key] for key in part if key != new} for part in (keys[:half], keys[half:]))
+            border, halves = keys[half], [MapBlock(len(part), part, epoch=self._epoch) for part in parts]
+            self._written[border] = None
+        self._blocks[number : number + 1] = halves
+        self._firsts.insert(number + 1, border)
 
-    def _merge(self, number: int) -> None:
-        """Join a block with the next one, if they fit into one with room to grow."""
-        both = self._blocks[number : number + 2]
-        if len(both) == 2 and sum(map(len, both)) <= 3 * self._pairs_max // 4:
-            self._blocks[number] = both[0] | both[1]
-            self._epochs[number] = self._epoch
-            del self._blocks[number + 1], self._firsts[number + 1], self._epochs[number + 1]
+    def _join(self, number: int) -> None:
+        """Join a block with the next one."""
+        self._release(number)
+        self._release(number + 1)
+        self._blocks[number : number + 2] = [self._blocks[number].joined(self._blocks[number + 1])]
+        del self._firsts[number + 1]
+        if self._blocks[number].hot:
+            self._pay_for(number)
+
+    def _pack(self, number: int) -> None:
+        packed = self._blocks[number].packed()
+        self._release(number)
+        self._blocks[number] = packed
+
+    # --- the budget ---------------------------------------------------------------------------------------------------
+
+    def _cool(self, added: int) -> None:
+        """Pack the oldest hot blocks. A write frees about twice what it has added, so none pays for a backlog."""
+        enough = max(0, self._hot_bytes - 2 * added)
+        while self._hot_bytes > max(enough, self._budget.left):
+            number = bisect_left(self._firsts, next(iter(self._written)))
+            block = self._blocks[number]
+            if not block.hot:
+                self._release(number)
+                block.epoch = None
+                continue
+            self._pack(number)
+            lower = self._blocks[number - 1]
+            if number and not lower.hot and lower.count + block.count <= 3 * BLOCK_PAIRS_MAX // 2:
+                self._join(number - 1)
+            self._charge()
+
+    def _charge(self) -> None:
+        self._budget.left -= self._hot_bytes - self._charged
+        self._charged = self._hot_bytes
+
+    def _pay_for(self, number: int) -> None:
+        if self._firsts[number] not in self._written:
+            self._written[self._firsts[number]] = None
+            self._hot_bytes += weight_of(self._blocks[number].hot)
+
+    def _release(self, number: int) -> None:
+        if self._firsts[number] in self._written:
+            del self._written[self._firsts[number]]
+            self._hot_bytes -= weight_of(self._blocks[number].hot)
+
+    def _inherit(self) -> None:
+        """Pay for all hot pairs, now that this copy has outlived its original."""
+        self._original = None
+        for number, block in enumerate(self._blocks):
+            if block.hot:
+                self._pay_for(number)
+        self._charge()
 
 
-def _pairs(blocks: Sequence[dict[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    for block in blocks:
-        for key in sorted(block):
-            yield key, block[key]
+class HotMap(SortedMap):
+    """A map that is never packed, for a cache that has its own limit."""
+
+    budget = Budget(maxsize)

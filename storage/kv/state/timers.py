@@ -17,12 +17,13 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from heapq import merge
+from functools import cached_property
 from itertools import chain, islice, repeat, takewhile
 from operator import itemgetter
 from typing import Final, Self, TypeAlias
 
 from storage.kv.messages.claim_protocol import WAITING_KEY
+from storage.kv.state.map_block import MapBlock
 from storage.kv.state.records import IS_TIMED, deadline_of, deadlines_in, with_deadline
 from storage.kv.state.sorted_map import SortedMap
 
@@ -36,7 +37,6 @@ LEFT_MAX_MS: Final = 366 * 86_400_000
 """A claim's deadline up to here is the time that it has left (rule 6)."""
 
 _NO_DEADLINES: Final = array("Q")
-_SORTED_MAX: Final = 65_536
 _END: Final = b"\xff"
 """Above every place in an order."""
 
@@ -65,8 +65,6 @@ class RecordMap(SortedMap):
         """How many keys have a deadline."""
         self._deadlines = [_NO_DEADLINES]
         """The deadlines in each block, rising. An array is replaced and never changed, since copies share it."""
-        self._orders = [SortedMap(), SortedMap(), SortedMap()]
-        """The places of the keys that move, of the others, and of rule 5. A place is the deadline and the key."""
         self.elapsed_count = 0
         """How many of the deadlines are of the log's time."""
         self._first_elapsed = 0
@@ -74,13 +72,10 @@ class RecordMap(SortedMap):
         self._next: tuple[int, int | None] | None = None
         """The last question to `next_deadline`, and its answer."""
 
-    @classmethod
-    def of_sorted(cls, pairs: Iterator[tuple[bytes, bytes]]) -> Self:
-        """Build the map from records in ascending key order."""
-        made = super().of_sorted(pairs)
-        made._deadlines = []
-        made._orders = [SortedMap.of_sorted(zip(_in_order(one), repeat(b""))) for one in made._take_new_blocks()]
-        return made
+    @cached_property
+    def _orders(self) -> list[SortedMap]:
+        """The places of the keys that move, of the others, and of rule 5. A place is the deadline and the key."""
+        return [SortedMap(), SortedMap(), SortedMap()]
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         """Set the record of a key; returns the one before."""
@@ -96,20 +91,13 @@ class RecordMap(SortedMap):
             self._retime(key, deadline_of(before), 0)
         return before
 
-    def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
-        """Put records in ascending key order; returns by how much `size` has grown."""
-        grown = super().update(keys, values)
-        for order, places in zip(self._orders, self._take_new_blocks(), strict=True):
-            for place in places:
-                order.put(place, b"")
-        self._next, self._first_elapsed = None, 0
-        return grown
-
     def copy(self) -> Self:
         """A map with the same records, which shares the blocks."""
         made = super().copy()
         made.timed_count, made.elapsed_count = self.timed_count, self.elapsed_count
-        made._deadlines, made._orders = [*self._deadlines], [order.copy() for order in self._orders]
+        made._deadlines = [*self._deadlines]
+        if self.timed_count:
+            made._orders = [order.copy() for order in self._orders]
         return made
 
     def next_deadline(self, after_ms: int = 0) -> int | None:
@@ -148,21 +136,30 @@ class RecordMap(SortedMap):
                 made.put(key, with_deadline(record, min(max(1, left_ms), LEFT_MAX_MS)))
         return made
 
-    def live_blocks(self, start: bytes, end: bytes, cut_ms: int, step: int) -> Iterator[dict[bytes, bytes]]:
+    def live_blocks(self, start: bytes, end: bytes, cut_ms: int, step: int) -> Iterator[MapBlock]:
         """The blocks of a range that have a key which is not overdue at this time."""
-        numbers = self._numbers_of(start, end)
-        for block, deadlines in zip(self._blocks[numbers][::step], self._deadlines[numbers][::step], strict=True):
-            if len(deadlines) < len(block) or (deadlines and deadlines[-1] > cut_ms):
+        for number in range(len(self._blocks))[self._numbers_of(start, end)][::step]:
+            block, deadlines = self._blocks[number], self._deadlines[number]
+            if len(deadlines) < block.count or (deadlines and deadlines[-1] > cut_ms):
                 yield block
 
     def count_overdue(self, start: bytes, end: bytes, cut_ms: int) -> int:
         """How many keys of a range are overdue at this time. Only the first and the last block are scanned."""
         numbers = self._numbers_of(start, end)
-        blocks = self._blocks[numbers]
-        outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
-        records = [record for block in outer for key, record in block.items() if start <= key < end]
-        inner = sum(map(bisect_right, self._deadlines[numbers][1:-1], repeat(cut_ms)))
-        return inner + sum(deadline <= cut_ms for deadline in deadlines_in(records))
+        blocks, overdue = self._blocks[numbers], [*map(bisect_right, self._deadlines[numbers], repeat(cut_ms))]
+        outer = (blocks[number] for number in {0, len(blocks) - 1} if blocks and overdue[number])
+        records = (record for block in outer for run in block.runs(start, end, 1) for _, record in run)
+        return sum(overdue[1:-1]) + sum(deadline <= cut_ms for deadline in deadlines_in(records))
+
+    def timers(self) -> tuple[list[array[int]], list[SortedMap]]:
+        """For a snapshot: the deadlines of each block as of now, and the orders."""
+        return [*self._deadlines], self._orders
+
+    def load_timers(self, deadlines: Sequence[array[int]]) -> None:
+        """Complete a `load` of the map and of its orders."""
+        self._deadlines = [one or _NO_DEADLINES for one in deadlines] or [_NO_DEADLINES] * len(self._blocks)
+        if deadlines:
+            self.timed_count, self.elapsed_count = sum(map(len, self._orders)), len(self._orders[2])
 
     def _retime(self, key: bytes, old: int, new: int) -> None:
         if old == new:
@@ -186,45 +183,40 @@ class RecordMap(SortedMap):
             elif after_ms < new < ELAPSED and (first is None or new < first):
                 self._next = after_ms, new
 
-    def _take_new_blocks(self) -> list[list[bytes]]:
-        """Note the deadlines of blocks that were appended whole; returns the places for each order."""
-        places: list[list[bytes]] = [[], [], []]
-        for block in self._blocks[len(self._deadlines) :]:
-            deadlines = deadlines_in(block.values())
-            self._deadlines.append(array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES)
+    def _append(self, hot: dict[bytes, bytes]) -> None:
+        super()._append(hot)
+        deadlines = deadlines_in(hot.values())
+        self._deadlines.append(_rising(deadlines))
+        if deadlines:
+            keys = [key for key, record in hot.items() if record[0] == IS_TIMED]
+            for key, deadline in zip(keys, deadlines, strict=True):
+                self._orders[_order_of(key, deadline)].put(_place(deadline, key), b"")
             self.timed_count += len(deadlines)
-            if deadlines:
-                keys = [key for key, record in block.items() if record[0] == IS_TIMED]
-                for key, deadline in zip(keys, deadlines, strict=True):
-                    places[_order_of(key, deadline)].append(deadline.to_bytes(8) + key)
-        self.elapsed_count += len(places[2])
-        return places
+            self.elapsed_count = len(self._orders[2])
+            self._next, self._first_elapsed = None, 0
 
-    def _split(self, number: int, new: bytes) -> dict[bytes, bytes]:
-        home = super()._split(number, new)
-        halves = self._blocks[number : number + 2]
-        self._deadlines[number : number + 1] = (
-            map(_deadlines_of, halves) if self._deadlines[number] else [_NO_DEADLINES] * 2
-        )
-        return home
+    def _split(self, number: int, new: bytes) -> None:
+        super()._split(number, new)
+        if len(self._blocks) > len(self._deadlines):
+            halves = self._blocks[number : number + 2]
+            self._deadlines[number : number + 1] = (
+                map(_deadlines_of, halves) if self._deadlines[number] else [_NO_DEADLINES] * 2
+            )
 
-    def _merge(self, number: int) -> None:
-        super()._merge(number)
-        if len(self._blocks) < len(self._deadlines):
-            self._deadlines[number : number + 2] = [array("Q", sorted(chain(*self._deadlines[number : number + 2])))]
+    def _join(self, number: int) -> None:
+        super()._join(number)
+        self._deadlines[number : number + 2] = [_rising(self._deadlines[number] + self._deadlines[number + 1])]
 
 
 def _place(deadline: int, key: bytes = b"") -> bytes:
     return deadline.to_bytes(8) + key
 
 
-def _in_order(places: list[bytes]) -> Iterator[bytes]:
-    """Sorted in parts: a snapshot is loaded by a thread, and one sort of a million would stop the server's loop."""
-    return merge(*(sorted(places[first : first + _SORTED_MAX]) for first in range(0, len(places), _SORTED_MAX)))
+def _deadlines_of(block: MapBlock) -> array[int]:
+    return _rising(deadlines_in(record for run in block.all_runs() for _, record in run))
 
 
-def _deadlines_of(block: dict[bytes, bytes]) -> array[int]:
-    deadlines = deadlines_in(block.values())
+def _rising(deadlines: Sequence[int]) -> array[int]:
     return array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES
 
 
@@ -250,10 +242,10 @@ class Unexpired:
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The keys of a range in order, with their records."""
-        cut_ms = self._cut_ms
-        for block in self._records.live_blocks(start, end, cut_ms, -1 if reverse else 1):
-            keys = sorted([key for key in block if start <= key < end], reverse=reverse)
-            yield from ((key, block[key]) for key in keys if not 0 < deadline_of(block[key]) <= cut_ms)
+        cut_ms, step = self._cut_ms, -1 if reverse else 1
+        for block in self._records.live_blocks(start, end, cut_ms, step):
+            for run in block.runs(start, end, step):
+                yield from (pair for pair in run if not 0 < deadline_of(pair[1]) <= cut_ms)
 
     def count(self, start: bytes, end: bytes) -> int:
         """The number of keys in a range."""

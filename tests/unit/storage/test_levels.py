@@ -43,7 +43,13 @@ def test_a_command_does_what_it_did(level: int) -> None:
     for time_ms, command, result in steps:
         advance(machine, level, time_ms)
         assert machine.apply(command) == result, command
-    assert b"".join(machine.snapshot()) == snapshot
+    if level < 6:
+        assert b"".join(machine.snapshot()) == snapshot
+    else:  # How keys lie in pages is each server's own.
+        loaded, store_at = SessionMachine(KeyValueStore()), snapshot.index(b"QKV7")
+        loaded.restore([snapshot[:store_at], snapshot[store_at:]])
+        loaded.at_cluster_level(level)
+        assert [*machine.compared_state()] == [*loaded.compared_state()]
 
 
 @pytest.mark.parametrize("level", LEVELS)

@@ -17,10 +17,11 @@ from storage.kv.messages.claim_protocol import Claim, Claimed, Ending
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, IndexFetch, Ticket, TimedCommit, WideTicket
 from storage.kv.messages.index_entries import Definition, Part, row_key
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
-from storage.kv.state import indexes, keyspace, sorted_map
+from storage.kv.state import indexes, keyspace
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.records import leases_in, value_of
 from storage.kv.store import KeyValueStore
+from tests.support.pages import use_tiny_pages
 from tests.unit.storage.kv.harness import read
 
 INSTANCES = "replicated/site/a/", "replicated/site/b/"
@@ -85,10 +86,10 @@ class Replicas:
         states = {"overdue": keys.overdue_ms, "sweep": keys.sweeps, "build": keys.indexes.building}
         self.seen.update(name for name, holds in states.items() if holds)
 
-    def rise(self) -> None:
-        self.level = 4
+    def rise(self, level: int) -> None:
+        self.level = level
         for store in self.stores:
-            store.at_cluster_level(4)
+            store.at_cluster_level(level)
 
     def reload(self) -> None:
         other = at_level(self.rng.choice((1, self.level)))
@@ -238,15 +239,15 @@ class Replicas:
 def test_replicas_agree_under_all_commands(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The limits are so low that expiries, builds and deletes take many steps, and meet."""
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
-    monkeypatch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
+    use_tiny_pages(monkeypatch)
     monkeypatch.setattr(etcd, "VISITS_MAX", 40)
     monkeypatch.setattr(store_module, "SWEPT_KEYS_MAX", 3)
     for name, value in (("AT_ONCE_ROWS", 2), ("STEP_ROWS_MAX", 3), ("INDEXES_MAX", 2)):
         monkeypatch.setattr(indexes, name, value)
     replicas = Replicas(seed)
     for number in range(600):
-        if number == 40:
-            replicas.rise()
+        if level := {40: 4, 300: 6}.get(number):
+            replicas.rise(level)
         replicas.step()
         replicas.check()
     assert {*+replicas.seen} >= {"overdue", "build", "claim", "lookup", "restore"} | ({"sweep"} if seed == 0 else set())

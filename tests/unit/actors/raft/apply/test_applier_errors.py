@@ -65,7 +65,8 @@ def traced(at_line: Callable[[Line], None]) -> Iterator[None]:
     def trace(frame: FrameType, event: str, _: object) -> Any:
         if event == "line":
             at_line((frame.f_code.co_filename, frame.f_lineno))
-        return trace if frame.f_code.co_filename.startswith(TRACED) else None
+        # Python passes on no error of a finalizer.
+        return trace if frame.f_code.co_filename.startswith(TRACED) and frame.f_code.co_name != "__del__" else None
 
     before = sys.gettrace()
     sys.settrace(trace)

@@ -11,9 +11,10 @@ from actors.gateway.admission.permissions import keys_in
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
-from storage.kv.state import history, keyspace, sorted_map
+from storage.kv.state import history, keyspace
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNREAD_MS
 from storage.kv.store import KeyValueStore
+from tests.support.pages import use_tiny_pages
 
 ALL = "t/", "t0"
 
@@ -22,7 +23,7 @@ ALL = "t/", "t0"
 def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
     """Two keys at revision 1, in a store that keeps 64 changes."""
     monkeypatch.setattr(history, "CHANGES_MAX", 64)
-    monkeypatch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
+    use_tiny_pages(monkeypatch)
     made = KeyValueStore()
     made.at_cluster_level(3)
     made.apply(kv.put_many({"t/a": b"1", "t/b": b"2"}))

@@ -107,7 +107,7 @@ def test_blocks_stay_bounded_however_keys_come_and_go() -> None:
     filled = SortedMap()
     for key in keys:
         filled.put(key, b"")
-    assert max(map(len, filled._blocks)) <= BLOCK_PAIRS_MAX
+    assert max(block.count for block in filled._blocks) <= BLOCK_PAIRS_MAX
     assert len(filled._blocks) < 3 * len(keys) / BLOCK_PAIRS_MAX
 
     for key in keys[200:]:
@@ -124,7 +124,7 @@ def test_the_garbage_collector_does_not_see_the_pairs() -> None:
     filled.put(b"00000", b"changed under a view")
 
     # From Python 3.14 on, the collector tracks every dict.
-    assert {gc.is_tracked(block) for block in filled._blocks} == {gc.is_tracked({})}
+    assert {gc.is_tracked(block.hot) for block in filled._blocks} == {gc.is_tracked({})}
 
 
 @pytest.mark.parametrize("count", [0, 1, BLOCK_PAIRS_MAX - 1, BLOCK_PAIRS_MAX, BLOCK_PAIRS_MAX + 1, 3000])

@@ -16,11 +16,12 @@ from storage.backup.store_draft import Draft, Records
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
-from storage.kv.state import keyspace, sorted_map
+from storage.kv.state import keyspace
 from storage.kv.state.records import deadline_of, first_head, with_deadline
 from storage.kv.state.timers import EXPIRY_MAX_MS
 from storage.kv.store import KeyValueStore
 from storage.quota import Quota
+from tests.support.pages import use_tiny_pages
 from tests.unit.storage.kv.harness import apply, code, read
 
 START_MS = 1_800_000_000_000
@@ -131,7 +132,7 @@ class Model:
 def test_reads_agree_with_a_model_while_keys_expire_in_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also at a twin that often starts from a snapshot, and for a watch once all steps are done."""
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
-    monkeypatch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
+    use_tiny_pages(monkeypatch)
     model, left_over = Model(seed), 0
     for number in range(300):
         if model.rng.random() < 0.7:

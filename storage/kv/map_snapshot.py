@@ -1,0 +1,145 @@
+"""A map of records in a snapshot of level 6 (snapshot.py): its blocks as they lie in memory.
+
+Nothing is compressed to write it, and nothing is unpacked to read it. A frame is a length, and so many bytes of
+MessagePack. The layout:
+
+- the frame `_Map`; then for each block, the frame `_Block`, its frames of hot pairs, and its frames of pages
+- a frame that says whether a key has a deadline
+- if so: a frame with the deadlines of each block, and the three orders (state/timers.py), each as a map
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterator
+from itertools import islice
+from typing import Annotated, Final, TypeVar
+
+from msgspec import Meta, Struct, msgpack
+
+from storage.chunk_stream import ChunkStream
+from storage.errors import BadSnapshotError
+from storage.kv.state.map_block import MapBlock
+from storage.kv.state.pages import Page, even_parts, weight_of
+from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.timers import RecordMap
+from transport.util.decoding import Decode, decoder
+
+_FRAME_BYTES: Final = 1 << 20
+_LENGTH_BYTES: Final = 4
+_COMPARED_PAIRS: Final = 256
+
+T = TypeVar("T")
+M = TypeVar("M", bound=RecordMap)
+
+
+class _Map(Struct, array_like=True):
+    blocks: Annotated[int, Meta(ge=1)]
+    size: int
+
+
+class _Block(Struct, array_like=True):
+    first: bytes
+    stale: dict[bytes, None]
+    deletes: int
+    hot_frames: int
+    page_frames: int
+
+
+_decode_map: Decode[_Map] = decoder(_Map)
+_decode_block: Decode[_Block] = decoder(_Block)
+_decode_hot: Decode[dict[bytes, bytes]] = decoder(dict[bytes, bytes])
+_decode_pages: Decode[list[Page]] = decoder(list[Page])
+_decode_is_timed: Decode[bool] = decoder(bool)
+_decode_deadlines: Decode[list[int]] = decoder(list[Annotated[int, Meta(ge=0)]])
+
+
+def map_pieces(frozen: RecordMap) -> Iterator[bytes]:
+    """The bytes of a map that does not change meanwhile. Raises DamagedPageError, so no damage reaches a disk."""
+    yield from _block_pieces(frozen)
+    yield frame_of(bool(frozen.timed_count))
+    if frozen.timed_count:
+        deadlines, orders = frozen.timers()
+        yield from (frame_of(one.tolist()) for one in deadlines)
+        for order in orders:
+            yield from _block_pieces(order)
+
+
+def read_map(stream: ChunkStream, kind: type[M]) -> M:
+    """The map that `map_pieces` wrote. Raises BadSnapshotError."""
+    made = kind()
+    blocks = _load(stream, made)
+    deadlines = []
+    if read_frame(stream, _decode_is_timed):
+        deadlines = [array("Q", read_frame(stream, _decode_deadlines)) for _ in range(blocks)]
+        for order in made.timers()[1]:
+            _load(stream, order)
+    made.load_timers(deadlines)
+    return made
+
+
+def compared_pairs(frozen: SortedMap) -> Iterator[bytes]:
+    """For a digest: the pairs of a map with short values, however they lie in blocks and pages."""
+    pairs = frozen.freeze()
+    while some := [*islice(pairs, _COMPARED_PAIRS)]:
+        yield msgpack.encode(some)
+
+
+def compared_timers(frozen: RecordMap) -> Iterator[bytes]:
+    """The same for the orders of its deadlines."""
+    for order in frozen.timers()[1] if frozen.timed_count else ():
+        yield from compared_pairs(order)
+
+
+def frame_of(content: object) -> bytes:
+    """The content in MessagePack, after its length."""
+    encoded = msgpack.encode(content)
+    return len(encoded).to_bytes(_LENGTH_BYTES) + encoded
+
+
+def read_frame(stream: ChunkStream, decode: Decode[T]) -> T:
+    """The content of the next frame. Raises BadSnapshotError."""
+    try:
+        return decode(stream.take(int.from_bytes(stream.take(_LENGTH_BYTES))))
+    except ValueError as error:
+        raise BadSnapshotError(f"a block of the snapshot does not decode: {error}") from error
+
+
+def _block_pieces(frozen: SortedMap) -> Iterator[bytes]:
+    blocks = [*frozen.frozen_blocks()]
+    yield frame_of(_Map(len(blocks), frozen.size()))
+    for first, block in blocks:
+        hot = _in_parts(block.hot)
+        runs = [block.pages[part] for part in even_parts([len(page.data) for page in block.pages], _FRAME_BYTES)]
+        yield frame_of(_Block(first, block.stale, block.deletes, len(hot), len(runs)))
+        yield from map(frame_of, hot)
+        for pages in runs:
+            for page in pages:
+                page.check()
+            yield frame_of(pages)
+
+
+def _in_parts(hot: dict[bytes, bytes]) -> list[dict[bytes, bytes]]:
+    if weight_of(hot) <= _FRAME_BYTES:
+        return [hot]
+    pairs = [*hot.items()]
+    return [dict(pairs[part]) for part in even_parts([*map(len, hot.values())], _FRAME_BYTES)]
+
+
+def _load(stream: ChunkStream, empty: SortedMap) -> int:
+    """Read the blocks of a map into it; returns their number."""
+    head = read_frame(stream, _decode_map)
+    empty.load((_read_block(stream) for _ in range(head.blocks)), head.size)
+    return head.blocks
+
+
+def _read_block(stream: ChunkStream) -> tuple[bytes, MapBlock]:
+    head = read_frame(stream, _decode_block)
+    hot: dict[bytes, bytes] = {}
+    for _ in range(head.hot_frames):
+        hot |= read_frame(stream, _decode_hot)
+    pages = tuple(page for _ in range(head.page_frames) for page in read_frame(stream, _decode_pages))
+    if not all(map(Page.is_sound, pages)):
+        raise BadSnapshotError("a page of the snapshot does not match its checksum")
+    count = len(hot) + sum(page.count for page in pages) - len(head.stale)
+    return head.first, MapBlock(count, hot, pages, head.stale, head.deletes)

@@ -1,0 +1,153 @@
+"""A block of a sorted map: its hot pairs in a dict, and its cold pairs in pages.
+
+A write changes no page. It marks the key as stale there, and puts the pair into the dict. So each key counts in one
+place only, and a page is compressed anew once for all the writes that it has had when its block is packed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from operator import attrgetter
+from typing import Final
+
+from msgspec import Struct
+
+from storage.kv.state.pages import NOTED_PART, Page, is_scant, pages_of
+
+_FIRST: Final = attrgetter("first")
+
+
+class MapBlock(Struct, eq=False, gc=False):
+    """The pairs of one range of keys."""
+
+    count: int = 0
+    hot: dict[bytes, bytes] = {}
+    pages: tuple[Page, ...] = ()
+    stale: dict[bytes, None] = {}
+    """The keys in pages that were overwritten or deleted since. The garbage collector would track a set."""
+    deletes: int = 0
+    """How many keys were deleted since the pages were made."""
+    epoch: object = None
+    """Only the map that has this epoch may change the block."""
+
+    @classmethod
+    def of_pages(cls, pages: Iterable[Page]) -> MapBlock:
+        """A block without hot pairs."""
+        pages = tuple(pages)
+        return cls(sum(page.count for page in pages), pages=pages)
+
+    def copy(self, epoch: object) -> MapBlock:
+        """An equal block that can be changed."""
+        return MapBlock(self.count, self.hot.copy(), self.pages, self.stale.copy(), self.deletes, epoch)
+
+    def joined(self, upper: MapBlock) -> MapBlock:
+        """One block for this and the next."""
+        hot, stale = self.hot | upper.hot, self.stale | upper.stale
+        return MapBlock(self.count + upper.count, hot, self.pages + upper.pages, stale, self.deletes + upper.deletes)
+
+    def get(self, key: bytes) -> bytes | None:
+        """The value of a key, None when there is none."""
+        value = self.hot.get(key)
+        if value is not None or not self.pages or key in self.stale:
+            return value
+        page = self.pages[self._number_of(key)]
+        return None if page.is_large and key != page.first else page.read().get(key)
+
+    def take_cold(self, key: bytes) -> bytes | None:
+        """Take a key that is not hot out of the pages; returns its value. `count` stays as it is."""
+        value = self.get(key)
+        if value is not None:
+            number = self._number_of(key)
+            if self.pages[number].count == 1:
+                self.pages = self.pages[:number] + self.pages[number + 1 :]
+            else:
+                self.stale[key] = None
+        return value
+
+    def runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+        """The pairs of a range, page by page. step: 1 for rising keys, -1 for falling ones."""
+        hot = sorted([key for key in self.hot if start <= key < end])
+        if not self.pages:
+            yield _run(self.hot, hot[::step])
+            return
+        for number in self._numbers_of(start, end)[::step]:
+            pairs = self.pages[number].read()
+            keys = [*pairs]
+            keys = keys[bisect_left(keys, start) : bisect_left(keys, end)]
+            if self.stale:
+                keys = [key for key in keys if key not in self.stale]
+            if hot and (beside := self._beside(number, hot)):
+                pairs, keys = {**pairs, **beside}, sorted([*keys, *beside])
+            yield _run(pairs, keys[::step])
+
+    def all_runs(self) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+        """All pairs in order. This goes past the cache, and so checks each page."""
+        hot = sorted(self.hot)
+        if not self.pages:
+            yield _run(self.hot, hot)
+        for number, page in enumerate(self.pages):
+            pairs = self._current(page) | self._beside(number, hot)
+            yield _run(pairs, sorted(pairs))
+
+    def count_between(self, start: bytes, end: bytes) -> int:
+        """The number of pairs in a range. At most two pages are read."""
+        count = _count(self.hot, start, end)
+        if self.pages:
+            pages = [self.pages[number] for number in self._numbers_of(start, end)]
+            count += sum(_count(page.read(), start, end) for page in {*pages[:1], *pages[-1:]})
+            count += sum(page.count for page in pages[1:-1]) - _count(self.stale, start, end)
+        return count
+
+    def keys_with(self, part: bytes) -> list[bytes]:
+        """In order, the keys that contain these bytes."""
+        pages = [page for page in self.pages if page.has_noted_part] if NOTED_PART in part else self.pages
+        likely = (pairs for pairs in (self.hot, *map(self._current, pages)) if part in b"".join(pairs))
+        return sorted(key for pairs in likely for key in pairs if part in key)
+
+    def packed(self) -> MapBlock:
+        """An equal block without hot pairs and stale keys. It shares the pages that had none."""
+        if not self.pages:
+            return self.of_pages(pages_of(self.hot))
+        changes: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
+        for key, value in self.hot.items():
+            changes[self._number_of(key)][key] = value
+        touched = {*changes, *map(self._number_of, self.stale.keys() - self.hot.keys())}
+        pages: list[Page] = []
+        pairs: dict[bytes, bytes] = {}
+        for number, page in enumerate(self.pages):
+            if pairs or number in touched:
+                pairs |= self._current(page) | changes[number]
+                if not is_scant(pairs):
+                    pages += pages_of(pairs)
+                    pairs = {}
+            else:
+                pages.append(page)
+        return self.of_pages([*pages, *pages_of(pairs)])
+
+    def _number_of(self, key: bytes) -> int:
+        return bisect_right(self.pages, key, 1, key=_FIRST) - 1
+
+    def _numbers_of(self, start: bytes, end: bytes) -> range:
+        return range(self._number_of(start), bisect_left(self.pages, end, 1, key=_FIRST))
+
+    def _current(self, page: Page) -> dict[bytes, bytes]:
+        pairs = page.unpack()
+        for key in self.stale.keys() & pairs.keys():
+            del pairs[key]
+        return pairs
+
+    def _beside(self, number: int, hot: list[bytes]) -> dict[bytes, bytes]:
+        """The pairs of those of these sorted hot keys that lie in the range of a page."""
+        first = bisect_left(hot, self.pages[number].first) if number else 0
+        end = bisect_left(hot, self.pages[number + 1].first) if number + 1 < len(self.pages) else len(hot)
+        return {key: self.hot[key] for key in hot[first:end]}
+
+
+def _run(pairs: Mapping[bytes, bytes], keys: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    return zip(keys, map(pairs.__getitem__, keys), strict=True)
+
+
+def _count(keys: Iterable[bytes], start: bytes, end: bytes) -> int:
+    return len([key for key in keys if start <= key < end])

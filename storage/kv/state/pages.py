@@ -1,0 +1,123 @@
+"""A page: a few neighbouring pairs of a sorted map, compressed, with a checksum. A page never changes."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import accumulate, groupby, pairwise
+from typing import Final
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+from zstandard import ZstdCompressor, ZstdDecompressor
+
+from storage.errors import DamagedPageError
+from storage.kv.messages.index_entries import MARK
+
+PAGE_BYTES = 10 << 10
+"""About how much memory a page takes once it is unpacked. A read of one cold key unpacks that much."""
+LARGE_BYTES = 16 << 10
+"""A value of this size is a page of its own, and is not compressed: the history shares it, and no write waits long."""
+PAIR_BYTES: Final = 120
+"""What a pair takes in a dict beside its key and value."""
+NOTED_PART: Final = MARK.encode()
+"""A page notes whether one of its keys has this part, so a search for the definitions of indexes skips the others."""
+
+_CACHED_PAGES: Final = 256
+
+
+class _ThreadState(threading.local):
+    """zstd's contexts must not be shared between threads."""
+
+    def __init__(self) -> None:
+        self.compress = ZstdCompressor(level=1).compress
+        self.decompress = ZstdDecompressor().decompress
+        self.damaged_pages = 0
+        """How often this thread has met one. The owner of a store sees here what another caller has caught."""
+
+
+this_thread: Final = _ThreadState()
+
+
+class Page(Struct, array_like=True, eq=False, gc=False):
+    """data: a zstd frame of a MessagePack map in key order, or one large value as it is."""
+
+    first: bytes
+    count: int
+    is_large: bool
+    has_noted_part: bool
+    data: bytes
+    checksum: int = 0
+
+    def is_sound(self) -> bool:
+        """Whether the page is as it was made."""
+        return _checksum(self) == self.checksum
+
+    def check(self) -> None:
+        """Raise DamagedPageError unless it is."""
+        if _checksum(self) != self.checksum:
+            this_thread.damaged_pages += 1
+            raise DamagedPageError
+
+    def unpack(self) -> dict[bytes, bytes]:
+        """The pairs in order, in a new dict. Raises DamagedPageError."""
+        self.check()
+        return {self.first: self.data} if self.is_large else msgpack.decode(this_thread.decompress(self.data))
+
+    def read(self) -> Mapping[bytes, bytes]:
+        """The same through a cache of the latest pages."""
+        return self.unpack() if self.is_large else _cached(self)
+
+
+_cached = lru_cache(_CACHED_PAGES)(Page.unpack)
+
+
+def weight_of(pairs: Mapping[bytes, bytes]) -> int:
+    """About how much memory these pairs take in a dict."""
+    return sum(map(len, pairs)) + sum(map(len, pairs.values())) + PAIR_BYTES * len(pairs)
+
+
+def is_scant(pairs: Mapping[bytes, bytes]) -> bool:
+    """Whether there are some pairs, but too few for a page that compresses well."""
+    return 0 < PAIR_BYTES * len(pairs) < PAGE_BYTES // 4 and weight_of(pairs) < PAGE_BYTES // 4
+
+
+def pages_of(pairs: Mapping[bytes, bytes]) -> Iterator[Page]:
+    """These pairs as pages, in order."""
+    keys = sorted(pairs)
+    if keys and weight_of(pairs) <= PAGE_BYTES:
+        yield _compressed(keys, pairs)
+        return
+    for is_large, group in groupby(keys, lambda key: len(pairs[key]) >= LARGE_BYTES):
+        run = [*group]
+        if is_large:
+            yield from (_page([key], pairs[key], is_large=True) for key in run)
+        else:
+            weights = [len(key) + len(pairs[key]) + PAIR_BYTES for key in run]
+            yield from (_compressed(run[part], pairs) for part in even_parts(weights, PAGE_BYTES))
+
+
+def even_parts(weights: Sequence[int], most: int) -> list[slice]:
+    """Divide items into parts of about equal weight. A part exceeds `most` by less than its last item."""
+    sums = [0, *accumulate(weights)]
+    parts = sums[-1] // most + 1
+    borders = {bisect_left(sums, sums[-1] * number // parts) for number in range(parts)}
+    return [slice(*ends) for ends in pairwise(sorted({*borders, len(weights)}))]
+
+
+def _compressed(keys: list[bytes], pairs: Mapping[bytes, bytes]) -> Page:
+    frame = this_thread.compress(msgpack.encode({key: pairs[key] for key in keys}))
+    # The frame keeps the memory that was set aside for data that does not compress. A copy has its own size.
+    return _page(keys, bytes(memoryview(frame)), is_large=False)
+
+
+def _page(keys: list[bytes], data: bytes, *, is_large: bool) -> Page:
+    page = Page(keys[0], len(keys), is_large, NOTED_PART in b"".join(keys), data)
+    page.checksum = _checksum(page)
+    return page
+
+
+def _checksum(page: Page) -> int:
+    return crc32(page.data, crc32(page.first, page.count << 2 | page.is_large << 1 | page.has_noted_part))

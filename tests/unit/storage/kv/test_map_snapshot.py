@@ -1,0 +1,90 @@
+"""A snapshot of level 6 holds pages, indexes and deadlines as they are. Digests do not depend on pages."""
+
+from unittest import mock
+
+import pytest
+
+from storage.chunk_stream import chunks_of
+from storage.errors import BadSnapshotError, DamagedPageError
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.protocol import encode, put
+from storage.kv.state.pages import Page
+from storage.kv.store import KeyValueStore
+from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
+from tests.support.pages import damage, use_tiny_pages
+from tests.unit.storage.kv.state.test_indexes import PLAN, TABLE, WALL_MS, build, found, restarted, row, store_with
+
+
+def filled(level=6, rows=300):
+    store = store_with(rows, PLAN, level=level)
+    build(store)
+    store.advance_wall(WALL_MS)
+    keys = [f"{TABLE}{number:05}" for number in range(0, rows, 10)]
+    store.apply(encode(TimedCommit(writes=dict.fromkeys(keys, row("trial")), expiries=dict.fromkeys(keys, 50))))
+    return store
+
+
+def compared(store):
+    return b"".join(store.compared_state())
+
+
+def test_a_start_rebuilds_nothing(monkeypatch):
+    use_tiny_pages(monkeypatch)
+    store = filled()
+    with (
+        mock.patch.object(Definition, "entry_of_tree", side_effect=AssertionError),
+        mock.patch.object(Page, "read", autospec=True, side_effect=Page.read) as reads,
+    ):
+        loaded = restarted(store, 6)
+    assert reads.call_count < 5
+    assert compared(loaded) == compared(store)
+    assert loaded.keyspace.charged_bytes == store.keyspace.charged_bytes
+    assert len(found(loaded, PLAN, "trial")) == 30
+    loaded.advance_wall(WALL_MS + 50)
+    assert (found(loaded, PLAN, "trial"), found(loaded, PLAN, "p7")) == ([], ["00007"])
+
+
+@pytest.mark.parametrize("level", [4, 5, 6])
+def test_pages_change_no_digest_and_no_snapshot_of_an_earlier_level(monkeypatch, level):
+    hot = filled(level)
+    use_tiny_pages(monkeypatch)
+    cold = filled(level)
+    assert compared(hot) == compared(cold) == compared(restarted(hot, level))
+    assert ([*hot.snapshot()] == [*cold.snapshot()]) == (level < 6)
+
+
+def test_a_digest_covers_the_entries_of_an_index():
+    store = filled()
+    before, entries = compared(store), store.keyspace.indexes.get(PLAN.key(TABLE).encode()).entries
+    place, stub = next(entries.freeze())
+    entries.delete(place)
+    entries.put(place[:-1] + b"x", stub)
+    assert compared(store) != before
+
+
+def test_a_snapshot_with_large_values_is_of_the_moment_when_it_began():
+    store = filled()
+    for name in "abc":
+        store.apply(put(name, bytes(1 << 20)))
+    before, view = compared(store), store.snapshot()
+    store.apply(put(TABLE + "00010", row("later")))
+    store.advance_wall(WALL_MS + 50)
+    store.restore(chunks := [*view])
+    assert compared(store) == before
+    assert max(map(len, chunks)) <= SNAPSHOT_CHUNK_BYTES_MAX
+
+
+def test_a_damaged_page_is_neither_saved_nor_loaded(monkeypatch):
+    use_tiny_pages(monkeypatch)
+    store = filled(rows=20)
+    whole = b"".join(store.snapshot())
+    for at in range(0, len(whole), 7):
+        with pytest.raises(BadSnapshotError):
+            KeyValueStore().restore([whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]])
+    with pytest.raises(BadSnapshotError, match="a page"):
+        KeyValueStore().restore(chunks_of([whole[:-4].replace(b"\x28\xb5\x2f\xfd", bytes(4), 1)]))
+
+    damage(store.keyspace.records)
+    with pytest.raises(DamagedPageError):
+        list(store.snapshot())

@@ -130,7 +130,7 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 	@$(ACTIONLINT) .github/workflows/*.yml
 
 ##@ Longer suites
-.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs neighbours soak fuzz page beat patroni deployments
+.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs large-store neighbours soak fuzz page beat patroni deployments
 
 long: $(READY) ## The stories that take too long for CI (an hour)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
@@ -173,6 +173,10 @@ jobs: ROUNDS = 10
 jobs: MINUTES = 8
 jobs: $(READY)  ## A job service through ROUNDS=10 rolling deploys, faults and a soak of MINUTES=8, side by side; STAGES="deploys faults soak"
 	@$(RUN) -m tests.jobs --rounds $(ROUNDS) --minutes $(MINUTES) $(STAGES)
+
+large-store: ROWS = 10000000
+large-store: $(READY) $(WEED) ## Three replicas with ROWS=10000000 orders through a rollout, a killed leader and a return from the bucket (micromamba)
+	@$(RUN) -m tests.buckets.large_store --rows $(ROWS)
 
 neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (5 minutes); ROWS="grpc json/ranges" runs some
 	@$(RUN) -m bench.neighbours $(ROWS)

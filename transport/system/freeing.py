@@ -3,8 +3,9 @@
 import asyncio
 import gc
 import sys
-from contextlib import suppress
 from typing import Final
+
+from transport.system.memory import trim_heap
 
 OBJECTS_PER_STEP: Final = 8_192
 
@@ -20,12 +21,5 @@ async def free_in_steps(dropped: list[object]) -> None:
         count += 1
         if count % OBJECTS_PER_STEP == 0:
             await asyncio.sleep(0)
-    await asyncio.to_thread(_trim)
-
-
-def _trim() -> None:
-    """Glibc keeps freed memory for the thread that has allocated it, and another thread loads the next store."""
-    with suppress(ImportError, OSError, AttributeError):
-        import ctypes
-
-        ctypes.CDLL(None).malloc_trim(0)
+    # Freed memory stays with the thread that has allocated it, and another thread may load the next store.
+    await asyncio.to_thread(trim_heap)

@@ -302,8 +302,9 @@ class Applier:
             _log.exception("a query failed")
             self.answers.append((key, "failed", machine_error_text(error).encode()))
         else:
+            size = len(answer)
             # A list may have looked at many keys for a short answer, and so may a long transaction.
-            self._read_bytes += max(len(answer), max(LIST_BYTES, _QUERY_WEIGHT * len(body)) if asks_much(body) else 0)
+            self._read_bytes += max(size, LIST_BYTES, _QUERY_WEIGHT * len(body)) if asks_much(body) else size
             self.answers.append((key, "ok", answer))
             self.needs_age |= not attestation
 

@@ -86,9 +86,13 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         """Ids of the servers whose votes and acknowledgements count."""
         return frozenset(s.id for s in self.servers if s.voter)
 
+    @cached_property
+    def _by_id(self) -> dict[str, Server]:
+        return {s.id: s for s in self.servers}
+
     def get(self, server_id: str) -> Server | None:
         """The server with this id."""
-        return next((s for s in self.servers if s.id == server_id), None)
+        return self._by_id.get(server_id)
 
     def name_of(self, server_id: str) -> str:
         """The name of the server with this id; the id for one that is not in it."""

@@ -40,8 +40,10 @@ class Follower:
     def hear_commit(self, index: int) -> None:
         """This term's leader says that everything up to ``index`` is committed (rule 3)."""
         state = self._state
-        self._heard_commit = max(self._heard_commit, (state.engine.term, index))
-        state.engine.learn_commit(min(self._heard_commit[1], state.verified_index))
+        if (heard := (state.engine.term, index)) > self._heard_commit:
+            self._heard_commit = heard
+        if self._heard_commit[1] > state.engine.commit:
+            state.engine.learn_commit(min(self._heard_commit[1], state.verified_index))
 
     def want_commits(self, until: float) -> None:
         """Have the leader send entries, syncs and commits at once (leader.py, rule 10). Heartbeats renew this."""

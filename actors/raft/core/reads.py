@@ -26,6 +26,7 @@ from math import inf
 from typing import Protocol
 
 from attrs import define, field
+from msgspec import Struct
 
 from actors.raft.core.follower import Follower
 from actors.raft.core.leader import Leader
@@ -75,8 +76,7 @@ class _Held:
     answer: Callable[[int], None]
 
 
-@define
-class _Remote:
+class _Remote(Struct):
     """A request to the leader."""
 
     tokens: list[int]
@@ -162,7 +162,9 @@ class Reads:
 
     def _needs_no_round(self, peer: str) -> bool:
         """Whether a peer's request in this leader's term confirms its reads (rule 6)."""
-        return self._leader.is_established and self._state.is_quorum([peer]) and not self._state.is_closed
+        state = self._state
+        is_quorum = state.configurations.latest.is_quorum((state.self_id, peer))
+        return is_quorum and self._leader.is_established and not state.is_closed
 
     def on_reply(self, reply: ReadIndexReply) -> None:
         """The leader answered a request of ours."""

@@ -33,6 +33,10 @@ CLEAR_SHARE: Final = 0.95
 """A full store stays so down to this share of its budget, or each snapshot would end the alarm for a moment."""
 OVERDRAFT_SHARE: Final = 1 / 16
 """Jobs and keys with a lease may grow a full store by this share."""
+RESTORE_SHARE: Final = 1.25
+"""A restore may take this share of the budget, so that the backup of a full store fits."""
+_TELLING_SHARE: Final = 0.5
+"""From this share of the budget on, the store's size tells how large it may get."""
 SMALL_WRITE_BYTES: Final = 4 << 10
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
@@ -115,6 +119,8 @@ class MemoryBudget:
         """Whether the store has used up its budget."""
         self._reports: dict[str, tuple[float, Usage]] = {}
         self._overdraft = 0.0
+        self._restore_margin: dict[int, float] = {}
+        """For the latest upload: the margin at which it is too large."""
 
     def hear(self, now: float, server: str, usage: Usage) -> None:
         """Take a voter's report, which may be this server's own."""
@@ -171,3 +177,18 @@ class MemoryBudget:
             return False
         self._overdraft += growth.added
         return True
+
+    def begin_restore(self, upload: int, *, replaces: bool) -> float:
+        """Note the start of an upload. Returns how many times the store's size its result may have; 0 for any."""
+        usage = self.usage
+        if self.is_exempt or not usage.limit:
+            return 0
+        if not replaces and self.share >= _TELLING_SHARE:
+            return max(1, 1 / self.share)
+        allowed = RESTORE_SHARE * usage.budget - (0 if replaces else usage.held)
+        self._restore_margin = {upload: max(0, usage.margin - max(allowed, SMALL_SHARE * usage.limit))}
+        return 0
+
+    def admits_restore(self, upload: int) -> bool:
+        """Whether an upload may go on. It gathers beside the store, in the spare."""
+        return self.usage.margin > self._restore_margin.get(upload, 0)

@@ -13,7 +13,7 @@ from typing import Any, Final
 from actors.config import NodeConfig
 from actors.raft.core.core import RaftCore
 from actors.raft.memory_budget import WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
-from storage.backup.staging import Abort, Begin, Part, decode_step
+from storage.backup.staging import Abort, Begin, Build, Part, decode_step
 from storage.envelope import RESTORE
 from storage.growth import growth_of, new_index_bytes, size_of, unbuilt_index_bytes
 from storage.kv.state.indexes import DEFINITION_MARK
@@ -28,10 +28,11 @@ BUDGET_FROM_LEVEL: Final = 6
 EXEMPT_FILE: Final = "budget-exempt"
 _LOOK_S: Final = 1.0
 _LOOK_WITHOUT_LIMIT_S: Final = 10.0
+_BUSY_LOOK_S: Final = 0.05
+_BYTES_PER_S: Final = 256 << 20
+"""No server grows faster. Small entries can take much memory, as compressed parts of a restore do."""
 _TRIM_S: Final = 1.0
 _REFUSAL_LOGGED_S: Final = 60.0
-_MEASURED_SHARE: Final = 0.5
-"""From this share of the budget on, the store's size tells how large it may get."""
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
 _log = logger("quorate.storage")
@@ -58,7 +59,7 @@ class MemoryGuard:
         self.window = inf
         """How many bytes of the log may be unapplied. It is infinite where nothing has to be screened."""
         self._unmeasured = 0
-        self._look_at = self._trim_at = self._log_refusal_at = -inf
+        self._look_at = self._busy_look_at = self._trim_at = self._log_refusal_at = -inf
         self._promised = self._promised_until = 0
         """The memory of indexes whose definitions are in the log, and the index of the last such entry."""
         self._logged = False, False
@@ -70,7 +71,7 @@ class MemoryGuard:
         """Measure and report, if enough time has passed or enough was applied."""
         self._unmeasured += applied_bytes
         now = self._now()
-        if now < self._look_at and self._unmeasured < self.window:
+        if now < self._look_at and self._unmeasured < (self.window if now < self._busy_look_at else 1):
             return
         state, budget = self._core.state, self._budget
         if not self._note_level() or (keys := self._keyspace()) is None:
@@ -79,6 +80,7 @@ class MemoryGuard:
         budget.hear(now, state.self_id, self._own)
         self._decide(now)
         self._look_at = now + (_LOOK_S if budget.has_limits else _LOOK_WITHOUT_LIMIT_S)
+        self._busy_look_at = now + max(_BUSY_LOOK_S, self._own.margin / _BYTES_PER_S)
         if budget.has_limits and state.is_voter:
             report = MemoryReport(self._own, budget.is_exempt)
             self._send([(peer, report) for peer in state.peers])
@@ -157,15 +159,16 @@ class MemoryGuard:
         return False
 
     def _screen_restore(self, envelope: bytes) -> bytes:
-        """A restore may use the spare while it lasts. That of founders is never refused: they have no other state."""
+        """The restore by founders is never refused: they have no other state."""
         budget, keys = self._budget, self._keyspace()
         if keys is None or self._core.state.configuration.restoring:
             return envelope
         with suppress(ValueError):
             match decode_step(envelope[1:]):
-                case Begin(plan=plan) if plan and plan.mode != "replace" and budget.share >= _MEASURED_SHARE:
-                    return envelope if budget.is_exempt else with_quota(envelope, int(keys.size / min(budget.share, 1)))
-                case Part(upload=upload) if budget.usage.margin <= 0:
+                case Begin(upload=upload, plan=plan) if plan:
+                    if factor := budget.begin_restore(upload, replaces=plan.mode == "replace"):
+                        return with_quota(envelope, int(factor * keys.size))
+                case Part(upload=upload) | Build(upload=upload) if not budget.admits_restore(upload):
                     return RESTORE + encode_payload(Abort(upload))
         return envelope
 

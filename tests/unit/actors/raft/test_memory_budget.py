@@ -88,3 +88,15 @@ def test_jobs_have_an_overdraft_that_ends():
 def test_just_before_the_kill_only_small_values_are_replaced():
     budget = judged(server(900))
     assert [budget.admits(Growth(0, written)) for written in (0, 300, MIB)] == [True, True, False]
+
+
+@pytest.mark.parametrize(("store", "fitting", "too_large"), [(0, 600, 700), (550, 300, 330)])
+def test_a_restore_has_to_fit_the_budget_and_beside_the_store(store, fitting, too_large):
+    budget = judged(server(store))
+    assert not budget.begin_restore(7, replaces=True)
+    assert judged(server(store + fitting, size=store), budget=budget).admits_restore(7)
+    assert not judged(server(store + too_large, size=store), budget=budget).admits_restore(7)
+
+
+def test_a_restore_adds_nothing_to_a_full_store():
+    assert judged(server(550)).begin_restore(7, replaces=False) == 1

@@ -20,7 +20,7 @@ from storage.kv.state.timers import is_claim
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10
 _SAMPLED_ROWS: Final = 64
-_ENTRY_OVERHEAD_BYTES: Final = 125
+_ENTRY_OVERHEAD_BYTES: Final = 10
 
 
 class Growth(NamedTuple):

@@ -70,6 +70,8 @@ from actors.raft.core.messages import (
     WhoLeads,
 )
 from actors.raft.disk import RETRY_S, Disk
+from actors.raft.memory_budget import MemoryReport
+from actors.raft.memory_guard import MemoryGuard
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
@@ -139,6 +141,7 @@ class RaftActor(Actor):
     _comparison: Comparison
     _wall_clock: WallClock
     _log_clock: LogClock
+    _guard: MemoryGuard
     _proposals: Proposals
     _loading: Loading | None
     _restoring: Restoring
@@ -157,6 +160,7 @@ class RaftActor(Actor):
     ) -> None:
         super().__init__(context)
         self._identity = identity
+        self._config = config
         self._timing = config.raft_timing
         self._found_cluster = found_cluster
         self._has_target = bool(config.backup_to)
@@ -242,7 +246,8 @@ class RaftActor(Actor):
         self._tap = Tap(self._identity.time_of_day, lambda: self.context.ref("shipper").tell(CutNow()))
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
-        self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)
+        self._guard = MemoryGuard(self._core, self._config, self._loaded_keyspace, self._send, self.context.now)
+        self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now, self._guard)
         self._turn = Turn(
             core=self._core,
             propose=self._proposals.propose,
@@ -316,6 +321,11 @@ class RaftActor(Actor):
     def _on_comparison(self, msg: Any, sender: Sender) -> None:
         self._comparison.receive(sender.server, msg)
         self._drive_comparison()
+
+    @handles(MemoryReport)
+    def _on_memory_report(self, msg: MemoryReport, sender: Sender) -> None:
+        if sender.server:
+            self._guard.receive(sender.server, msg)
 
     # --- from the actors of this server ---------------------------------------------------------------------------
 
@@ -412,6 +422,7 @@ class RaftActor(Actor):
         self._core.tick(self.context.now())
         if not self._restorer.is_under_way:
             self._snapshots.tick()
+        self._guard.look()
         self._comparison.tick()
         self._drive_comparison()
         if self._views.open:
@@ -483,7 +494,8 @@ class RaftActor(Actor):
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
         keys = self._keyspace()
         status = raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {})
-        warnings = [*self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
+        status |= self._guard.status() if keys else {}
+        warnings = [*self._guard.warnings(), *self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
         status["warnings"] = [*status.get("warnings", ()), *warnings, *self._wall_clock.warnings()]
         evidence = [*filter(os.path.exists, self._evidence)]
         status |= self._comparison.status() | {"evidence": evidence}
@@ -533,6 +545,9 @@ class RaftActor(Actor):
         machine = self._applier.machine
         store = machine.inner if isinstance(machine, SessionMachine) else machine
         return store.keyspace if isinstance(store, KeyValueStore) else None
+
+    def _loaded_keyspace(self) -> Keyspace | None:
+        return None if self._loading or self._restorer.is_under_way else self._keyspace()
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:
@@ -652,6 +667,7 @@ class RaftActor(Actor):
             return
         entries = core.committed(APPLY_ENTRIES_PER_TURN)
         began = now = self.context.now()
+        applied_bytes = 0
         for entry in entries:
             if self._preloader.begin_if_due(self._applier.machine):
                 break
@@ -660,6 +676,7 @@ class RaftActor(Actor):
                 self._pause(now)
                 break
             self._apply_entry(entry)
+            applied_bytes += len(entry[0])
             now = self.context.now()
             if now - before >= SLOW_ENTRY_S:
                 _log.warning(
@@ -677,7 +694,9 @@ class RaftActor(Actor):
         core.applied(self._applier.applied)
         if self._quota.limit:
             self._check_quota()
-        if core.applied_index < core.state.engine.commit and not self._is_pausing:
+        self._guard.look(applied_bytes)
+        if self._proposals.awaits_apply or (core.applied_index < core.state.engine.commit and not self._is_pausing):
+            self._proposals.awaits_apply = False
             self._go_on()
         self._snapshots.make_if_due()
 
@@ -741,6 +760,7 @@ class RaftActor(Actor):
         core, applier = self._core, self._applier
         if self._loading and self._loading.is_over(self.context.now()):
             held, self._loading = self._loading.held, None
+            self._guard.look()
             if held.batch:
                 self._answer_local(held)
         if core.reads.ready or core.reads.failed:

@@ -1,0 +1,183 @@
+"""Servers under a memory limit. The limit is pretended, which needs no root, and the memory is their own."""
+
+import asyncio
+import os
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+from quorate import Client, Queue, Replicated, StoreFull, SyncClient, Table, command, consume, query
+from tests.support.other_ports import etcdctl, http
+from tests.support.releases import PREVIOUS, program_of
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.operating, pytest.mark.slow]
+
+LIMITED = """
+import runpy, sys
+from pathlib import Path
+from transport.system import memory
+
+def use(file=Path(sys.argv.pop(1))):
+    limit, used = map(int, file.read_text().split())
+    return memory.MemoryUse(used << 20 or memory.anonymous_bytes(), limit << 20)
+
+memory.memory_use, memory.memory_limit = use, lambda: use().limit
+runpy.run_module("quorate", run_name="__main__")
+"""
+
+
+@dataclass
+class Note:
+    text: str
+
+
+class Desk(Replicated, name="desk"):
+    notes: Table[int, Note]
+    inbox: Queue[int]
+
+    @command
+    def post(self, number: int) -> None:
+        self.inbox.append(number)
+
+    @command
+    def note(self, first: int, count: int = 1) -> None:
+        self.notes.update({number: Note(os.urandom(200).hex()) for number in range(first, first + count)})
+
+    @query
+    def count(self) -> int:
+        return len(self.notes)
+
+
+class IndexedDesk(Replicated, name="desk"):
+    notes: Table[int, Note] = Table(index=["text"])
+    inbox: Queue[int]
+
+    @query
+    def has(self, text: str) -> bool:
+        return any(self.notes.by("text").find(text))
+
+
+@pytest.fixture
+def limit(tmp_path):
+    """Sets a server's limit in MiB, also while it runs. used: by its whole container; 0 for the server's own."""
+
+    def set_limit(server, mib, used=0):
+        (tmp_path / "next").write_text(f"{mib} {used}")
+        server.program = [sys.executable, "-c", LIMITED, str((tmp_path / "next").replace(tmp_path / server.address))]
+        return server
+
+    return set_limit
+
+
+def burst(server, mib):
+    """Send values that do not compress, all at once; returns how many MiB were taken."""
+
+    async def put(client, number):
+        with suppress(StoreFull):
+            await client.kv.put(f"blob/{number}", os.urandom(256 << 10))
+            return 0.25
+        return 0
+
+    async def put_all():
+        async with Client(server.address, timeout_s=DEADLINE_S) as client:
+            return sum(await asyncio.gather(*(put(client, number) for number in range(4 * mib))))
+
+    return asyncio.run(put_all())
+
+
+def wait_full(*servers, is_full=True):
+    for server in servers:
+        server.wait_status(f"full is {is_full}", lambda now: bool(now["store_full"]) == is_full and not now["starting"])
+
+
+def test_a_burst_is_cut_off_and_deletes_make_room(cluster, limit):
+    server = limit(cluster.add(), 200)
+    server.start()
+    cluster.agree()
+    assert 8 < burst(server, 100) < 85
+    assert server.cli("kv", "delete", "--prefix", "blob/").code == 0
+    wait_full(server, is_full=False)
+    assert burst(server, 2) == 2
+
+
+def test_a_majority_decides_and_a_full_store_goes_on_with_all_but_growth(cluster, limit):
+    for index in range(3):
+        limit(cluster.add("--etcd", f"127.0.0.1:{cluster.port(index) + 2}"), 300).start()
+    cluster.agree()
+    leader, (follower, other) = cluster.leader(), cluster.followers()
+    assert burst(leader, 8) == 8
+    with SyncClient(follower.address, timeout_s=DEADLINE_S) as client:
+        desk = Desk.on(client)
+        desk.note(0)
+        limit(leader, 300, used=266)
+        wait_until("it warns", lambda: "too little memory" in str(leader.ask("health")["warnings"]))
+        desk.post(1)
+
+        limit(other, 300, used=266)
+        wait_full(*cluster.servers)
+        with pytest.raises(StoreFull, match="memory limit"):
+            desk.note(2)
+        assert follower.cli("kv", "put", "new", "1").code == 6
+        assert http(follower, "PUT", "/v1/kv/new?timeout=60").status == 507
+        assert "database space exceeded" in etcdctl(follower, "put", "new", "1")
+        assert "[!]alarm: the store is full" in follower.cli("health").out
+
+        desk.note(0)
+        assert "held" in etcdctl(follower, "lock", "door", "echo", "held")
+        with client.lock("door"), consume(desk.inbox, desk.note):
+            wait_until("the job has stored its result", lambda: desk.count() == 2)
+
+        leader.kill()
+        with pytest.raises(StoreFull):
+            desk.note(2)
+        limit(other, 1000)
+        wait_full(follower, other, is_full=False)
+        desk.note(2)
+    cluster.same_state([follower, other])
+
+
+def test_an_index_and_a_restore_are_refused_if_they_do_not_fit(cluster, limit, tmp_path):
+    server, backup = limit(cluster.add(), 200), str(tmp_path / "backup")
+    server.start()
+    cluster.agree()
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        for first in range(0, 9_000, 1_000):
+            Desk.on(client).note(first, 1_000)
+        assert server.cli("backup", backup).code == 0
+        limit(server, 200, used=172)
+        wait_full(server)
+        assert not IndexedDesk.on(client).has("this")
+        server.wait_log("a new index of .* does not fit")
+        client.kv.delete(client.kv.list("replicated/desk/", limit=9).items[-1].key)
+        assert server.cli("restore", backup, "--replace").code == 6
+        assert Desk.on(client).count() == 8_999
+
+        limit(server, 200, used=169)
+        wait_until("a full store is replaced", lambda: server.cli("restore", backup, "--replace").code == 0)
+        assert Desk.on(client).count() == 9_000
+
+
+def test_an_upgraded_cluster_over_its_budget_takes_writes_until_near_the_kill(cluster, limit, tmp_path):
+    server = cluster.add()
+    server.program = program_of(tmp_path / "old", PREVIOUS)
+    server.start()
+    cluster.agree()
+    burst(server, 12)
+    for start in range(2):
+        server.kill()
+        limit(server, 300, used=266).start()
+        server.wait_status("it has an alarm", lambda status: status.get("store_over_budget"))
+        server.put(f"start/{start}", "")
+    limit(server, 300, used=272)
+    wait_full(server)
+
+
+@pytest.mark.parametrize("option", ["--no-memory-guard", "--quota=1GiB"])
+def test_the_guard_can_be_turned_off(cluster, limit, option):
+    server = limit(cluster.add(option), 200, used=199)
+    server.start()
+    cluster.agree()
+    assert burst(server, 12) == 12

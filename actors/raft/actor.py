@@ -160,8 +160,7 @@ class RaftActor(Actor):
     ) -> None:
         super().__init__(context)
         self._identity = identity
-        self._config = config
-        self._timing = config.raft_timing
+        self._config, self._timing = config, config.raft_timing
         self._found_cluster = found_cluster
         self._has_target = bool(config.backup_to)
         self._replays = replays or Replays()

@@ -41,6 +41,9 @@ SMALL_WRITE_BYTES: Final = 4 << 10
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
 """Tiny rows with indexes take so much."""
+_LASTING_PER_SIZE: Final = 2
+_LASTING_SHARE_PER_S: Final = 0.01
+"""Memory that comes faster than the store's growth explains is a spike. It counts at this rate, if it stays."""
 _REUSE_FACTOR: Final = 3
 """A process that grows again has used up what it had freed. So each new byte cancels so many freed ones."""
 
@@ -82,23 +85,34 @@ class MemoryReport(Struct, frozen=True):
 
 
 class Gauge:
-    """Tells the store's memory from that of its process, which seldom shrinks when keys are deleted."""
+    """Tells the store's memory from that of its process, which has spikes, and seldom shrinks after deletes."""
 
     def __init__(self) -> None:
-        self._peak_size = self._peak_held = 0
+        self._peak_size, self._peak_held = 0, 0.0
+        self._last = -inf, 0, 0.0
+        """The time, the size and the lasting memory at the last reading."""
 
-    def read(self, size: int, *, own: int, used: int, limit: int) -> Usage:
+    def read(self, now: float, size: int, *, own: int, used: int, limit: int) -> Usage:
         """own: the memory of this process. used: that of its container."""
-        taken = max(0, own - EMPTY_SERVER_BYTES)
-        freed = self._freed(size, taken)
-        held = min(taken - freed, MEMORY_PER_SIZE_MAX * size)
         reserve = RESERVE_BYTES + RESERVE_SHARE * limit
         margin = limit - reserve - used
-        budget = max(0, margin + freed + held) / PEAK_FACTOR
+        taken = max(0, own - EMPTY_SERVER_BYTES)
+        # The spare is there for spikes, so they count only as they use it up.
+        spike = min(taken - self._lasting(now, size, taken, limit), max(0, margin))
+        freed = self._freed(size, taken - spike)
+        held = min(taken - spike - freed, MEMORY_PER_SIZE_MAX * size)
+        budget = max(0, margin + spike + freed + held) / PEAK_FACTOR
         # What is freed is an estimate, so it never stands in for the whole reserve.
         return Usage(size, held, budget, margin + min(freed, reserve / 2), limit)
 
-    def _freed(self, size: int, taken: int) -> float:
+    def _lasting(self, now: float, size: int, taken: int, limit: int) -> float:
+        then, size_then, lasting = self._last
+        explained = _LASTING_PER_SIZE * max(0, size - size_then) + _LASTING_SHARE_PER_S * limit * (now - then)
+        lasting = min(taken, lasting + explained)
+        self._last = now, size, lasting
+        return lasting
+
+    def _freed(self, size: int, taken: float) -> float:
         if size < self._peak_size:
             deleted = (self._peak_size - size) * min(self._peak_held / self._peak_size, MEMORY_PER_SIZE_MAX)
             grown = taken - self._peak_held

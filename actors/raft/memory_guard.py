@@ -31,7 +31,8 @@ _LOOK_WITHOUT_LIMIT_S: Final = 10.0
 _BUSY_LOOK_S: Final = 0.05
 _BYTES_PER_S: Final = 256 << 20
 """No server grows faster. Small entries can take much memory, as compressed parts of a restore do."""
-_TRIM_S: Final = 1.0
+_TRIM_S: Final = 0.5
+_TRIM_PAUSE_FACTOR: Final = 50
 _REFUSAL_LOGGED_S: Final = 60.0
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
@@ -96,12 +97,12 @@ class MemoryGuard:
             self._decide(now)
 
     def _measure(self, now: float, keys: Keyspace) -> Usage:
-        if self._own.share >= WARNING_SHARE and now >= self._trim_at:
+        if self._own.margin < self._own.limit / 2 and now >= self._trim_at:
             trim_heap()
-            self._trim_at = now + max(_TRIM_S, 100 * (self._now() - now))
+            self._trim_at = now + max(_TRIM_S, _TRIM_PAUSE_FACTOR * (self._now() - now))
         if not self._is_on or (use := memory_use()) is None:
             return Usage(size_of(keys))
-        return self._gauge.read(size_of(keys), own=anonymous_bytes(), used=use.used, limit=use.limit)
+        return self._gauge.read(now, size_of(keys), own=anonymous_bytes(), used=use.used, limit=use.limit)
 
     def _note_level(self) -> bool:
         """Whether the cluster's level has a budget. A cluster that has served below it is exempt."""

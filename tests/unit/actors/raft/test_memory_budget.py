@@ -1,5 +1,7 @@
 """When a cluster's store is full, by the memory that its voters report."""
 
+from itertools import count
+
 import pytest
 
 from actors.raft.memory_budget import REPORT_LASTS_S, WARNING_SHARE, Gauge, MemoryBudget, Usage
@@ -8,10 +10,10 @@ from storage.growth import Growth
 MIB = 1 << 20
 
 
-def server(store, *, app=50, limit=1024, size=None, gauge=None):
+def server(store, *, app=50, limit=1024, size=None, gauge=None, now=0):
     """All in MiB. store: its memory."""
     own, size = (48 + store) * MIB, store if size is None else size
-    return (gauge or Gauge()).read(size * MIB, own=own, used=own + app * MIB, limit=limit * MIB)
+    return (gauge or Gauge()).read(now, size * MIB, own=own, used=own + app * MIB, limit=limit * MIB)
 
 
 def judged(*usages, budget=None, now=0.0):
@@ -61,11 +63,17 @@ def test_a_small_store_is_not_blamed_for_its_application():
     assert not judged(server(900, size=5)).is_over
 
 
+@pytest.mark.parametrize(("memory", "after_s", "is_full"), [(600, 2, False), (600, 60, True), (860, 0, True)])
+def test_a_spike_counts_only_if_it_lasts_or_comes_near_the_kill(memory, after_s, is_full):
+    server(400, gauge=(gauge := Gauge()))
+    assert judged(server(memory, size=400, gauge=gauge, now=after_s)).is_full == is_full
+
+
 def test_deletes_make_room_although_the_process_keeps_its_memory():
-    gauge, budget = Gauge(), MemoryBudget()
+    gauge, budget, times = Gauge(), MemoryBudget(), count(0, 60)
 
     def is_full(memory, size):
-        return judged(server(memory, size=size, gauge=gauge), budget=budget).is_full
+        return judged(server(memory, size=size, gauge=gauge, now=next(times)), budget=budget).is_full
 
     assert [is_full(550, size) for size in (1000, 990, 500, 970, 1000)] == [True, True, False, False, True]
     # Values that compress less fill it sooner.

@@ -24,7 +24,7 @@ from actors.server.node import why_it_gave_up
 from actors.server.process import Chore, audit_stop
 from actors.server.systemd import Systemd
 from commands.common.printing import say_lines
-from commands.run.supervisor import CHANNEL, HEARD, OUTLOOK, Channel
+from commands.run.supervisor import CHANNEL, HEARD, OUTLOOK, REJOIN, Channel
 from commands.start import LoggedCommand, read_again
 from quorate.hosting.folder import ERROR, Folder
 from quorate.hosting.server import ApplicationServer
@@ -34,6 +34,7 @@ from quorate.settings.option_types import Seconds
 from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
 from quorate.settings.trace_setup import exported_traces
+from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.system.spool import STDERR, STDOUT
 from transport.telemetry.logs import logger
@@ -41,6 +42,9 @@ from transport.util.text import escaped_lines
 
 _EXIT_S: Final = 0.5
 """The time that the process needs after the steps of its stop."""
+_REJOIN_SHARE: Final = 0.5
+"""A restarted server waits for its cluster for this share of its time to stop."""
+_LOOK_S: Final = 0.1
 
 _log = logger("quorate.run")
 
@@ -95,6 +99,8 @@ class _Supervised(ApplicationServer):
         super().__init__(config, reload, systemd, Folder(config.data_dir).open_locks())
         self._channel = channel
         self._is_asked = asyncio.Event()
+        self._last_call: asyncio.Queue[float] = asyncio.Queue()
+        """Gets the time by which to end, if the server is to rejoin first."""
 
     def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         # systemd may signal all processes at once, and the application needs this one for its last requests.
@@ -120,12 +126,23 @@ class _Supervised(ApplicationServer):
         super().announce_stop()
 
     def chores(self) -> list[Chore]:
-        return [self._tell_outlook(), *super().chores()]
+        return [self._tell_outlook(), self._rejoin_and_stop(), *super().chores()]
 
     async def _tell_outlook(self) -> None:
         while await self._is_asked.wait():
             self._is_asked.clear()
             self._channel.send(OUTLOOK, await self.comeback.look())
+
+    async def _rejoin_and_stop(self) -> None:
+        until = await self._last_call.get()
+        with suppress(TimeoutError):
+            async with asyncio.timeout((until - time.monotonic()) * _REJOIN_SHARE):
+                while True:
+                    with suppress(ClientError):
+                        if (await self.node.health())["ready"]:
+                            break
+                    await asyncio.sleep(_LOOK_S)
+        self._stop_by(until)
 
     def _stop_by(self, until: float) -> None:
         audit_stop("run")
@@ -137,15 +154,18 @@ class _Supervised(ApplicationServer):
     def _await_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait for the time by which to end.  If the supervisor dies, the server has its --stop-timeout."""
         stops: list[float] = []
+        stop: Callable[[float], None] = self._stop_by
         while self._channel.is_open and not stops:
             select.select([self._channel.socket], [], [])
             for (message,) in self._channel.receive():
-                if message != OUTLOOK:
+                if message == OUTLOOK:
+                    with suppress(RuntimeError):  # The loop has ended.
+                        loop.call_soon_threadsafe(self._is_asked.set)
+                elif message == REJOIN:
+                    stop = self._last_call.put_nowait
+                else:
                     stops.append(message)
-                    continue
-                with suppress(RuntimeError):  # The loop has ended.
-                    loop.call_soon_threadsafe(self._is_asked.set)
         until = stops[0] if stops else time.monotonic() + self.node.config.stop_timeout
         signal.setitimer(signal.ITIMER_REAL, max(until - time.monotonic(), 0) + 1)
         with suppress(RuntimeError):  # The loop has ended.
-            loop.call_soon_threadsafe(self._stop_by, until)
+            loop.call_soon_threadsafe(stop, until)

@@ -42,6 +42,8 @@ CHANNEL: Final = "_QUORATE_CHANNEL"
 """The variable that has the server's descriptor of its `Channel`."""
 OUTLOOK: Final = "outlook"
 """Asks the server whether its cluster is coming back from the backup target (quorate/hosting/comeback.py)."""
+REJOIN: Final = "rejoin"
+"""Tells a restarted server to wait for its cluster before it stops: alone, it cannot know what is committed."""
 
 STOPS: Final = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
 """The signals that begin the grace, unless they come from the keyboard."""
@@ -65,6 +67,8 @@ _PAUSES_S: Final = (0, 1, 2, 4, 8)
 """The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
 _STABLE_S: Final = 10.0
 """A server that has served for so long is restarted at once again."""
+_LAST_STARTS: Final = 3
+"""How often a server is started during a stop.  The application's memory is free by then."""
 _APPLICATION_PAUSES_S: Final = (2, 4, 8)
 """The pauses of an application that fails while the cluster comes back.  The last one is repeated."""
 _OUTLOOK_EVERY_S: Final = 1.0
@@ -490,13 +494,25 @@ class Supervisor:
             self._pass_on(_Signal(signal.SIGTERM, os.getpid(), False, now + _ECHO_S))
 
     def _end_server(self) -> None:
-        """Stop the server in all the time that is left."""
+        """Stop the server in all the time that is left.  One that is down may have writes that the target lacks."""
         self._restart_at = inf
         until = self._stop_at + self._plan.total_s
+        self._stop_server(until)
+        for _ in range(_LAST_STARTS if self._plan.has_target else 0):
+            if self._server_code in _LEFT or time.monotonic() >= until:
+                break
+            self._log("warning", f"the server {_ending(self._server_code)}: starting it to ship its last changes")
+            self._restarts += 1
+            self._start_server()
+            self._stop_server(until)
+        if not self._server and self._server_code not in _LEFT:
+            self._log("error", "the server is down, so it hands nothing over")
+
+    def _stop_server(self, until: float) -> None:
         if self._channel is None:
-            if self._server_code:
-                self._log("error", "the server is down, so it hands nothing over")
             return
+        if self._plan.has_target and self._restarts and time.monotonic() < self._serves_since + _STABLE_S:
+            self._channel.send(REJOIN)
         self._channel.send(until)
         if not self._wait(lambda: not self._server, until):
             self._log("error", "the server has not stopped within --grace: killing it")

@@ -180,6 +180,24 @@ def test_a_server_that_cannot_start_means_no_application(host: Host) -> None:
 
 
 @pytest.mark.slow
+def test_a_server_that_is_down_at_the_stop_is_started_to_ship(host: Host, tmp_path: Path) -> None:
+    (target := tmp_path / "backups").mkdir()
+    with _listener(host, "--backup-to", str(target), "--ship-every", "3600") as run:
+        application = _pid(host, "listening")
+        for kills in (1, 2):
+            os.kill(host.server_pid, signal.SIGKILL)
+            _logged(host, "serving as", kills + 1)
+        os.kill(application, signal.SIGUSR1)
+        _logged(host, "heard SIGUSR1")
+        os.kill(host.server_pid, signal.SIGKILL)
+        _logged(host, "restarting it", 3)
+        os.kill(application, signal.SIGKILL)
+        run.wait(DEADLINE_S)
+    done = _typed(Host(tmp_path / "other"), *RUN, *PATIENT, "--backup-to", str(target), sys.executable, "-c", READ)
+    assert done.stdout == "b'SIGUSR1'\n"
+
+
+@pytest.mark.slow
 def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
     host: Host, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

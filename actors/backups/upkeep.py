@@ -32,6 +32,7 @@ RETRY_MAX_S: Final = 3600.0
 GRACE_S: Final = 120.0
 """How long a needless part stays. A restore may be reading it, and a writer relies on its number being taken."""
 READS_AT_ONCE: Final = 8
+UNMERGED_BYTES_MAX: Final = 1 << 20
 
 _log = logger("quorate.backups")
 
@@ -165,7 +166,7 @@ class Upkeep:
             self._contents[part.name] = evolve(self._contents[part.name], is_plain=False)
         if part.first == part.last and len(stored.data) < SMALL_BYTES:
             self._unmerged[part.name] = stored.data
-            if len(self._unmerged) > 2 * LEVELS[0]:
+            while len(self._unmerged) > 2 * LEVELS[0] or sum(map(len, self._unmerged.values())) > UNMERGED_BYTES_MAX:
                 del self._unmerged[next(iter(self._unmerged))]
         return stored.data
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 from storage.backup.location import Bucket
 from storage.backup.target import (
     PATIENCE_S,
+    PIECE_BYTES,
     SMALL_BYTES_MAX,
     TRANSFER_PATIENCE,
     Call,
@@ -24,6 +25,7 @@ from storage.backup.target import (
     LostRaceError,
     Stored,
     Target,
+    joined,
 )
 from transport import spelling
 from transport.telemetry.logs import logger
@@ -37,6 +39,8 @@ PART_BYTES: Final = 8 << 20
 """Of an upload or a download. S3 takes 10,000 parts, so a backup of over 78 GiB gets larger ones."""
 
 _PARTS_MAX: Final = 10_000
+_LARGE_BYTES: Final = 256 << 20
+"""A smaller backup is uploaded one part at a time: its server may have little memory."""
 _SECRET_VARIABLE: Final = re.compile(r"AWS_\w*(KEY|KEY_ID|TOKEN|SECRET|KEY_BASE64)", re.IGNORECASE)
 _SECRET_IN_URL: Final = re.compile(r"(?<=://)[^\s]*@|\?[^\s)]*")
 _ANSWER: Final = re.compile(r"<Code>(\w+)</Code>(?:\s*<Message>([^<]*)</Message>)?")
@@ -167,10 +171,11 @@ class BucketTarget(Target):
     def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)
         if size <= PART_BYTES:
-            self._transfers.put(name, b"".join(call.pieces(file)), use_multipart=False)
+            self._transfers.put(name, joined(call.pieces(file)), use_multipart=False)
         else:
             part_bytes = max(PART_BYTES, size // _PARTS_MAX + 1)
-            self._transfers.put(name, call.pieces(file), chunk_size=part_bytes, max_concurrency=2)
+            at_once = 2 if size > _LARGE_BYTES else 1
+            self._transfers.put(name, call.pieces(file), chunk_size=part_bytes, max_concurrency=at_once)
 
     def _peek(self, call: Call, name: str) -> bytes:
         size = self._store.head(name)["size"]
@@ -180,7 +185,9 @@ class BucketTarget(Target):
         # By ranges, since the timeout is for a whole request.
         size = self._store.head(name)["size"]
         for start in range(0, size, PART_BYTES):
-            yield bytes(self._transfers.get_range(name, start=start, end=min(size, start + PART_BYTES)))
+            with memoryview(self._transfers.get_range(name, start=start, end=min(size, start + PART_BYTES))) as part:
+                for at in range(0, len(part), PIECE_BYTES):
+                    yield bytes(part[at : at + PIECE_BYTES])
 
     def _list(self, after: str) -> Sequence[ObjectMeta]:
         # obstore takes a delimiter or an offset, not both. Here the folders below are what is large.

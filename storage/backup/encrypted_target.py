@@ -41,6 +41,7 @@ from storage.backup.target import (
     LostRaceError,
     Stored,
     Target,
+    joined,
 )
 
 _MARK: Final = "quorate.mark"
@@ -219,13 +220,13 @@ class EncryptedTarget(Target):
             return stored
         is_trusted = not self.keys.in_use or bool(fingerprint_in(stored.data))
         try:
-            return Stored(b"".join(self._content(name, BytesIO(stored.data))), stored.version, is_trusted)
+            return Stored(joined(self._content(name, BytesIO(stored.data))), stored.version, is_trusted)
         except ForgedError:
             return Stored(FORGED, stored.version, is_trusted=False)
 
     def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
         if name != _MARK and (key := self.keys.for_writing):
-            data = b"".join(encrypt(key, self._folder + name, BytesIO(data)))
+            data = joined(encrypt(key, self._folder + name, BytesIO(data)))
         return self._inner._put(call, name, data, replaces)
 
     def _upload(self, call: Call, name: str, file: BinaryIO) -> None:

@@ -23,7 +23,8 @@ LEVELS: Final = (64, 4096)
 """Merging stays within aligned ranges of so many numbers, so that a change is uploaded at most once for each level."""
 SMALL_BYTES: Final = 256 << 10
 """Larger parts are left alone: their bytes cost a restore more than their requests."""
-MERGED_BYTES_MAX: Final = 8 << 20
+MERGED_BYTES_MAX: Final = 2 << 20
+"""A merge holds several copies of so much."""
 
 
 @frozen

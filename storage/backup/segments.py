@@ -179,7 +179,7 @@ def _block_at(data: bytes, start: int) -> tuple[Segment, int]:
     length, crc = _PREFIX.unpack_from(data, start) if body <= len(data) else (0, 0)
     if body + length > len(data):
         raise ValueError("it was cut off")
-    payload = data[body : body + length]
+    payload = memoryview(data)[body : body + length]
     if crc32(payload) != crc:
         raise ValueError("a block does not match its checksum")
     segment = _decode(payload)

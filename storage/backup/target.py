@@ -12,6 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from io import BytesIO
 from pathlib import Path
 from threading import BoundedSemaphore, Thread
 from typing import BinaryIO, Final, TypeVar
@@ -234,6 +235,13 @@ class Target(ABC):
 
     @abstractmethod
     def _delete(self, names: Sequence[str]) -> None: ...
+
+
+def joined(pieces: Iterator[bytes]) -> bytes:
+    """The pieces as one. `bytes.join` would hold them all beside the result."""
+    whole = BytesIO()
+    whole.writelines(pieces)
+    return whole.getvalue()
 
 
 def _patience(size: int) -> int:

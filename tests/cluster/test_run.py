@@ -184,6 +184,7 @@ def test_a_server_that_is_down_at_the_stop_is_started_to_ship(host: Host, tmp_pa
     (target := tmp_path / "backups").mkdir()
     with _listener(host, "--backup-to", str(target), "--ship-every", "3600") as run:
         application = _pid(host, "listening")
+        _logged(host, "backed up")
         for kills in (1, 2):
             os.kill(host.server_pid, signal.SIGKILL)
             _logged(host, "serving as", kills + 1)

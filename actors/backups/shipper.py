@@ -143,8 +143,9 @@ class ShipperActor(Actor):
             cut = await self._ask_store(self._core.revision)
             self._core.cut(self.context.boot_now(), cut)
 
-    async def _ask_store(self, after: int | None) -> Cut:
-        cut: Cut = (await self.context.ref("raft").ask(CutRequest(after), timeout_s=ASK_TIMEOUT_S)).value
+    async def _ask_store(self, after: int | None, *, is_recall: bool = False) -> Cut:
+        request = CutRequest(after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall)
+        cut: Cut = (await self.context.ref("raft").ask(request, timeout_s=ASK_TIMEOUT_S)).value
         return cut
 
     async def _follow(self) -> None:
@@ -206,7 +207,7 @@ class ShipperActor(Actor):
                 self._core.found(began, end)
             case Recall(after):
                 async with self._cutting:
-                    self._core.recalled(began, await self._ask_store(after))
+                    self._core.recalled(await self._ask_store(after, is_recall=True))
             case Confirm(why):
                 await self._confirm(why)
             case Segment():

@@ -3,7 +3,7 @@
 This is a pure core. `step` says what to do next, and the other methods take what has happened.
 
 1. Every server keeps the frames that it does not know to be shipped. So they keep their times across an outage and a
-   change of leader. Beyond a size the oldest turn into a break.
+   change of leader. Beyond a size the oldest go. What is missing is recalled from the history, a segment at a time.
 2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
    a lost answer, a former leader and a successor need no rules of their own.
 3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
@@ -24,14 +24,15 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from actors.backups.messages import Tail
-from actors.raft.apply.changes import Cut
+from actors.raft.apply.changes import Cut, size_of
 from storage.backup.segments import Frame, Segment
-from storage.kv.state.history import CHANGE_BYTES
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
 BACKLOG_BYTES_MIN: Final = 16 << 20
 SEGMENT_BYTES: Final = 4 << 20
-"""A segment takes no further frame once it has this size."""
+SEGMENT_BYTES_MIN: Final = 1 << 20
+SEGMENTS_PER_BACKLOG: Final = 16
+"""The backlog's size follows the memory limit, so that of a segment does too."""
 FRAME_BYTES: Final = 600
 """About what a frame takes in memory beside its changes."""
 BREAK_APART_S: Final = 0.002
@@ -51,7 +52,7 @@ class Find:
 
 @frozen
 class Recall:
-    """Cut the changes after a revision from the store's history, for `recalled`."""
+    """Cut one frame after a revision from the store's history, for `recalled`."""
 
     after: int
 
@@ -96,6 +97,7 @@ class Backlog:
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max, self.size = bytes_max, 0
+        self.segment_bytes = min(SEGMENT_BYTES, max(SEGMENT_BYTES_MIN, bytes_max // SEGMENTS_PER_BACKLOG))
         self._waiting: deque[_Waiting] = deque()
 
     @property
@@ -109,7 +111,7 @@ class Backlog:
 
     def add(self, frame: Frame, now: float) -> None:
         """Add the next frame."""
-        self._waiting.append(_Waiting(frame, now, _size_of(frame)))
+        self._waiting.append(_Waiting(frame, now, FRAME_BYTES + size_of(frame.changes, frame.changes.values())))
         self.size += self._waiting[-1].size
         if self.size > self.bytes_max:
             first = last = self._waiting[0]
@@ -127,7 +129,7 @@ class Backlog:
         """The frames of one segment that leads on from a revision; none if there is a gap."""
         frames, size = [], 0
         for frame, _, frame_size in self._waiting:
-            if frame.kind == "break" or frame.after > revision or size >= SEGMENT_BYTES:
+            if frame.kind == "break" or frame.after > revision or (size and size + frame_size > self.segment_bytes):
                 break
             frames.append(frame)
             revision, size = frame.revision, size + frame_size
@@ -136,12 +138,6 @@ class Backlog:
     def _pop(self) -> _Waiting:
         self.size -= self._waiting[0].size
         return self._waiting.popleft()
-
-
-def _size_of(frame: Frame) -> int:
-    changes = frame.changes
-    content = sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
-    return FRAME_BYTES + CHANGE_BYTES * len(changes) + content
 
 
 class Shipping:
@@ -166,7 +162,9 @@ class Shipping:
         self._wanted = -1
         """The revision up to which changes are due."""
         self._due_at = -inf
-        self._is_asked = self._has_recalled = False
+        self._is_asked = False
+        self._recalled: list[Frame] | None = None
+        """What the history has after the log's end; None until it was asked."""
         self._sending: Segment | None = None
         """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
         self._break: End | None = None
@@ -195,7 +193,7 @@ class Shipping:
             self.revision = frame.revision
         if cut.doubt and self.revision is not None:
             self._replace_backlog(now, Frame(min(cut.at, self.backlog.first_at()), 0, self.revision, kind="break"))
-            self._sending = None
+            self._sending = self._recalled = None
         self.backlog.drop(self._shipped)
         if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
             # Cuts do not come exactly on time, and one that is a little early must not wait for the next.
@@ -248,13 +246,13 @@ class Shipping:
         if not (why := self._why_not_continued(end)):
             if end.revision >= self._wanted:
                 return None
-            if frames := self.backlog.following(end.revision):
+            if frames := self.backlog.following(end.revision) or self._recalled:
                 index = server.applied_index if server.leads and frames[-1].revision == server.revision else 0
                 self._sending = Segment(
                     end.number + 1, server.cluster_id, server.term, frames, self._awaits_base, index
                 )
                 return self._sending
-            if not self._has_recalled:
+            if self._recalled is None:
                 return Recall(end.revision)
             why = "the store was restored, or its unshipped changes were too many to keep"
         # A sealed cluster may have released the mark. Its final backup needs no break.
@@ -272,19 +270,18 @@ class Shipping:
         """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
         if end == self._break:  # its answer may have been lost
             self._mistrust, self._led_from, self._break = "", inf, None
-        self._end, self._end_seen_at, self._sending, self._has_recalled = end, now, None, False
+        self._end, self._end_seen_at, self._sending, self._recalled = end, now, None, None
         if self._why_not_continued(end):
             self._number, self._shipped = end.number, -1
         else:
             self._led_from = inf
             self._note_shipped(now, end.number, end.revision, end.awaits_base)
 
-    def recalled(self, now: float, cut: Cut) -> None:
+    def recalled(self, cut: Cut) -> None:
         """Take what the history has for a gap in the backlog."""
-        self._has_recalled = True
-        if [frame.kind for frame in cut.frames] == ["changes"] and not cut.doubt:
-            self._replace_backlog(now, cut.frames[0])
-            self.revision, self.server = cut.revision, replace(self.server, revision=cut.revision)
+        self._recalled = [frame for frame in cut.frames if frame.kind == "changes" and not cut.doubt]
+        if self._recalled:
+            self.server = replace(self.server, revision=cut.revision)
 
     def confirmed(self) -> bool:
         """Prepare the break; returns False if none is due any more."""

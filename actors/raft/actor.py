@@ -532,7 +532,7 @@ class RaftActor(Actor):
             doubt=self._comparison.doubt or state.why_no_reads,
             differences=self._tap.differences,
             revision=keys.revision,
-            frames=self._tap.cut(keys, msg.after),
+            frames=self._tap.cut(keys, msg),
             at=self._identity.time_of_day(),
             applied_index=self._applier.applied,
             is_behind=state.engine.is_leader and self._core.leader.announcements.floor() > self._applier.applied,

@@ -199,6 +199,22 @@ async def test_an_outage_that_outgrows_the_backlog_is_mended_by_a_base_even_if_t
 
 
 @story
+async def test_a_backlog_that_only_the_history_has_is_shipped_in_small_segments_without_a_base(world):
+    world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
+    world.patch("actors.backups.shipping.SEGMENT_BYTES", 10_000)
+    await world.found()
+    await asyncio.sleep(2)
+    world.patch(Target, "upload", refuse)
+    world.bucket.outage = Fate.REFUSED
+    for number in range(60):
+        await world.write(str(number % 40), bytes([number]) * 4_000)
+    await world.change_leader()
+    world.bucket.outage = None
+    assert await world.is_shipped_after(8)
+    assert max(one.size for one in await world.bucket.sound_target().below("log").entries()) < 15_000
+
+
+@story
 async def test_a_base_outlasts_its_leader_and_changes_flow_meanwhile(world):
     upload = Target.upload
 

@@ -1,18 +1,26 @@
 """The store's side of shipping: its changes since a revision, as frames of the target's log.
 
-Frames are cut from the history, so a command costs nothing more. They share their records with the store.
+Frames are cut from the history, so a command costs nothing more. A burst or a long backlog makes many small ones,
+since a frame is copied several times on its way to the target and back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
+from itertools import islice
+from typing import Final
 
 from msgspec import Struct
 
 from storage.backup.segments import Frame
+from storage.kv.state.history import CHANGE_BYTES
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import lease_of
 from transport.wire import message
+
+LOOKED_UP_BYTES: Final = 1 << 20
+"""The records of old changes are looked up in the store, which holds the server up. So much is taken at a time."""
 
 
 @message("shipper.cut_now", retry=False)
@@ -22,9 +30,16 @@ class CutNow(Struct, frozen=True):
 
 @message("raft.cut", retry=False)
 class CutRequest(Struct, frozen=True):
-    """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut."""
+    """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut.
+
+    frame_bytes: a frame ends once it has this size. bytes_max: a break stands for the changes beyond this size.
+    is_recall: only the first frame is wanted, and the next cut begins where it would have.
+    """
 
     after: int | None
+    frame_bytes: int
+    bytes_max: int
+    is_recall: bool = False
 
 
 class Cut(Struct, frozen=True):
@@ -64,27 +79,58 @@ class Tap:
         self.differences += differs and not self._differs
         self._differs = differs
 
-    def cut(self, keys: Keyspace, after: int | None) -> list[Frame]:
-        """The frames from a revision up to the present. For None they are one break."""
-        tail, self._tail = self._tail, []
+    def cut(self, keys: Keyspace, asked: CutRequest) -> list[Frame]:
+        """The frames from a revision up to the present. Without a revision they are one break."""
+        after = asked.after
         if after is None:
             frames = [Frame(self._wall_time(), 0, keys.revision, kind="break")]
-        elif tail and tail[0].after == after:
-            frames = tail + self._frames(keys, tail[-1].revision)
+        elif asked.is_recall:
+            return [*islice(self._frames(keys, after, asked), 1)]
+        elif self._tail and self._tail[0].after == after:
+            frames = [*self._tail, *self._frames(keys, self._tail[-1].revision, asked)]
         else:
-            frames = self._frames(keys, after)
-        keys.history.hold(keys.revision, partial(self._save_tail, keys, keys.revision))
+            frames = [*self._frames(keys, after, asked)]
+        self._tail = []
+        keys.history.hold(keys.revision, partial(self._save_tail, keys, keys.revision, asked))
         return frames
 
-    def _save_tail(self, keys: Keyspace, after: int) -> None:
-        self._tail = self._frames(keys, after)
+    def _save_tail(self, keys: Keyspace, after: int, asked: CutRequest) -> None:
+        self._tail = [*self._frames(keys, after, asked)]
         self._hurry()
 
-    def _frames(self, keys: Keyspace, after: int) -> list[Frame]:
+    def _frames(self, keys: Keyspace, after: int, asked: CutRequest) -> Iterator[Frame]:
         at, known = self._wall_time(), max(after, keys.history.held_floor)
-        frames = [Frame(at, after, known, kind="break")] if after < known else []
+        if after < known:
+            yield Frame(at, after, known, kind="break")
+        changes: dict[bytes, bytes | None] = {}
+        size, room, frame_bytes = 0, asked.bytes_max, asked.frame_bytes
+        if asked.is_recall:
+            frame_bytes = min(frame_bytes, LOOKED_UP_BYTES)
+        elif not keys.history.is_held:
+            room = min(room, LOOKED_UP_BYTES)  # the past of a snapshot is mostly shipped, and the rest is recalled
+        for revision, step in keys.history.steps(known, keys.records, frame_bytes // 2):
+            again = step.keys() & changes.keys()
+            size += size_of(step, step.values()) - size_of(again, map(changes.get, again))
+            changes |= step
+            if size > room:
+                yield Frame(at, known, keys.revision, kind="break")
+                return
+            # A restore must complete a large delete, and only the present tells exactly what is left of one.
+            if size >= frame_bytes and revision < keys.revision and not keys.doomed(revision):
+                yield Frame(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
+                known, changes, size, room = revision, {}, 0, room - size
         if known < keys.revision:
-            changes, leases = keys.history.last_records(known, keys.records), keys.leases.of_key
+            leases = keys.leases.of_key
             ttls_ms = {leases[key].id: leases[key].ttl_ms for key in changes.keys() & leases.keys()}
-            frames.append(Frame(at, known, keys.revision, changes, ttls_ms, [*keys.sweeps], keys.time_ms))
-        return frames
+            yield Frame(at, known, keys.revision, changes, ttls_ms, [*keys.sweeps], keys.time_ms)
+
+
+def size_of(keys: Collection[bytes], records: Iterable[bytes | None]) -> int:
+    """About how much memory these changes take."""
+    return CHANGE_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, filter(None, records)))
+
+
+def _ttls_ms(keys: Keyspace, records: Iterable[bytes | None]) -> dict[int, int]:
+    """The TTLs of the leases that earlier records name. Their keys may have other leases by now."""
+    leases = map(keys.leases.get, {*map(lease_of, filter(None, records))})
+    return {lease.id: lease.ttl_ms for lease in leases if lease is not None}

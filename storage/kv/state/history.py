@@ -273,11 +273,7 @@ class History:
 
     def then(self, key: bytes, revision: int, now: bytes | None) -> bytes | None:
         """A key's record as of a revision. now: its present record."""
-        if now is None or revision_of(now) > revision:
-            for block, first in self._since(revision):
-                if (place := block.find(key, first)) is not None:
-                    return block.before[place]
-        return now
+        return _record_at(key, revision, now, self._since(revision))
 
     def removed(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[bytes]:
         """In order, the keys of a span that were removed after a revision, and perhaps some removed before it."""
@@ -297,7 +293,7 @@ class History:
     # --- for shipping -------------------------------------------------------------------------------------------------
 
     def hold(self, revision: int, before_end: Callable[[], None]) -> None:
-        """Keep the changes after the present revision for `last_records`, and have `end` call a function."""
+        """Keep the changes after the present revision for `steps`, and have `end` call a function."""
         self._held, self._held_after, self._before_end = [], revision, before_end
 
     def release(self) -> None:
@@ -327,19 +323,34 @@ class History:
             self._held, self._held_after = [], maxsize
 
     @property
+    def is_held(self) -> bool:
+        """Whether the shipper follows it. It does not yet follow one that was just loaded."""
+        return self._held_after < maxsize
+
+    @property
     def held_floor(self) -> int:
-        """The earliest revision that `last_records` takes."""
+        """The earliest revision that `steps` takes."""
         return min(self.floor, self._held_after)
 
-    def last_records(self, revision: int, records: SortedMap) -> dict[bytes, bytes | None]:
-        """The present record of each key that has changed after a revision; None if it was removed."""
+    def steps(self, revision: int, records: SortedMap, size: int) -> Iterator[tuple[int, dict[bytes, bytes | None]]]:
+        """The changes after a revision, in steps of one revision or of at most `size` bytes of records.
+
+        A step is its last revision, and the records of its keys as of then; None for a key that was removed.
+        """
         held = ((block, bisect_right(block.revisions, revision)) for block in self._held)
-        last: dict[bytes, bytes | None] = {}
-        for block, first in chain(held, self._since(revision)):
-            last.update(zip(block.keys[first:], block.after[first:], strict=True))
-        shed = [key for key, record in last.items() if record is ELSEWHERE]
-        last.update(zip(shed, records.get_all(shed), strict=True))
-        return last
+        blocks = deque(chain(held, self._since(revision)))
+        while blocks:
+            block, first = blocks.popleft()
+            rest = block.after[first:]
+            is_shed = ELSEWHERE in rest
+            is_one_step = not is_shed and sum(map(len, filter(None, rest))) <= size
+            while first < len(block.keys):
+                end = len(block.keys) if is_one_step else bisect_right(block.revisions, block.revisions[first], first)
+                after = block.after[first:end]
+                if is_shed:
+                    after = [_record_after(block, place, blocks, records) for place in range(first, end)]
+                yield block.revisions[end - 1], dict(zip(block.keys[first:end], after, strict=True))
+                first = end
 
     # --- for snapshots ------------------------------------------------------------------------------------------------
 
@@ -366,6 +377,24 @@ class History:
                 changes.append(one)
                 size += CHANGE_BYTES + len(one.before or b"")
         return changes[::-1]
+
+
+def _record_after(block: Block, place: int, later: Iterable[tuple[Block, int]], records: SortedMap) -> bytes | None:
+    """The record after a change in a block that has shed it."""
+    if block.after[place] is None:
+        return None
+    if (following := block.next_place(place)) is not None:
+        return block.before[following]
+    key = block.keys[place]
+    return _record_at(key, block.revisions[place], records.get(key), later)
+
+
+def _record_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tuple[Block, int]]) -> bytes | None:
+    if now is None or revision_of(now) > revision:
+        for block, first in later:
+            if (place := block.find(key, first)) is not None:
+                return block.before[place]
+    return now
 
 
 def block_of(

@@ -219,7 +219,11 @@ def test_the_history_is_no_second_copy_of_new_keys() -> None:
     assert sum(len(one.after or b"") for one in keys.history.after(0)) < 10_000_000
     assert read(store, watch("k0", 0)) == Changes([Change("k0", values[0], 1), Change("k0", None, 61)], 61)
     assert read(store, watch("k1", 0)) == Changes([Change("k1", values[1], 2)], 61)
-    assert keys.history.last_records(0, keys.records) == {b"k0": None, **dict(keys.records.freeze())}
+    steps = keys.history.steps(0, keys.records, 1 << 20)
+    assert {key: record for _, step in steps for key, record in step.items()} == {
+        b"k0": None,
+        **dict(keys.records.freeze()),
+    }
 
 
 @pytest.mark.parametrize("at_once", [False, True])

@@ -1,0 +1,45 @@
+"""All disks may be lost between two frames, so each must end at a state that the store has had."""
+
+from random import Random
+
+import pytest
+
+from actors.raft.apply.changes import CutRequest, Tap
+from storage.kv.messages.keys import ALL_KEYS
+from storage.kv.state.history import Retention
+from storage.kv.state.keyspace import Sweep
+from storage.kv.store import KeyValueStore
+
+ASKED = CutRequest(0, 2_000, 1 << 20)
+
+
+@pytest.mark.parametrize("history_bytes", [20_000, 1 << 30])
+def test_each_frame_of_a_burst_is_small_and_leads_to_the_state_of_its_revision(monkeypatch, history_bytes):
+    monkeypatch.setattr("storage.kv.state.history.RECENT_BYTES", 8_000)
+    monkeypatch.setattr("storage.kv.state.history.CHANGES_MAX", 1_024)
+    keys, tap, random, states = KeyValueStore().keyspace, Tap(float, list), Random(1), {}
+    keys.history.retention = Retention(size=history_bytes)
+    tap.cut(keys, ASKED)
+    for revision in range(1, 300):
+        for key in random.sample([b"%d" % number for number in range(50)], 3):
+            if keys.record(key) and random.random() < 0.3:
+                keys.remove(revision, key)
+            else:
+                keys.put(revision, key, random.randbytes(200), 0)
+        states[revision] = dict(keys.records.pairs(*ALL_KEYS))
+    state, reached = {}, 0
+    for frame in tap.cut(keys, ASKED):
+        state = {key: record for key, record in (state | frame.changes).items() if record}
+        assert (frame.after, state) == (reached, states[frame.revision])
+        assert len(frame.changes) < 20
+        reached = frame.revision
+    assert reached == keys.revision
+
+
+def test_no_frame_ends_within_a_large_delete_that_it_does_not_name():
+    keys = KeyValueStore().keyspace
+    for revision in range(1, 8):
+        keys.put(revision, b"%d" % revision, bytes(2_000), 0)
+        if revision == 6:
+            keys.note_step(Sweep(b"a", b"b", 3))
+    assert [frame.revision for frame in Tap(float, list).cut(keys, ASKED)] == [1, 2, 6, 7]

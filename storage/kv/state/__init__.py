@@ -4,6 +4,7 @@
 - map_block.py, pages.py: that map's blocks, and their compressed pages
 - records.py: the binary format of a key's value, revisions and lease
 - indexes.py: builds the indexes of tables, and keeps them current
+- sorter.py: puts the entries of a new index in order
 - claims.py: delayed, claimed and failed items of queues
 - timers.py: keys with a deadline in real time
 - leases.py: leases and their keys

@@ -36,7 +36,9 @@ _READ_WORK: Final = 3
 _ROW_WORK: Final = _READ_WORK + 1
 _INDEX_WORK: Final = 32
 """The work of an index without rows."""
-_BATCH_WORK: Final = 8_192
+_MERGED_AT_ONCE: Final = 8_192
+_DECODED_ROWS: Final = 256
+"""So many stay in the processor's cache."""
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
 _LASTING: Final = b"\0"
@@ -258,7 +260,7 @@ class Indexes:
         while work > 0 and index.unread is not None:
             # Indexes that are at the same row share its decoding.
             peers = [one for one in self.of_table[index.table] if one.unread == index.unread]
-            most = 1 + min(work, _BATCH_WORK) // (_READ_WORK * len(peers))
+            most = min(_DECODED_ROWS, 1 + work // (_READ_WORK * len(peers)))
             pairs, counted, unread = _next_rows(records, index.table, index.unread, most)
             start = len(index.table)
             rows = [(key[start:], tree_of(value_of(record)), _stub_of(record)) for key, record in pairs]
@@ -267,7 +269,7 @@ class Indexes:
             work -= _READ_WORK * (counted + len(rows) * (len(peers) - 1))
         self.size -= index.size
         while work > 0 and index.sorter:
-            work -= index.merge(min(work, _BATCH_WORK))
+            work -= index.merge(min(work, _MERGED_AT_ONCE))
         self.size += index.size
         return work
 

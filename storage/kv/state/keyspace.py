@@ -225,7 +225,8 @@ class Keyspace:
         """Give the claims of a backup that was just restored the time that they had left."""
         if self.has_elapsed_claims:
             for key, record in self.records.claims_between(0, LEFT_MAX_MS):
-                self.records.put(key, with_deadline(record, self.claim_deadline(deadline_of(record))))
+                self.records.put(key, resumed := with_deadline(record, self.claim_deadline(deadline_of(record))))
+                self.indexes.note_row(key, record, resumed)
 
     def settle(self, keys: Iterable[bytes]) -> None:
         """Expire those of these keys that are overdue, at a revision of their own, so that they can be written."""

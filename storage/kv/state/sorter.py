@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator
-from heapq import merge
-from itertools import chain, islice
+from heapq import heappop, heappush
+from itertools import islice
 from operator import itemgetter
 from typing import Final, TypeAlias
 
 from msgspec.msgpack import Decoder, encode
-from zstandard import ZstdCompressor, decompress
+from zstandard import ZstdCompressor, ZstdDecompressor
 
 from storage.kv.state.sorted_map import SortedMap
 
@@ -32,6 +31,27 @@ Pair: TypeAlias = tuple[bytes, bytes]
 _decode_chunk: Final = Decoder(list[Pair]).decode
 
 
+class _Run:
+    """Sorted pairs: the next few in `head`, and the others in compressed chunks, each freed as it is read."""
+
+    def __init__(self, pairs: list[Pair], first: int) -> None:
+        self.head = pairs[:first]
+        self._chunks: deque[bytes] = deque()
+        compress = ZstdCompressor(1).compress
+        for at in range(first, len(pairs), _CHUNK_PAIRS):
+            # The copy is smaller: zstandard's result keeps the room of its input.
+            self._chunks.append(bytes(memoryview(compress(encode(pairs[at : at + _CHUNK_PAIRS])))))
+
+    def take_head(self, unpacker: ZstdDecompressor) -> list[Pair]:
+        head, self.head = self.head, _decode_chunk(unpacker.decompress(self._chunks.popleft())) if self._chunks else []
+        return head
+
+    def take_below(self, key: bytes) -> list[Pair]:
+        end = bisect_left(self.head, key, key=_KEY)
+        taken, self.head = self.head[:end], self.head[end:]
+        return taken
+
+
 class Sorter:
     """Gets all its pairs first, and then gives them in order. Keys are text, and no value is empty."""
 
@@ -40,8 +60,8 @@ class Sorter:
         """The pairs before this key have been taken."""
         self._unsorted: list[Pair] = []
         self._unsorted_bytes = 0
-        self._runs: list[deque[bytes]] = []
-        self._merged: Iterator[Pair] | None = None
+        self._runs: list[tuple[bytes, _Run]] = []
+        """A heap, by the last key of each head."""
         self._ahead: list[Pair] = []
         """Merged, but not yet taken."""
         self._changes = SortedMap()
@@ -56,10 +76,7 @@ class Sorter:
         self._unsorted += pairs
         self._unsorted_bytes += sum(map(len, map(_KEY, pairs))) + _PAIR_BYTES * len(pairs)
         if self._unsorted_bytes >= RUN_BYTES:
-            run, compress = self._sorted(), ZstdCompressor(1).compress
-            chunks = (compress(encode(run[at : at + _CHUNK_PAIRS])) for at in range(0, len(run), _CHUNK_PAIRS))
-            # Each is copied, since zstandard's result keeps the room of its input.
-            self._runs.append(deque(bytes(memoryview(chunk)) for chunk in chunks))
+            self._end_run()
 
     def change(self, key: bytes, value: bytes | None) -> None:
         """Set or remove a key from `next_key` on."""
@@ -67,9 +84,12 @@ class Sorter:
 
     def take(self, count: int) -> list[Pair]:
         """The next pairs, after the work for about so many."""
-        if self._merged is None:
-            self._merged = merge(self._sorted(), *(chain.from_iterable(_unpacked(run)) for run in self._runs))
-        pairs = [*self._ahead, *islice(self._merged, max(0, count + 1 - len(self._ahead)))]
+        if self._runs and self._unsorted:
+            self._end_run()
+        self._ahead += self._sorted()
+        while self._runs and len(self._ahead) <= count:
+            self._ahead += self._merge(count)
+        pairs = self._ahead
         changes = [*islice(self._changes.pairs(self.next_key, _END), count + 1)]
         self.next_key = min((some[count][0] for some in (pairs, changes) if len(some) > count), default=_END)
         end = bisect_left(pairs, self.next_key, key=_KEY)
@@ -78,12 +98,24 @@ class Sorter:
             return sorted(pair for pair in dict(pairs + changes).items() if pair[1])
         return pairs
 
+    def _end_run(self) -> None:
+        # Runs of random keys would all end their chunks in the same step.
+        run = _Run(self._sorted(), 1 + len(self._runs) % _CHUNK_PAIRS)
+        heappush(self._runs, (run.head[-1][0], run))
+
+    def _merge(self, count: int) -> list[Pair]:
+        """About so many next pairs of the runs. One sort of their pieces is much quicker than `heapq.merge`."""
+        pairs, last, unpacker = list[Pair](), b"", ZstdDecompressor()
+        for _ in range(1 + count // _CHUNK_PAIRS):
+            if self._runs:
+                last, run = heappop(self._runs)
+                pairs += run.take_head(unpacker)
+                if run.head:
+                    heappush(self._runs, (run.head[-1][0], run))
+        for _, run in self._runs:
+            pairs += run.take_below(last)
+        return sorted(pairs, key=_KEY)
+
     def _sorted(self) -> list[Pair]:
         pairs, self._unsorted, self._unsorted_bytes = self._unsorted, [], 0
         return sorted(pairs, key=_KEY)
-
-
-def _unpacked(run: deque[bytes]) -> Iterator[list[Pair]]:
-    """The chunks of a run, each freed as it is read."""
-    while run:
-        yield _decode_chunk(decompress(run.popleft()))

@@ -10,7 +10,7 @@ from storage.kv.messages.protocol import Found
 from storage.kv.store import KeyValueStore
 from tests.cluster.test_failing_machine import until_it_says
 from tests.ports import free_ports
-from tests.support.pages import TINY_PAGES, damage, use_tiny_pages
+from tests.support.tiny_pages import TINY_PAGES, damage, use_tiny_pages
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -66,14 +66,16 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
 def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
     """After its upgrade the level rises, and it catches up by a snapshot of pages."""
     cluster.program = previous
-    cluster.form(3)
-    first, second, old = cluster.servers
+    old = cluster.form(1).leader()
+    cluster.program = TINY_PAGES
+    first, second = cluster.add(), cluster.add()
+    first.start()
+    second.start()
+    cluster.agree()
 
-    def restart(server, program):
-        if server.is_running:
-            server.stop()
-        server.program = program
-        server.start()
+    def start_as(program):
+        old.program = program
+        old.start()
         cluster.agree()
 
     def write_beyond_the_log(numbers):
@@ -82,25 +84,22 @@ def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
             assert Shop.on(client).orders_of(7) == [*range(7, numbers.stop, 100)]
             for _ in range(18):
                 client.kv.put("filler", bytes(1_000_000))
-        for server in cluster.running:
-            server.ask("raft.snapshot")
 
     def catch_up(program):
-        restores = old.log_text().count("restored the snapshot")
-        restart(old, program)
-        wait_until("it has a snapshot", lambda: old.log_text().count("restored the snapshot") > restores)
+        indexes = "|".join(str(server.ask("raft.snapshot")["index"]) for server in cluster.running)
+        start_as(program)
+        old.wait_log(f"restored the snapshot at index ({indexes}) ")
         cluster.same_state()
         wait_until("the replicas agree", lambda: first.cli("verify").code == 0)
 
-    restart(first, TINY_PAGES)
-    restart(second, TINY_PAGES)
-    old.kill()
+    old.stop()
     write_beyond_the_log(range(300))
     catch_up(previous)
 
-    restart(old, TINY_PAGES)
-    first.wait_status("the level has risen", lambda status: status["cluster_level"] >= 6)
-    old.kill()
+    old.stop()
+    start_as(TINY_PAGES)
+    first.wait_status("the level has risen", lambda status: status["level"] >= 6)
+    old.stop()
     write_beyond_the_log(range(300, 600))
     catch_up(TINY_PAGES)
     cluster.check_no_alarm()

@@ -14,8 +14,8 @@ from tests.etcd.random_requests import Requests
 from tests.etcd.servers import Message, endpoint, form
 from tests.etcd.wires import Grpc, Json
 from tests.support.cluster import Cluster
-from tests.support.pages import TINY_PAGES
 from tests.support.patient import PATIENT
+from tests.support.tiny_pages import TINY_PAGES
 
 pytestmark = pytest.mark.etcd
 

@@ -7,7 +7,7 @@ import pytest
 from storage.kv import snapshot
 from storage.kv.map_snapshot import read_map
 from tests.simulation.runner import run_seeds
-from tests.support.pages import use_tiny_pages
+from tests.support.tiny_pages import use_tiny_pages
 
 
 @pytest.mark.slow

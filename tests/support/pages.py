@@ -1,33 +1,71 @@
-"""Stores whose few keys lie in many pages."""
+"""The code blocks of the README and the docs."""
 
-import runpy
-import sys
+from __future__ import annotations
 
-import pytest
+import re
+from collections.abc import Mapping
+from pathlib import Path
 
-from storage.kv.state import pages, sorted_map
-from storage.kv.state.sorted_map import Budget, SortedMap
+from attrs import frozen
 
-TINY_PAGES = (sys.executable, "-mtests.support.pages")
-"""For `Cluster.program`: patient servers with such stores."""
+from tests.support.command import ROOT
 
+_HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 
-def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
-    """Give each new map pages of about three pairs, and a budget of its own, so that a seed repeats its run."""
-    patch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
-    patch.setattr(pages, "PAGE_BYTES", 600)
-    patch.setattr(pages, "LARGE_BYTES", 600)
-    patch.setattr(SortedMap, "budget", property(lambda _: Budget(2 * hot_bytes)))
+README = ROOT / "README.md"
+CHANGELOG = ROOT / "CHANGELOG.md"
+PAGES = {path: path.read_text("utf-8") for path in (README, CHANGELOG, *sorted((ROOT / "docs").rglob("*.md")))}
 
 
-def damage(records: SortedMap) -> None:
-    """Flip a bit in each page of a map."""
-    pages._cached.cache_clear()
-    for _, block in records.frozen_blocks():
-        for page in block.pages:
-            page.data = page.data[:-1] + bytes([page.data[-1] ^ 1])
+@frozen
+class Block:
+    """A fenced block. heading: the nearest one above it, of any level."""
+
+    heading: str
+    language: str
+    text: str
+
+    @property
+    def commands(self) -> list[str]:
+        """The lines behind a `$` prompt."""
+        return re.findall(r"^\$ (.+)", self.text.replace("\\\n", ""), re.MULTILINE)
 
 
-if __name__ == "__main__":
-    use_tiny_pages(pytest.MonkeyPatch())
-    runpy.run_module("tests.support.patient", run_name="__main__")
+def blocks(page: str, heading: str | None = None) -> list[Block]:
+    """The blocks of a page such as "docs/how-to/locks.md", or those under one of its headings."""
+    found, current = [], ""
+    for title, indent, language, text in _HEADING_OR_BLOCK.findall((ROOT / page).read_text("utf-8")):
+        if title:
+            current = title
+        elif heading in (None, current):
+            found.append(Block(current, language, re.sub(f"(?m)^{indent}", "", text)))
+    assert found or heading is None, f"{page} has no block under {heading!r}"
+    return found
+
+
+def commands(page: str, heading: str | None = None) -> list[str]:
+    """The `$` lines of a page, or those under one of its headings."""
+    return [line for block in blocks(page, heading) for line in block.commands]
+
+
+def programs(page: str) -> list[str]:
+    """The Python of a page."""
+    return re.findall(r"^```python\n(.*?)^```", PAGES[ROOT / page], re.MULTILINE | re.DOTALL)
+
+
+def one_with(page: str, text: str) -> str:
+    """The program of a page that has this text."""
+    (found,) = (program for program in programs(page) if text in program)
+    return found
+
+
+def section(page: Path, heading: str) -> str:
+    """What stands under a heading."""
+    return PAGES[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
+def changed(text: str, changes: Mapping[str, str]) -> str:
+    """The text with these replacements, made in one pass: a free port such as 18000 contains a page's own, 8000."""
+    if not changes:
+        return text
+    return re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], text)

@@ -12,7 +12,7 @@ from storage.kv.messages.protocol import encode, put
 from storage.kv.state.pages import Page
 from storage.kv.store import KeyValueStore
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
-from tests.support.pages import damage, use_tiny_pages
+from tests.support.tiny_pages import damage, use_tiny_pages
 from tests.unit.storage.kv.state.test_indexes import PLAN, TABLE, WALL_MS, build, found, restarted, row, store_with
 
 

@@ -21,7 +21,7 @@ from storage.kv.state import indexes, keyspace
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.records import leases_in, value_of
 from storage.kv.store import KeyValueStore
-from tests.support.pages import use_tiny_pages
+from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import read
 
 INSTANCES = "replicated/site/a/", "replicated/site/b/"

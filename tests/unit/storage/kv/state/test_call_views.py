@@ -14,7 +14,7 @@ from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.state import history, keyspace
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNREAD_MS
 from storage.kv.store import KeyValueStore
-from tests.support.pages import use_tiny_pages
+from tests.support.tiny_pages import use_tiny_pages
 
 ALL = "t/", "t0"
 

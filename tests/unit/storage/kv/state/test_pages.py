@@ -8,7 +8,7 @@ import pytest
 
 from storage.kv.state.pages import NOTED_PART, Page, weight_of
 from storage.kv.state.sorted_map import Budget, SortedMap
-from tests.support.pages import use_tiny_pages
+from tests.support.tiny_pages import use_tiny_pages
 
 
 def rows(count):

@@ -21,7 +21,7 @@ from storage.kv.state.records import deadline_of, first_head, with_deadline
 from storage.kv.state.timers import EXPIRY_MAX_MS
 from storage.kv.store import KeyValueStore
 from storage.quota import Quota
-from tests.support.pages import use_tiny_pages
+from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import apply, code, read
 
 START_MS = 1_800_000_000_000

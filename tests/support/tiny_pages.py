@@ -1,0 +1,33 @@
+"""Stores whose few keys lie in many pages."""
+
+import runpy
+import sys
+
+import pytest
+
+from storage.kv.state import pages, sorted_map
+from storage.kv.state.sorted_map import Budget, SortedMap
+
+TINY_PAGES = (sys.executable, "-mtests.support.tiny_pages")
+"""For `Cluster.program`: patient servers with such stores."""
+
+
+def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
+    """Give each new map pages of about three pairs, and a budget of its own, so that a seed repeats its run."""
+    patch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
+    patch.setattr(pages, "PAGE_BYTES", 600)
+    patch.setattr(pages, "LARGE_BYTES", 600)
+    patch.setattr(SortedMap, "budget", property(lambda _: Budget(2 * hot_bytes)))
+
+
+def damage(records: SortedMap) -> None:
+    """Flip a bit in each page of a map."""
+    pages._cached.cache_clear()
+    for _, block in records.frozen_blocks():
+        for page in block.pages:
+            page.data = page.data[:-1] + bytes([page.data[-1] ^ 1])
+
+
+if __name__ == "__main__":
+    use_tiny_pages(pytest.MonkeyPatch())
+    runpy.run_module("tests.support.patient", run_name="__main__")

@@ -10,6 +10,9 @@ from functools import partial
 from random import Random
 from statistics import median
 
+from msgspec import Struct
+from msgspec.structs import astuple
+
 from storage.kv.messages.commit_protocol import Fetch, TimedCommit
 from storage.kv.messages.protocol import encode, get
 from storage.kv.store import KeyValueStore
@@ -28,7 +31,7 @@ def seconds(action: Callable[[], object]) -> float:
 def filled(rows: int, *, expire: bool) -> KeyValueStore:
     """A store with rows under random keys, of which one is due in each millisecond."""
     store, rng = KeyValueStore(), Random(1)
-    store.at_cluster_level(4)
+    store.at_cluster_level(6)
     store.advance_wall(START_MS)
     for first in range(0, rows, 1_000):
         keys = {f"site/logins/{rng.getrandbits(64):016x}": first + at + 1 for at in range(1_000)}
@@ -38,13 +41,14 @@ def filled(rows: int, *, expire: bool) -> KeyValueStore:
 
 def start(store: KeyValueStore) -> str:
     """The time to load its snapshot, and the memory of a row then."""
-    chunks, loaded = [*store.compared_state()], KeyValueStore()
+    chunks, loaded = [*store.snapshot()], KeyValueStore()
     took = seconds(partial(loaded.restore, chunks))
     seen: dict[int, int] = {}
     waiting: list[object] = [loaded.keyspace.records]
     while waiting:
         if id(one := waiting.pop()) not in seen and not isinstance(one, type):
             seen[id(one)] = sys.getsizeof(one)
+            waiting += astuple(one) if isinstance(one, Struct) else ()  # The collector does not know their fields.
             waiting += [*one, *one.values()] if isinstance(one, dict) else gc.get_referents(one)
     return f"loads in {took:.2f} s, {sum(seen.values()) / len(store):.0f} bytes a row"
 

@@ -74,7 +74,7 @@ from actors.raft.memory_budget import MemoryReport
 from actors.raft.memory_guard import MemoryGuard
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.restoring import NOT_RESTORED, Restoring
-from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
+from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
@@ -218,6 +218,9 @@ class RaftActor(Actor):
         loaded: RaftLoaded = await self.context.ref("persistence").ask(
             RaftLoad(self.context.incarnation), timeout_s=LOAD_TIMEOUT_S
         )
+        is_large = loaded.snapshot is not None and loaded.snapshot.size >= FREED_BYTES_MIN
+        if is_large and self.context.incarnation > 1 and not self._replays.index:
+            _free_dropped_state()  # after a quarantine or a crash
         now = self.context.now()
         self._core = RaftCore(
             self._identity.id, loaded, self._timing, self.context.rng, now, incarnation=self.context.incarnation

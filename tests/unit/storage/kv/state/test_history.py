@@ -226,6 +226,18 @@ def test_the_history_is_no_second_copy_of_new_keys() -> None:
     }
 
 
+def test_loading_the_history_reads_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each would unpack a page."""
+    store = keeping()
+    store.at_cluster_level(6)
+    for command in put("a", b"1"), put("b", b"2"), delete("a"):
+        store.apply(command)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(store.keyspace.records), "get", None)
+        other = restarted(store)
+    assert read(other, watch("", 0, is_prefix=True)) == read(store, watch("", 0, is_prefix=True))
+
+
 @pytest.mark.parametrize("at_once", [False, True])
 def test_a_snapshot_leaves_out_what_a_shrunk_store_has_lost(at_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server itself still knows it.  After a restart only watches of the deleted keys are compacted."""

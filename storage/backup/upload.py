@@ -19,6 +19,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from itertools import accumulate, chain, islice, repeat
+from operator import itemgetter
 from typing import BinaryIO, Final
 
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
@@ -37,7 +38,7 @@ PART_BYTES: Final = 900 << 10
 
 _KEY_OVERHEAD_BYTES: Final = 72
 """The longest head, a lease's TTL, and the lengths."""
-_QUEUE_ITEM: Final = re.compile(r"replicated/[^/]+/[^/]+/[^/]+/[0-9]{24,}")
+_QUEUE_ITEM: Final = re.compile(r"replicated/[^/]++/[^/]++/[^/]++/[0-9]{24,}")
 
 
 class Survey:
@@ -52,7 +53,7 @@ class Survey:
         renumbered = []
         for pairs in backup.pairs():
             self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
-            self.has_queues = self.has_queues or any(_QUEUE_ITEM.fullmatch(key) for key, _ in pairs)
+            self.has_queues = self.has_queues or any(map(_QUEUE_ITEM.fullmatch, map(itemgetter(0), pairs)))
             self.has_deadlines = self.has_deadlines or bool(backup.deadlines)
             self.parts += len([*_cuts(pairs)])
             renumbered += [
@@ -127,6 +128,9 @@ def _parts(
         for at, (key, _) in enumerate(pairs if backup.deadlines else ()):
             records[at] = with_deadline(records[at], backup.deadlines.get(key, 0))
         for cut in _cuts(pairs):
+            if not (leases or left_out):
+                yield Records(keys[cut.start : cut.stop], records[cut.start : cut.stop])
+                continue
             sent = [at for at in cut if at not in left_out]
             ttls_ms = dict(leases[at] for at in sent if at in leases)
             yield Records([keys[at] for at in sent], [records[at] for at in sent], ttls_ms)

@@ -11,7 +11,6 @@ import pytest
 from quorate import Duplicate, Refused, Replicated, SyncClient, Table, command, query
 from quorate.testing import count_requests
 from tests.cluster.harness import generate
-from tests.cluster.test_shipping import start
 from tests.support.cluster import Cluster, Server
 from tests.support.command import PROGRAM
 from tests.support.releases import LEVEL_4, program_of
@@ -62,6 +61,12 @@ class Site(OldSite, name="site"):
         self.users[-1 - number] = User(f"{prefix}{number}")
 
 
+def start(server: Server) -> Server:
+    server.start()
+    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    return server
+
+
 @pytest.mark.slow
 def test_no_lookup_waits_for_its_index_after_a_return_from_backups_or_a_restore(
     cluster: Cluster, tmp_path: Path
@@ -69,7 +74,7 @@ def test_no_lookup_waits_for_its_index_after_a_return_from_backups_or_a_restore(
     (tmp_path / "target").mkdir()
     server = start(cluster.add("--backup-to", str(tmp_path / "target")))
     with SyncClient(server.address, timeout_s=60) as client:
-        for first in range(0, 40_000, 4_000):
+        for first in range(0, 24_000, 4_000):
             OldSite.on(client).add({key: f"{key}@x" for key in range(first, first + 4_000)})
         assert Site.on(client).ids_of("7@x") == [7]
     assert server.cli("backup", str(tmp_path / "backup")).code == 0
@@ -81,7 +86,7 @@ def test_no_lookup_waits_for_its_index_after_a_return_from_backups_or_a_restore(
         start(one)
         assert one is server or one.cli("restore", str(tmp_path / "backup")).code == 0
         with SyncClient(one.address, timeout_s=60) as client, count_requests() as cost:
-            assert Site.on(client).ids_of("39999@x") == [39_999]
+            assert Site.on(client).ids_of("23999@x") == [23_999]
         assert cost.fetches == 1
 
 

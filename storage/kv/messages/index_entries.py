@@ -57,7 +57,7 @@ _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: 
 _NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
 _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d)(?:\.(\d{1,32}))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
+    r"(\d{4}-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,32})?)(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
 ).fullmatch
 """Only some versions of Python read the hour 24."""
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
@@ -239,12 +239,12 @@ def _str_text(value: str) -> str | None:
             return None
         if len(value) > TEXT_CHARS_MAX:
             value = value[:TEXT_CHARS_MAX] + sha256(raw).hexdigest()
-    return f"s{value.translate(_ESCAPES) if _NEEDS_ESCAPE(value) else value}#"
+    return f"s{value.translate(_ESCAPES) if not value.isalnum() and _NEEDS_ESCAPE(value) else value}#"
 
 
 def _int_text(value: int) -> str:
     """The sign, the number of digits, and the digits. A negative number has the complements of both."""
-    digits = len(text := str(abs(value)))
+    digits = len(text := f"{abs(value)}")
     if value >= 0:
         return f"i0{digits}{text}" if digits < 10 else f"i{digits}{text}"
     return f"h{99 - digits}{10**digits + value:0{digits}d}"
@@ -260,14 +260,14 @@ def _datetime_text(value: Any) -> str | None:
     """The instant. A time without a zone sorts as if it were UTC, and equals none with a zone."""
     if type(value) is not str or not (found := _DATETIME(value)):
         return "a#" if value is None else None
-    whole, fraction, utc, sign, hours, minutes = found.groups()
+    local, utc, sign, hours, minutes = found.groups()
     try:
-        since = datetime.fromisoformat(whole) - datetime.min
+        since = datetime.fromisoformat(local) - datetime.min
     except ValueError:
         return None
     if sign:
         since -= timedelta(hours=int(sign + hours), minutes=int(sign + minutes))
-    text = _int_text(since // _MICROSECOND + int((fraction or "")[:6].ljust(6, "0")))
+    text = _int_text(since // _MICROSECOND)
     return text + ("#" if utc or sign else "n#")
 
 

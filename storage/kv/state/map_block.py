@@ -88,8 +88,8 @@ class MapBlock(Struct, eq=False, gc=False):
         if not self.pages:
             yield _run(self.hot, hot)
         for number, page in enumerate(self.pages):
-            pairs = self._current(page) | self._beside(number, hot)
-            yield _run(pairs, sorted(pairs))
+            pairs = self._current(page)
+            yield iter(sorted((pairs | self._beside(number, hot)).items()) if hot else pairs.items())
 
     def count_between(self, start: bytes, end: bytes) -> int:
         """The number of pairs in a range. At most two pages are read."""

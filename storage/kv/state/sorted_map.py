@@ -217,8 +217,14 @@ class SortedMap:
         return key > self._firsts[-1] and key > max(chain(last.hot, last.pages[-1].read() if last.pages else (), [b""]))
 
     def _extend(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
-        while hot := dict(islice(pairs, self._pairs_max)):
+        while True:
+            # A map that has outgrown the budget packs at once, while the pairs are in the processor's cache.
+            is_large = any(block.pages for block in self._blocks[:2])
+            if not (hot := dict(islice(pairs, BLOCK_PAIRS_MAX if is_large else self._pairs_max))):
+                return
             self._append(hot)
+            if is_large:
+                self._pack(len(self._blocks) - 1)
             self.grew(0)
 
     def _append(self, hot: dict[bytes, bytes]) -> None:

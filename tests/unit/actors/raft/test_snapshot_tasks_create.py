@@ -12,12 +12,15 @@ from actors.config import RaftTiming
 from actors.raft.apply.applier import Applier
 from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
-from storage.backup.restorable_store import LARGE_BYTES
+from storage.backup.restorable_store import LARGE_BYTES, RestorableStore
+from storage.backup.staging import Begin, Commit, Part, StorePlan
 from storage.backup.store_draft import Records
 from storage.disk.raft_messages import SnapshotSave
+from storage.envelope import RESTORE
+from storage.kv.store import KeyValueStore
 from storage.state_machine import StateMachine
 from tests.unit.actors.raft.core_harness import Stage
-from tests.unit.storage.backup import test_restorable_store_draft as restores
+from transport.protocol import encode_payload
 
 
 class FakeContext:
@@ -101,13 +104,14 @@ def test_a_large_state_is_not_written_anew_for_a_few_entries() -> None:
 
 def test_a_large_restore_is_saved_and_its_draft_freed_however_short_the_log_is() -> None:
     maker, context, applier = bench(snapshot_size=1_000_000)
-    applier.replace(machine := restores.made(6), 2, 6)
-    *upload, commit = restores.steps(Records([b"a"], [restores.RECORD + bytes(LARGE_BYTES)]))
-    restores.send(machine, *upload)
+    applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
+    part = encode_payload(Records([b"a"], [bytes(LARGE_BYTES)]))
+    for step in Begin(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), Part(1, 0, part):
+        machine.apply(RESTORE + encode_payload(step))
     maker.tick()
     assert context.spawned == 0
 
-    restores.send(machine, commit)
+    assert machine.apply(RESTORE + encode_payload(Commit(1, replace=True))) == RESTORE + b"0"
     maker.tick()
 
     assert (context.spawned, machine.leftovers) == (2, [])

@@ -61,6 +61,10 @@ NEW_AT: Final = {
         "commands in one round trip beside a follower",
         "counts in an index that fetch no rows",
     ),
-    6: ("snapshots of compressed pages with their indexes", "restores that end with their indexes ready"),
+    6: (
+        "snapshots of compressed pages with their indexes",
+        "restores that end with their indexes ready",
+        "a memory budget",
+    ),
 }
 """What users gain with each level, as `status` says it."""

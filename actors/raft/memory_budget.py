@@ -4,6 +4,8 @@
 2. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
 3. A store that is small beside the limit is never full: refusing its writes would save no server.
 4. A cluster from before the budget is exempt until it has been within it. It is full only near the kill.
+5. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
+   slowed while the spare runs out.
 """
 
 from __future__ import annotations
@@ -38,6 +40,10 @@ RESTORE_SHARE: Final = 1.25
 _TELLING_SHARE: Final = 0.5
 """From this share of the budget on, the store's size tells how large it may get."""
 SMALL_WRITE_BYTES: Final = 4 << 10
+TIGHT_SHARE: Final = 1 / 6
+PACE_SHARE_PER_S: Final = 0.01
+"""With a margin below the first share of the limit, the log takes the second share a second."""
+_PACE_SLACK_S: Final = 0.25
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
 """Tiny rows with indexes take so much."""
@@ -133,6 +139,7 @@ class MemoryBudget:
         """Whether the store has used up its budget."""
         self._reports: dict[str, tuple[float, Usage]] = {}
         self._overdraft = 0.0
+        self.paused_until = -inf
         self._restore_margin: dict[int, float] = {}
         """For the latest upload: the margin at which it is too large."""
 
@@ -180,6 +187,12 @@ class MemoryBudget:
     def window(self) -> float:
         """How many bytes of commands may be in the log before their memory is measured."""
         return max(WINDOW_BYTES_MIN, self.room / _MEMORY_PER_COMMAND_BYTE)
+
+    def pace(self, now: float, size: int) -> None:
+        """Count the bytes of a proposal. The next ones wait for `paused_until`."""
+        limit = self.usage.limit
+        if self.usage.margin < TIGHT_SHARE * limit and self.share >= WARNING_SHARE:
+            self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / (PACE_SHARE_PER_S * limit)
 
     def admits(self, growth: Growth) -> bool:
         """Whether a full store takes a command."""

@@ -133,12 +133,18 @@ class MemoryGuard:
 
     # --- what a leader appends ----------------------------------------------------------------------------------------
 
+    @property
+    def is_pausing(self) -> bool:
+        """Whether proposals have to wait. A heartbeat brings the next turn."""
+        return self._now() < self._budget.paused_until
+
     def screen(self, envelope: bytes) -> bytes:
         """The envelope, without what the cluster has no room for."""
         if envelope[:1] == RESTORE:
             return self._screen_restore(envelope)
         if (self._budget.is_full or DEFINITION_MARK in envelope) and (keys := self._keyspace()):
-            return without(envelope, partial(self._refuses, keys))
+            envelope = without(envelope, partial(self._refuses, keys))
+        self._budget.pace(self._now(), len(envelope))
         return envelope
 
     def _refuses(self, keys: Keyspace, command: object) -> bool:

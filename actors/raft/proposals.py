@@ -213,7 +213,7 @@ class Proposals:
         if guard:
             unapplied = journal.entries(self._applier.applied + 1, journal.last_index)
             bytes_max = min(bytes_max, guard.window - sum(len(data) for data, _, _ in unapplied))
-            if bytes_max <= 0:
+            if bytes_max <= 0 or guard.is_pausing:
                 self._wait_for_window()
                 return
         # The end of the write brings the next turn.  So something has to be appended before the rest may wait.

@@ -94,10 +94,10 @@ def wait_full(*servers, is_full=True):
 
 
 def test_a_burst_is_cut_off_and_deletes_make_room(cluster, limit):
-    server = limit(cluster.add(), 200)
+    server = limit(cluster.add(), 160)
     server.start()
     cluster.agree()
-    assert 8 < burst(server, 100) < 85
+    assert 2 < burst(server, 70) < 60
     assert server.cli("kv", "delete", "--prefix", "blob/").code == 0
     wait_full(server, is_full=False)
     assert burst(server, 2) == 2

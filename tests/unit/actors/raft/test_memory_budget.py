@@ -108,3 +108,10 @@ def test_a_restore_has_to_fit_the_budget_and_beside_the_store(store, fitting, to
 
 def test_a_restore_adds_nothing_to_a_full_store():
     assert judged(server(550)).begin_restore(7, replaces=False) == 1
+
+
+@pytest.mark.parametrize(("store", "mib", "waits"), [(550, 20, False), (800, 1, False), (800, 20, True)])
+def test_heavy_writes_are_slowed_while_the_spare_runs_out(store, mib, waits):
+    budget = judged(server(store))
+    budget.pace(0, mib * MIB)
+    assert (budget.paused_until > 0) == waits

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from math import inf
+from sys import maxsize
 from typing import NamedTuple
 from zlib import crc32
 
@@ -33,6 +34,7 @@ from storage.kv.state.keyspace import Keyspace
 from storage.kv.store import unlink
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.system.freeing import free_in_steps
+from transport.system.memory import memory_limit
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -53,6 +55,8 @@ PAUSE_AFTER_FAILURE_S = 30.0
 LOOK_PERIOD_S = 30.0
 """How often a server looks whether a snapshot would free much of its disk."""
 FREED_BYTES_MIN = 8 * 1024 * 1024
+_STAGED_BYTES_MAX = 1 << 30
+"""So much of a restore may stay in the log. Under a memory limit it is an eighth of that limit at most."""
 _UNCONFIRMED = "no leader answered: the snapshot has what this server has applied, and may lack later writes"
 _OVERTAKEN = "a newer snapshot came from the leader meanwhile"
 
@@ -194,6 +198,7 @@ class SnapshotMaker:
         self._old_at = context.now() + DAY_S
         """When the last snapshot is too old. One from before this start counts as made at the start."""
         self._keyspace = keyspace
+        self._staged_bytes_max = min(_STAGED_BYTES_MAX, (memory_limit() or maxsize) // 8)
         self._saved_bytes = 0
         """The size of the store and its history in the last snapshot."""
         self._look_at = context.now() + LOOK_PERIOD_S
@@ -236,8 +241,10 @@ class SnapshotMaker:
         return min(half, max(self._timing.snapshot_bytes, snapshot_bytes // 4)) if self._saved_bytes else half
 
     def _is_mostly_staged(self, log_bytes: int) -> bool:
-        """Whether a snapshot would mostly copy the parts of a restore from the log, and so free little."""
+        """Whether a snapshot would mostly copy the parts of a restore from the log, and so can wait for its end."""
         machine = self._applier.machine
+        if isinstance(machine, RestorableStore) and log_bytes > self._staged_bytes_max:
+            return False  # The store keeps no parts, so only the log holds their memory.
         return isinstance(machine, StagingMachine) and machine.staged_bytes > log_bytes // 2
 
     def tick(self) -> None:
@@ -288,7 +295,7 @@ class SnapshotMaker:
     def _would_free_much(self) -> bool:
         """Whether half of the last snapshot and the log after it is data that the next one would not have."""
         keys, last, logged = self._keyspace(), self._core.state.snapshot, self._applier.bytes_since_snapshot
-        if keys is None or last is None:
+        if keys is None or last is None or self._is_mostly_staged(logged):
             return False
         return self._saved_bytes + logged - keys.snapshot_bytes >= max(FREED_BYTES_MIN, (last.size + logged) // 2)
 

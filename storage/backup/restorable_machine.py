@@ -48,7 +48,7 @@ class StagingMachine(SessionMachine):
 
     @property
     def staged_bytes(self) -> int:
-        """The size of the parts that a restore in progress holds in memory."""
+        """The size of the parts of a restore in progress."""
         upload = self._staging.upload
         return 0 if upload is None else sum(map(len, upload.parts))
 

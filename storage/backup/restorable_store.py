@@ -31,6 +31,11 @@ class RestorableStore(StagingMachine):
         self.leftovers: list[object] = []
         """What the end of a large restore has made needless. The server frees it in steps."""
 
+    @property
+    def staged_bytes(self) -> int:
+        """The size of the parts of a restore in progress."""
+        return self._draft.part_bytes if self._draft else 0
+
     def advance(self, time_ms: int) -> None:
         """Move the log's time, and keep the draft up to date."""
         super().advance(time_ms)

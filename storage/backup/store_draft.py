@@ -87,6 +87,7 @@ class Draft:
         self._backup = RecordMap()
         self._parts: list[tuple[int, dict[int, int]]] = []
         """The number of keys in each part, and its TTLs."""
+        self.part_bytes = 0
         self._indexes = Indexes()
         self._last_key = b""
         self._records = store.records.copy() if store.records and not self._replaces else self._backup
@@ -123,6 +124,7 @@ class Draft:
         except (ValueError, ZstdError):
             return frozen_texts.IMPOSSIBLE_BACKUP
         self._parts.append((len(part.keys), part.ttls_ms))
+        self.part_bytes += len(data)
         self.catch_up()
         for key in islice(self._unvisited, PART_KEYS_MAX):
             self._settle(key)

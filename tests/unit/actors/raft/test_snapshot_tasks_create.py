@@ -73,6 +73,16 @@ def bench(snapshot_size: int, keys=None) -> tuple[SnapshotMaker, FakeContext, Ap
     return SnapshotMaker(made, core, applier, timing, lambda: keys), context, applier
 
 
+def upload(applier: Applier, size: int) -> RestorableStore:
+    """A store that has all of a restore but its commit."""
+    applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
+    part = encode_payload(Records([b"a"], [bytes(size)]))
+    for step in Begin(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), Part(1, 0, part):
+        machine.apply(RESTORE + encode_payload(step))
+    applier.bytes_since_snapshot = size
+    return machine
+
+
 def test_a_small_state_is_due_by_entries_or_bytes() -> None:
     """Whichever comes first."""
     maker, context, applier = bench(snapshot_size=0)
@@ -102,12 +112,20 @@ def test_a_large_state_is_not_written_anew_for_a_few_entries() -> None:
     assert context.spawned == 1
 
 
+@pytest.mark.parametrize(("limit", "snapshots"), [(8_000_000, 0), (400_000, 1)])
+def test_a_restore_stays_in_the_log_unless_memory_is_short(limit, snapshots, monkeypatch) -> None:
+    monkeypatch.setattr("actors.raft.snapshot_tasks.memory_limit", lambda: limit)
+    maker, context, applier = bench(snapshot_size=0)
+    upload(applier, 100_000)
+
+    maker.make_if_due()
+
+    assert context.spawned == snapshots
+
+
 def test_a_large_restore_is_saved_and_its_draft_freed_however_short_the_log_is() -> None:
     maker, context, applier = bench(snapshot_size=1_000_000)
-    applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
-    part = encode_payload(Records([b"a"], [bytes(LARGE_BYTES)]))
-    for step in Begin(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), Part(1, 0, part):
-        machine.apply(RESTORE + encode_payload(step))
+    machine = upload(applier, LARGE_BYTES)
     maker.tick()
     assert context.spawned == 0
 

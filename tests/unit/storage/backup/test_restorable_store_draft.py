@@ -187,7 +187,7 @@ def test_the_announced_steps_leave_the_commit_nothing_to_build_and_no_part_is_ke
     machine, (*upload, commit) = made(6), steps(orders(Random(1)))
     count = int(send(machine, *upload, Build(1)))
     send(machine, *[Build(1)] * (count - 1))
-    assert machine.staged_bytes == 0
+    assert not any(machine._staging.upload.parts)
 
     monkeypatch.delattr(indexes.Index, "merge")
     assert send(machine, commit) == b"0"

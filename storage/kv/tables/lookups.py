@@ -30,7 +30,7 @@ UNDONE_BYTES_MAX: Final = 32 << 20
 class _AtRevision(NamedTuple):
     """An index at one revision."""
 
-    index: Index
+    source: Index
     entries: View
     """Of this or a later revision."""
     changed: set[bytes | None]
@@ -50,9 +50,9 @@ class _AtRevision(NamedTuple):
     def pairs(self, records: View, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         pairs = self.entries.pairs(start, end, reverse=reverse)
         if not (self.changed or self.before):
-            return _with_records(self.index, records, pairs)
+            return _with_records(self.source, records, pairs)
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
-        kept = _with_records(self.index, records, (pair for pair in pairs if pair[0] not in self.changed))
+        kept = _with_records(self.source, records, (pair for pair in pairs if pair[0] not in self.changed))
         return merge(kept, reversed(before) if reverse else before, reverse=reverse)
 
 

@@ -8,7 +8,6 @@ import pytest
 from quorate import Client, Node, NodeConfig, Replicated, SyncClient, Table, command, query
 from storage.kv.messages.protocol import Found
 from storage.kv.store import KeyValueStore
-from tests.cluster.test_failing_machine import until_it_says
 from tests.ports import free_ports
 from tests.support.tiny_pages import TINY_PAGES, damage, use_tiny_pages
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -31,6 +30,14 @@ class Shop(Replicated, name="paged-shop"):
     @query
     def orders_of(self, customer: int) -> list[int]:
         return [number for number, _ in self.orders.by("customer").find(customer)]
+
+
+async def until_health_says(node, text):
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            if text in str(await node.health()):
+                return
+            await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("met_by", ["get", "put", "raft.snapshot"])
@@ -58,48 +65,48 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
         else:
             await asyncio.gather(client.call(met_by), return_exceptions=True)
 
-        await until_it_says("a page of the store does not match its checksum", node.health)
+        await until_health_says(node, "a page of the store does not match its checksum")
         assert [item.value for item in (await client.kv.list("key/")).items] == [b"good"] * 40
-        await until_it_says("'healthy': True", node.health)
+        await until_health_says(node, "'healthy': True")
 
 
 def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
-    """After its upgrade the level rises, and it catches up by a snapshot of pages."""
+    """After the upgrade the level rises, and a server starts from a snapshot of pages."""
     cluster.program = previous
-    old = cluster.form(1).leader()
+    founder = cluster.form(1).leader()
     cluster.program = TINY_PAGES
-    first, second = cluster.add(), cluster.add()
-    first.start()
-    second.start()
+    new = cluster.add()
+    new.start()
     cluster.agree()
+    wait_until("it leads", lambda: new.cli("raft", "transfer", new.name).code == 0 or cluster.leader() is new)
+    with SyncClient(new.address, timeout_s=DEADLINE_S) as client:
+        Shop.on(client).add(range(300))
+        assert Shop.on(client).orders_of(7) == [7, 107, 207]
+        for _ in range(18):  # more than a snapshot keeps of the log
+            client.kv.put("filler", bytes(1_000_000))
+    cluster.same_state()
 
-    def start_as(program):
-        old.program = program
-        old.start()
+    def check_loaded(server, index):
+        server.wait_log(f"restored the snapshot at index {index} ")
         cluster.agree()
-
-    def write_beyond_the_log(numbers):
-        with SyncClient(first.address, timeout_s=DEADLINE_S) as client:
-            Shop.on(client).add(numbers)
-            assert Shop.on(client).orders_of(7) == [*range(7, numbers.stop, 100)]
-            for _ in range(18):
-                client.kv.put("filler", bytes(1_000_000))
-
-    def catch_up(program):
-        indexes = "|".join(str(server.ask("raft.snapshot")["index"]) for server in cluster.running)
-        start_as(program)
-        old.wait_log(f"restored the snapshot at index ({indexes}) ")
         cluster.same_state()
-        wait_until("the replicas agree", lambda: first.cli("verify").code == 0)
+        wait_until("the replicas agree", lambda: new.cli("verify").code == 0)
 
-    old.stop()
-    write_beyond_the_log(range(300))
-    catch_up(previous)
+    index = new.ask("raft.snapshot")["index"]
+    cluster.program = previous
+    late = cluster.add()
+    late.start()
+    check_loaded(late, index)
 
-    old.stop()
-    start_as(TINY_PAGES)
-    first.wait_status("the level has risen", lambda status: status["level"] >= 6)
-    old.stop()
-    write_beyond_the_log(range(300, 600))
-    catch_up(TINY_PAGES)
+    for server in (founder, late):
+        server.kill()
+        server.program = TINY_PAGES
+        server.start()
+        cluster.agree()
+    late.wait_status("the level has risen", lambda status: status["level"] >= 6)
+    late.put("after", "the rise")
+    index = late.ask("raft.snapshot")["index"]
+    late.kill()
+    late.start()
+    check_loaded(late, index)
     cluster.check_no_alarm()

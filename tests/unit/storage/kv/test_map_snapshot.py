@@ -6,19 +6,44 @@ import pytest
 
 from storage.chunk_stream import chunks_of
 from storage.errors import BadSnapshotError, DamagedPageError
-from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.commit_protocol import Fetched, IndexFetch, TimedCommit
+from storage.kv.messages.index_entries import Definition, Part, row_key
 from storage.kv.messages.protocol import encode, put
 from storage.kv.state.pages import Page
 from storage.kv.store import KeyValueStore
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
 from tests.support.tiny_pages import damage, use_tiny_pages
-from tests.unit.storage.kv.state.test_indexes import PLAN, TABLE, WALL_MS, build, found, restarted, row, store_with
+from tests.unit.storage.kv.harness import read
+
+TABLE = "replicated/site/main/users/"
+PLAN = Definition([Part("plan")])
+WALL_MS = 1_800_000_000_000
+
+
+def row(plan):
+    return b'{"plan":"%s"}' % plan.encode()
+
+
+def found(store, plan):
+    start = f"{PLAN.key(TABLE)}/{PLAN.text([plan])}"
+    answer = read(store, encode(IndexFetch([], [(start, start[:-1] + "$", False, 100)], [])))
+    assert isinstance(answer, Fetched)
+    return [row_key(PLAN, key).removeprefix(TABLE) for key, _ in answer.pages[0][0]]
+
+
+def restarted(store, level):
+    other = KeyValueStore()
+    other.restore(store.snapshot())
+    other.at_cluster_level(level)
+    return other
 
 
 def filled(level=6, rows=300):
-    store = store_with(rows, PLAN, level=level)
-    build(store)
+    store = KeyValueStore()
+    store.at_cluster_level(level)
+    store.apply(put(PLAN.key(TABLE), PLAN.value))
+    for number in range(rows):
+        store.apply(put(f"{TABLE}{number:05}", row(f"p{number}")))
     store.advance_wall(WALL_MS)
     keys = [f"{TABLE}{number:05}" for number in range(0, rows, 10)]
     store.apply(encode(TimedCommit(writes=dict.fromkeys(keys, row("trial")), expiries=dict.fromkeys(keys, 50))))
@@ -40,9 +65,9 @@ def test_a_start_rebuilds_nothing(monkeypatch):
     assert reads.call_count < 5
     assert compared(loaded) == compared(store)
     assert loaded.keyspace.charged_bytes == store.keyspace.charged_bytes
-    assert len(found(loaded, PLAN, "trial")) == 30
+    assert len(found(loaded, "trial")) == 30
     loaded.advance_wall(WALL_MS + 50)
-    assert (found(loaded, PLAN, "trial"), found(loaded, PLAN, "p7")) == ([], ["00007"])
+    assert (found(loaded, "trial"), found(loaded, "p7")) == ([], ["00007"])
 
 
 @pytest.mark.parametrize("level", [4, 5, 6])

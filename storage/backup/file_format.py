@@ -38,7 +38,7 @@ from zlib import crc32
 
 import msgspec
 
-from storage.kv.state.records import REVISION_MAX, deadline_of, deadlines_in, is_whole
+from storage.kv.state.records import REVISION_MAX, are_whole, deadline_of, deadlines_in
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 
@@ -111,7 +111,7 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
     heads: list[bytes] = []
 
     def __post_init__(self) -> None:
-        if self.heads and not (len(self.heads) == len(self.pairs) and all(map(is_whole, self.heads))):
+        if self.heads and not (len(self.heads) == len(self.pairs) and are_whole(self.heads)):
             raise ValueError("not every key has a head")
 
 
@@ -210,7 +210,7 @@ class BackupWriter:
     ) -> None:
         """Write some keys, in order. deadlines: of keys without heads."""
         self.keys += len(pairs)
-        self.bytes += sum(len(key.encode()) + len(value) for key, value in pairs)
+        self.bytes += _size_of(pairs)
         if deadlines or deadlines_in(heads or ()):
             self._block(TimedPairs(pairs, ttls_ms or {}, heads or [], deadlines or {}))
         else:
@@ -237,6 +237,10 @@ class BackupWriter:
         self._file.write(data)
         if self._digest:
             self._digest.add(data)
+
+
+def _size_of(pairs: list[Pair]) -> int:
+    return len("".join([key for key, _ in pairs]).encode()) + sum([len(value) for _, value in pairs])
 
 
 def _why_not_a_backup(begin: bytes) -> str:
@@ -296,7 +300,7 @@ class BackupReader:
         """All pairs, in the order of the keys. If this ends without an error, the backup is whole."""
         for block in self._blocks(Pairs):
             self.keys += len(block.pairs)
-            self.bytes += sum(len(key.encode()) + len(value) for key, value in block.pairs)
+            self.bytes += _size_of(block.pairs)
             self.ttls_ms, self.heads = block.ttls_ms, block.heads
             self.deadlines = _deadlines_in(block)
             yield block.pairs

@@ -32,9 +32,9 @@ from storage.kv.state.indexes import Indexes
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASES_MAX
 from storage.kv.state.records import (
+    are_whole,
     deadline_of,
     deadlines_in,
-    is_whole,
     leases_in,
     next_record,
     revision_of,
@@ -208,7 +208,7 @@ class Draft:
 
     def _check(self, part: Records, level: int) -> dict[bytes, int]:
         """The lease of each key that has one. Raises ValueError for what no store may hold."""
-        if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and all(map(is_whole, part.records))):
+        if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and are_whole(part.records)):
             raise ValueError("the keys are out of order, or a record is cut off")
         if level < DEADLINES_LEVEL and deadlines_in(part.records):
             raise ValueError("a server of an earlier release does not know such a record")

@@ -19,7 +19,6 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from itertools import accumulate, chain, islice, repeat
-from operator import itemgetter
 from typing import BinaryIO, Final
 
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
@@ -53,7 +52,8 @@ class Survey:
         renumbered = []
         for pairs in backup.pairs():
             self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
-            self.has_queues = self.has_queues or any(map(_QUEUE_ITEM.fullmatch, map(itemgetter(0), pairs)))
+            likely = [key for key, _ in pairs if key[-24:].isdigit()]  # quicker than the pattern
+            self.has_queues = self.has_queues or any(map(_QUEUE_ITEM.fullmatch, likely))
             self.has_deadlines = self.has_deadlines or bool(backup.deadlines)
             self.parts += len([*_cuts(pairs)])
             renumbered += [

@@ -394,5 +394,5 @@ def _next_rows(
         if counted >= most:
             return pairs, counted, pair[0]
         pairs.append(pair)
-        counted += _weight(pair[1])
+        counted += 1 + len(pair[1]) // _ROW_BYTES  # `_weight`, without a call for each row
     return pairs, counted, None

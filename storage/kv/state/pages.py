@@ -87,16 +87,16 @@ def is_scant(pairs: Mapping[bytes, bytes]) -> bool:
 def pages_of(pairs: Mapping[bytes, bytes]) -> Iterator[Page]:
     """These pairs as pages, in order."""
     keys = sorted(pairs)
-    if keys and weight_of(pairs) <= PAGE_BYTES:
-        yield _compressed(keys, pairs)
-        return
-    for is_large, group in groupby(keys, lambda key: len(pairs[key]) >= LARGE_BYTES):
-        run = [*group]
-        if is_large:
-            yield from (_page([key], pairs[key], is_large=True) for key in run)
-        else:
-            weights = [len(key) + len(pairs[key]) + PAIR_BYTES for key in run]
-            yield from (_compressed(run[part], pairs) for part in even_parts(weights, PAGE_BYTES))
+    values = [*map(pairs.__getitem__, keys)]
+    weights = [len(key) + len(value) + PAIR_BYTES for key, value in zip(keys, values, strict=True)]
+    if 0 < sum(weights) <= PAGE_BYTES:
+        yield _compressed(keys, values)
+    elif max(map(len, values), default=0) < LARGE_BYTES:
+        yield from (_compressed(keys[part], values[part]) for part in even_parts(weights, PAGE_BYTES))
+    else:
+        for is_large, group in groupby(keys, lambda key: len(pairs[key]) >= LARGE_BYTES):
+            run = {key: pairs[key] for key in group}
+            yield from (_page([key], run[key], is_large=True) for key in run) if is_large else pages_of(run)
 
 
 def even_parts(weights: Sequence[int], most: int) -> list[slice]:
@@ -107,8 +107,8 @@ def even_parts(weights: Sequence[int], most: int) -> list[slice]:
     return [slice(*ends) for ends in pairwise(sorted({*borders, len(weights)}))]
 
 
-def _compressed(keys: list[bytes], pairs: Mapping[bytes, bytes]) -> Page:
-    frame = this_thread.compress(msgpack.encode({key: pairs[key] for key in keys}))
+def _compressed(keys: list[bytes], values: list[bytes]) -> Page:
+    frame = this_thread.compress(msgpack.encode(dict(zip(keys, values, strict=True))))
     # The frame keeps the memory that was set aside for data that does not compress. A copy has its own size.
     return _page(keys, bytes(memoryview(frame)), is_large=False)
 

@@ -152,6 +152,14 @@ def is_whole(record: bytes) -> bool:
     return len(record) >= _TIMED.size and 0 < deadline_of(record) <= REVISION_MAX
 
 
+def are_whole(records: Sequence[bytes]) -> bool:
+    """Whether each of these has a whole head."""
+    if not all(records):
+        return False
+    shortest, forms = min(map(len, records), default=0), {record[0] for record in records}
+    return all(form <= _IS_WIDE and _HEAD_BYTES[form] <= shortest for form in forms) or all(map(is_whole, records))
+
+
 def value_of(record: bytes) -> bytes:
     """The value in a record."""
     return record[_HEAD_BYTES[record[0]] :]

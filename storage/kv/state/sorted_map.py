@@ -222,14 +222,13 @@ class SortedMap:
             is_large = any(block.pages for block in self._blocks[:2])
             if not (hot := dict(islice(pairs, BLOCK_PAIRS_MAX if is_large else self._pairs_max))):
                 return
-            self._append(hot)
-            if is_large:
-                self._pack(len(self._blocks) - 1)
+            block = MapBlock(len(hot), hot)
+            self._append(block.packed() if is_large else block, hot)
             self.grew(0)
 
-    def _append(self, hot: dict[bytes, bytes]) -> None:
-        self._add_block(next(iter(hot)), MapBlock(len(hot), hot))
-        self._size += weight_of(hot) - PAIR_BYTES * len(hot)
+    def _append(self, block: MapBlock, pairs: dict[bytes, bytes]) -> None:
+        self._add_block(next(iter(pairs)), block)
+        self._size += weight_of(pairs) - PAIR_BYTES * len(pairs)
 
     # --- views and snapshots ------------------------------------------------------------------------------------------
 

@@ -114,8 +114,10 @@ class Sorter:
                     heappush(self._runs, (run.head[-1][0], run))
         for _, run in self._runs:
             pairs += run.take_below(last)
-        return sorted(pairs, key=_KEY)
+        pairs.sort(key=_KEY)
+        return pairs
 
     def _sorted(self) -> list[Pair]:
         pairs, self._unsorted, self._unsorted_bytes = self._unsorted, [], 0
-        return sorted(pairs, key=_KEY)
+        pairs.sort(key=_KEY)
+        return pairs

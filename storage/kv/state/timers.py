@@ -183,12 +183,12 @@ class RecordMap(SortedMap):
             elif after_ms < new < ELAPSED and (first is None or new < first):
                 self._next = after_ms, new
 
-    def _append(self, hot: dict[bytes, bytes]) -> None:
-        super()._append(hot)
-        deadlines = deadlines_in(hot.values())
+    def _append(self, block: MapBlock, pairs: dict[bytes, bytes]) -> None:
+        super()._append(block, pairs)
+        deadlines = deadlines_in(pairs.values())
         self._deadlines.append(_rising(deadlines))
         if deadlines:
-            keys = [key for key, record in hot.items() if record[0] == IS_TIMED]
+            keys = [key for key, record in pairs.items() if record[0] == IS_TIMED]
             for key, deadline in zip(keys, deadlines, strict=True):
                 self._orders[_order_of(key, deadline)].put(_place(deadline, key), b"")
             self.timed_count += len(deadlines)

@@ -135,7 +135,7 @@ def any_followers_request_confirms_a_read() -> Patch:
     )
 
 
-@MUTATIONS.row(20, scenario="deposing", seed=8)
+@MUTATIONS.row(20, scenario="deposing", seed=12)
 def a_new_leader_gives_an_index_at_once() -> Patch:
     """a follower gets an index before an entry of the leader's term is committed"""
     return patch.object(Reads, "_needs_no_round", lambda self, peer: self._state.is_quorum([peer]))

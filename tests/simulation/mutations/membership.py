@@ -76,7 +76,7 @@ def a_standby_votes_with_its_leader() -> Patch:
     return patch.object(Engine, "reconfigure", reconfigure)
 
 
-@MUTATIONS.row(15, seed=22)
+@MUTATIONS.row(15, seed=9)
 def a_standby_stands() -> Patch:
     """a server without a vote stands for election"""
     original = Election.tick

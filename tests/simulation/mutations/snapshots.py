@@ -44,7 +44,7 @@ def the_matching_tail_goes() -> Patch:
     return patch.object(Journal, "install_snapshot", install)
 
 
-@MUTATIONS.row(16, seed=117)
+@MUTATIONS.row(16, seed=58)
 def a_deposed_leaders_chunk_is_taken() -> Patch:
     """a chunk of an older term is taken like one of this term's"""
     return _terms_do_not_count_if(lambda chunk_term, term: chunk_term < term)

@@ -4,6 +4,7 @@ This is a pure core. `step` says what to do next, and the other methods take wha
 
 1. Every server keeps the frames that it does not know to be shipped. So they keep their times across an outage and a
    change of leader. Beyond a size the oldest go. What is missing is recalled from the history, a segment at a time.
+   Such frames are marked as undated, and so are those of a replay, so that a restore into their time warns.
 2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
    a lost answer, a former leader and a successor need no rules of their own.
 3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
@@ -109,6 +110,11 @@ class Backlog:
         """The time of day of the oldest frame; inf without one."""
         return self._waiting[0].frame.at if self._waiting else inf
 
+    def reached_at(self, revision: int) -> float:
+        """A time of day by which the store had a revision; inf if no frame tells."""
+        frames = (one.frame for one in self._waiting)
+        return next((one.at for one in frames if one.kind == "changes" and one.revision >= revision), inf)
+
     def add(self, frame: Frame, now: float) -> None:
         """Add the next frame."""
         self._waiting.append(_Waiting(frame, now, FRAME_BYTES + size_of(frame.changes, frame.changes.values())))
@@ -189,7 +195,7 @@ class Shipping:
         if cut.differences > before.differences:
             self.mistrust("copies of the store have differed")
         for frame in cut.frames:
-            self.backlog.add(frame, now)
+            self.backlog.add(replace(frame, is_undated=True) if before.is_loading or cut.is_loading else frame, now)
             self.revision = frame.revision
         if cut.doubt and self.revision is not None:
             self._replace_backlog(now, Frame(min(cut.at, self.backlog.first_at()), 0, self.revision, kind="break"))
@@ -279,7 +285,12 @@ class Shipping:
 
     def recalled(self, cut: Cut) -> None:
         """Take what the history has for a gap in the backlog."""
-        self._recalled = [frame for frame in cut.frames if frame.kind == "changes" and not cut.doubt]
+        # A restore stops at the first frame that is too late. Dated now, this one would hide the backlog's times.
+        self._recalled = [
+            replace(frame, at=min(frame.at, self.backlog.reached_at(frame.revision)), is_undated=True)
+            for frame in cut.frames
+            if frame.kind == "changes" and not cut.doubt
+        ]
         if self._recalled:
             self.server = replace(self.server, revision=cut.revision)
 

@@ -523,7 +523,7 @@ class RaftActor(Actor):
         state, keys = self._core.state, self._keyspace()
         ships = sender.is_local and self._identity.app == STORE and state.cluster_level >= SHIPS_FROM_LEVEL
         if not ships or keys is None or self._applier.holds_reads or self._restoring.refuses_clients():
-            return Json(Cut(ships))
+            return Json(Cut(ships, is_loading=self._applier.holds_reads))
         term = state.engine.term
         cut = Cut(
             ships=True,
@@ -539,6 +539,7 @@ class RaftActor(Actor):
             at=self._identity.time_of_day(),
             applied_index=self._applier.applied,
             is_behind=state.engine.is_leader and self._core.leader.announcements.floor() > self._applier.applied,
+            is_loading=bool(self._loading or state.loads_until),
         )
         return Json(cut)
 
@@ -762,7 +763,9 @@ class RaftActor(Actor):
         core, applier = self._core, self._applier
         if self._loading and self._loading.is_over(self.context.now()):
             held, self._loading = self._loading.held, None
-            self._guard.look()
+            self._guard.loaded()
+            if self._proposals.waiting:
+                self._go_on()
             if held.batch:
                 self._answer_local(held)
         if core.reads.ready or core.reads.failed:

@@ -3,7 +3,7 @@
 1. A server's budget is what the other processes leave of the limit, less a reserve and a spare for the store's peaks.
 2. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
 3. A store that is small beside the limit is never full: refusing its writes would save no server.
-4. A cluster from before the budget is exempt until it has been within it. It is full only near the kill.
+4. A cluster from before the budget is exempt until it has stayed within it. It is full only near the kill.
 5. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
    slowed while the spare runs out.
 """
@@ -33,6 +33,9 @@ REPORT_LASTS_S: Final = 10.0
 WARNING_SHARE: Final = 0.7
 CLEAR_SHARE: Final = 0.95
 """A full store stays so down to this share of its budget, or each snapshot would end the alarm for a moment."""
+_SETTLING_S: Final = 300.0
+_SETTLING_GROWTH: Final = 1.1
+"""An application takes its memory after its server has started. This time, or this growth of the store, proves it."""
 OVERDRAFT_SHARE: Final = 1 / 16
 """Jobs and keys with a lease may grow a full store by this share."""
 RESTORE_SHARE: Final = 1.25
@@ -138,6 +141,8 @@ class MemoryBudget:
         self.is_over = False
         """Whether the store has used up its budget."""
         self._reports: dict[str, tuple[float, Usage]] = {}
+        self._within_since: tuple[float, int] | None = None
+        """When an exempt store came within its budget, and its size then."""
         self._overdraft = 0.0
         self.paused_until = -inf
         self._restore_margin: dict[int, float] = {}
@@ -157,9 +162,18 @@ class MemoryBudget:
         margin = sorted(one.margin for one in usages)[-quorum]
         self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
         self.is_over = self.share >= (CLEAR_SHARE if self.is_over else 1)
-        self.is_exempt &= self.share >= CLEAR_SHARE
+        self.is_exempt = self.is_exempt and not self._has_settled(now)
         if not self.is_full:
             self._overdraft = 0
+
+    def _has_settled(self, now: float) -> bool:
+        usage = self.usage
+        if self.share >= CLEAR_SHARE:
+            self._within_since = None
+            return False
+        since, size = self._within_since = self._within_since or (now, usage.size)
+        is_small = not usage.limit or usage.size < SMALL_SHARE * usage.limit
+        return is_small or now - since >= _SETTLING_S or usage.size >= _SETTLING_GROWTH * size
 
     @property
     def has_limits(self) -> bool:

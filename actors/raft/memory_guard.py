@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from actors.config import NodeConfig
 from actors.raft.core.core import RaftCore
-from actors.raft.memory_budget import WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
+from actors.raft.memory_budget import CLEAR_SHARE, WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
 from storage.backup.staging import Abort, Begin, Build, Part, decode_step
 from storage.envelope import RESTORE
 from storage.growth import growth_of, new_index_bytes, size_of, unbuilt_index_bytes
@@ -34,6 +34,7 @@ _BYTES_PER_S: Final = 256 << 20
 _TRIM_S: Final = 0.5
 _TRIM_PAUSE_FACTOR: Final = 50
 _REFUSAL_LOGGED_S: Final = 60.0
+_REFUSAL_SHOWN_S: Final = 600.0
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
 _log = logger("quorate.storage")
@@ -57,16 +58,22 @@ class MemoryGuard:
         self._budget = MemoryBudget(is_exempt=self._has_file)
         self._gauge = Gauge()
         self._own = Usage()
-        self.window = inf
-        """How many bytes of the log may be unapplied. It is infinite where nothing has to be screened."""
+        self.window = 0 if self._is_on and not core.state.is_fresh and memory_use() else inf
+        """How many bytes of the log may be unapplied: none before `loaded`, and any where nothing is screened."""
         self._unmeasured = 0
         self._look_at = self._busy_look_at = self._trim_at = self._log_refusal_at = -inf
         self._promised = self._promised_until = 0
         """The memory of indexes whose definitions are in the log, and the index of the last such entry."""
         self._logged = False, False
+        self._last_full = -inf, Usage()
         self._note_level()
 
     # --- measuring and reporting --------------------------------------------------------------------------------------
+
+    def loaded(self) -> None:
+        """Take the first look after a start. Proposals have waited for it, since the store may be full."""
+        self.window = inf
+        self.look()
 
     def look(self, applied_bytes: int = 0) -> None:
         """Measure and report, if enough time has passed or enough was applied."""
@@ -117,6 +124,8 @@ class MemoryGuard:
         budget = self._budget
         budget.decide(now, self._own, self._core.state.configuration.voters)
         self.window = budget.window
+        if budget.is_full:
+            self._last_full = now, budget.usage
         if budget.is_exempt != self._has_file and budget.has_limits:
             with suppress(OSError):  # The next decision tries again.
                 if budget.is_exempt:
@@ -192,6 +201,10 @@ class MemoryGuard:
         budget = self._budget
         if budget.is_over:
             return []
+        full_at, full = self._last_full
+        is_unmended = budget.usage.size >= CLEAR_SHARE * full.size and budget.usage.limit == full.limit
+        if is_unmended and (ago_s := self._now() - full_at) < _REFUSAL_SHOWN_S:
+            return [f"the store was full {ago_s:.0f} s ago, and a burst of writes may fill its budget again: {_ADVICE}"]
         if budget.share >= WARNING_SHARE:
             return [f"the store has taken {budget.share:.0%} of its memory budget, and will refuse growth: {_ADVICE}"]
         if self._own.share >= 1 and self._own.margin > 0:

@@ -32,6 +32,7 @@ from commands.exports.row_check import RowCheck
 from commands.exports.rows import Row, Shapes, check_server, counts_as_row, is_passing, shape_keys
 from commands.exports.source import PrefixSource
 from commands.exports.store import Store
+from quorate.errors import StoreFull
 from quorate.internals import sync_client_to
 from quorate.key_value import check_key
 from quorate.settings.destination import Destination
@@ -305,6 +306,9 @@ def _failing_with(outcome: str) -> Iterator[None]:
         yield
     except sqlite3.OperationalError as error:
         raise QuorateError(f"cannot hold the rows in a temporary file ({error}): set TMPDIR; {outcome}") from None
+    except StoreFull:  # Its own text says that nothing was changed, which holds only for the last batch.
+        advice = "delete data, or raise --quota or the servers' memory limit"
+        raise StoreFull(f"the store is full: {advice}; {outcome}") from None
     except QuorateError as error:
         error.args = (f"{error}; {outcome}",)
         raise

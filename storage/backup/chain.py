@@ -38,6 +38,8 @@ class Walk:
         self.has_moved = False
         self.next_at: float | None = None
         """The time of the first frame that is too late. The walk has ended if it is set."""
+        self.is_next_undated = False
+        """Whether that frame may have changes that are not too late."""
         self.broken_at: float | None = None
         """The time of the first frame that does not lead on from here."""
         self.other_base: str | None = None
@@ -57,7 +59,7 @@ class Walk:
         if not (self._is_placed or self.has_moved or is_own or is_heir) and frame.at < self._head.made_at:
             return False  # the log of an earlier cluster than this one, which shipped nothing
         if frame.at > self._until:
-            self.next_at = frame.at
+            self.next_at, self.is_next_undated = frame.at, frame.is_undated
             return False
         if is_heir or (is_own and frame.kind == "changes" and frame.after <= self.revision):
             self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)

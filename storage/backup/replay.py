@@ -256,10 +256,18 @@ class _Replay:
                 hint = ", perhaps as older than --backup-retain" if may_be_pruned else ""
                 raise BrokenLogError(f"at {self._target}, {error}{hint}", number, walk.moment) from None
             return f"later changes cannot be restored: {error}", number
-        if walk.broken_at is None:
-            return "", number
-        when = moment_text(walk.broken_at)
-        return f"the log breaks off at {when}, and the changes from then on need a later base", number
+        return _lacks(walk), number
+
+
+def _lacks(walk: Walk) -> str:
+    if walk.broken_at is not None:
+        return f"the log breaks off at {moment_text(walk.broken_at)}, and the changes from then on need a later base"
+    if walk.next_at is not None and walk.is_next_undated:
+        return (
+            "this state may lack writes from before the time that you asked for: the next changes lost their times "
+            f"in an outage or a restart, and count as made at {moment_text(walk.next_at)}"
+        )
+    return ""
 
 
 @contextmanager

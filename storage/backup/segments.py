@@ -50,6 +50,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     kind: a "break" says that the changes are unknown, so only a base at or after `revision` leads on. A "takeover"
         says that founders restored revision `after` of the cluster `parent`, beginning with the backup `base`, and so
         got to `revision`. Without a parent they began with an empty store.
+    is_undated: the times of its changes were lost, so they may be much older than `at`.
     """
 
     at: float
@@ -62,6 +63,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     kind: Literal["changes", "break", "takeover"] = "changes"
     parent: str = ""
     base: str = ""
+    is_undated: bool = False
 
 
 class Segment(msgspec.Struct, array_like=True, frozen=True):

@@ -128,9 +128,12 @@ class Timeline:
         """Look at a frame; returns False if it is too late."""
         walk = self._walk
         repeated = [ALL_KEYS] if frame.after < walk.revision else [(one.start, one.end) for one in walk.sweeps]
-        if walk.takes(segment.cluster_id, frame):
+        start = walk.moment
+        if is_taken := walk.takes(segment.cluster_id, frame):
             self._observer.apply(frame, repeated)
             self._taken = segment.number
+        if frame.is_undated and frame.at > start and walk.broken_at is None and (is_taken or walk.next_at):
+            self._add_gap(start, frame.at, "they were shipped late, without their times")
         if walk.next_at is not None:
             return False
         if walk.other_base is None:
@@ -192,8 +195,11 @@ class Timeline:
         if (head.cluster_id, head.revision) == (walk.cluster_id, walk.revision) and not self._is_past_break(head):
             return
         why = "the log has a break" if self._is_past_break(head) else self._damage or "they were not shipped"
-        is_joined = self.gaps and self.gaps[-1][1:] == (walk.moment, why)
-        self.gaps.append(Gap(self.gaps.pop().start if is_joined else walk.moment, head.made_at, why))
+        self._add_gap(walk.moment, head.made_at, why)
+
+    def _add_gap(self, start: float, end: float, why: str) -> None:
+        is_joined = self.gaps and self.gaps[-1][1:] == (start, why)
+        self.gaps.append(Gap(self.gaps.pop().start if is_joined else start, end, why))
 
     def _is_past_break(self, head: Head) -> bool:
         return self._walk.broken_at is not None and head.made_at >= self._walk.broken_at

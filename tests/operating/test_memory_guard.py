@@ -139,20 +139,23 @@ def test_a_majority_decides_and_a_full_store_goes_on_with_all_but_growth(cluster
     cluster.same_state([follower, other])
 
 
-def test_an_index_and_a_restore_are_refused_if_they_do_not_fit(cluster, limit, tmp_path):
-    server, backup = limit(cluster.add(), 200), str(tmp_path / "backup")
+def test_an_index_an_import_and_a_restore_are_refused_if_they_do_not_fit(cluster, limit, tmp_path):
+    server, backup, rows = limit(cluster.add(), 200), str(tmp_path / "backup"), str(tmp_path / "rows.jsonl")
     server.start()
     cluster.agree()
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         for first in range(0, 9_000, 1_000):
             Desk.on(client).note(first, 1_000)
-        assert server.cli("backup", backup).code == 0
+        assert server.cli("backup", backup).code == server.cli("export", rows).code == 0
         limit(server, 200, used=172)
         wait_full(server)
         assert not IndexedDesk.on(client).has("this")
         server.wait_log("a new index of .* does not fit")
         client.kv.delete(client.kv.list("replicated/desk/", limit=9).items[-1].key)
         assert server.cli("restore", backup, "--replace").code == 6
+        refused = server.cli("import", rows)
+        assert refused.code == 6
+        assert "memory limit; the rows so far stay" in refused.err
         assert Desk.on(client).count() == 8_999
 
         limit(server, 200, used=169)

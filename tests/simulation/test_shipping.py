@@ -1,6 +1,7 @@
 """The target has every write within a second: stories of real servers in virtual time."""
 
 import asyncio
+import tempfile
 import time
 from math import inf
 from unittest import mock
@@ -12,7 +13,9 @@ from actors.backups.mark import NAME
 from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import Continue, TransferLeadership
+from storage.backup.replay import fetched
 from storage.backup.target import Target
+from storage.backup.timeline import Timeline
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import PutMany, decode_result, encode, put
 from tests.simulation.life.bucket import Fate
@@ -212,6 +215,66 @@ async def test_a_backlog_that_only_the_history_has_is_shipped_in_small_segments_
     world.bucket.outage = None
     assert await world.is_shipped_after(8)
     assert max(one.size for one in await world.bucket.sound_target().below("log").entries()) < 15_000
+
+
+async def write_in_an_outage(world):
+    """Returns the revision at a moment after each write."""
+    await world.found(1)
+    await asyncio.sleep(2)
+    world.patch(Target, "upload", refuse)
+    world.bucket.outage, revisions = Fate.REFUSED, {}
+    for number in range(20):
+        revision = await world.write(str(number), bytes(4_000))
+        await asyncio.sleep(1.1)
+        revisions[time.time()] = revision
+    return revisions
+
+
+async def restores_after_the_outage(world, revisions):
+    world.bucket.outage, target, outcomes = None, world.bucket.sound_target(), []
+    assert await world.is_shipped_after(8)
+    for at, revision in revisions.items():
+        async with fetched(target, tempfile.TemporaryFile, at) as found:
+            assert found.head.revision <= revision
+            outcomes.append("warns" if found.lacks else "exact" if found.head.revision == revision else "silent")
+    return outcomes
+
+
+@story
+async def test_a_restore_into_an_outage_that_outgrew_the_backlog_is_exact_or_warns(world):
+    world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
+    world.patch("actors.backups.shipping.SEGMENT_BYTES", 10_000)
+    revisions = await write_in_an_outage(world)
+    outcomes = await restores_after_the_outage(world, revisions)
+    assert set(outcomes) == {"warns", "exact"}
+    assert outcomes[-6:] == ["exact"] * 6  # the backlog has kept these
+    observer = mock.Mock(load=mock.AsyncMock())
+    timeline = Timeline(world.bucket.sound_target(), tempfile.TemporaryFile, observer, None, 0)
+    await timeline.run(min(revisions))
+    (gap,) = timeline.gaps
+    assert gap.start < [*revisions][5] < gap.end
+
+
+@story
+async def test_a_restore_into_an_outage_before_a_restart_warns(world):
+    revisions = await write_in_an_outage(world)
+    host = world.leader.host
+    host.switch_off()
+    world.servers = [host.start()]
+    await asyncio.sleep(5)
+    assert set(await restores_after_the_outage(world, revisions)) == {"warns"}
+
+
+@story
+async def test_a_restore_into_an_outage_before_a_slow_restart_warns(world):
+    revisions = await write_in_an_outage(world)
+    apply, until = RaftActor._apply, time.time() + 4
+    world.patch(RaftActor, "_apply", lambda raft: time.time() > until and apply(raft))
+    host = world.leader.host
+    host.switch_off()
+    world.servers = [host.start()]
+    await asyncio.sleep(8)
+    assert set(await restores_after_the_outage(world, revisions)) == {"warns"}
 
 
 @story

@@ -48,6 +48,7 @@ class Cut(Struct, frozen=True):
     ships: it runs the plain store at level 5 or above. serves: it ships, and founders have restored.
     leads: it has applied an entry of its own term. is_behind: it leads, and a follower may have applied more.
     doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
+    is_loading: it applies old changes, from its disk or from a leader's snapshot.
     """
 
     ships: bool = False
@@ -63,6 +64,7 @@ class Cut(Struct, frozen=True):
     frames: list[Frame] = []
     applied_index: int = 0
     is_behind: bool = False
+    is_loading: bool = False
 
 
 class Tap:

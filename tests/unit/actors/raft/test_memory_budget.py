@@ -82,8 +82,15 @@ def test_deletes_make_room_although_the_process_keeps_its_memory():
 
 def test_a_cluster_that_is_over_its_budget_at_the_upgrade_is_full_only_near_the_kill():
     budget = MemoryBudget(is_exempt=True)
-    states = [(judged(server(mib), budget=budget).is_over, budget.is_full) for mib in (700, 880, 800, 400, 700)]
-    assert states == [(True, False), (True, True), (True, False), (False, False), (True, True)]
+    states = [(judged(server(mib), budget=budget).is_over, budget.is_full) for mib in (700, 880, 800, 400)]
+    assert states == [(True, False), (True, True), (True, False), (False, False)]
+
+
+@pytest.mark.parametrize(("after_s", "store", "is_full"), [(20, 400, False), (600, 400, True), (20, 450, True)])
+def test_an_upgraded_cluster_stays_exempt_until_its_application_has_started(after_s, store, is_full):
+    budget = judged(server(400, app=0), budget=MemoryBudget(is_exempt=True))
+    judged(server(store, app=0), budget=budget, now=after_s)
+    assert judged(server(store, app=400), budget=budget, now=after_s + 1).is_full == is_full
 
 
 def test_jobs_have_an_overdraft_that_ends():

@@ -5,7 +5,8 @@ MessagePack. The layout:
 
 - the frame `_Map`; then for each block, the frame `_Block`, its frames of hot pairs, and its frames of pages
 - a frame that says whether a key has a deadline
-- if so: a frame with the deadlines of each block, and the three orders (state/timers.py), each as a map
+- if so: a frame with the deadlines of each block, and the three orders (state/timers.py), each as a map.
+  Those of an index are empty.
 """
 
 from __future__ import annotations

@@ -201,7 +201,6 @@ def _derived(records: RecordMap, saved: _Saved) -> Iterator[bytes]:
     for key, (entries, size) in saved.items():
         yield frame_of((key, size, len(entries)))
         yield from compared_pairs(entries)
-        yield from compared_timers(entries)
 
 
 def _first_rest(rest: _Rest) -> _FirstRest:

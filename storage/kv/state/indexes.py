@@ -55,6 +55,8 @@ class Entries(RecordMap):
 
     # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
     BLOCKS_SMALLER_BY = 8
+    # An entry ends with its row.
+    HAS_ORDERS = False
 
 
 class Index:

@@ -59,6 +59,9 @@ def _order_of(key: bytes, deadline: int) -> int:
 class RecordMap(SortedMap):
     """The store's records, which also knows their deadlines. A write through `block_for` must keep the deadline."""
 
+    HAS_ORDERS = True
+    """Without them a map cannot tell which keys are due next. Reads still pass over the overdue ones."""
+
     def __init__(self) -> None:
         super().__init__()
         self.timed_count = 0
@@ -159,7 +162,7 @@ class RecordMap(SortedMap):
         """Complete a `load` of the map and of its orders."""
         self._deadlines = [one or _NO_DEADLINES for one in deadlines] or [_NO_DEADLINES] * len(self._blocks)
         if deadlines:
-            self.timed_count, self.elapsed_count = sum(map(len, self._orders)), len(self._orders[2])
+            self.timed_count, self.elapsed_count = sum(map(len, deadlines)), len(self._orders[2])
 
     def _retime(self, key: bytes, old: int, new: int) -> None:
         if old == new:
@@ -169,9 +172,15 @@ class RecordMap(SortedMap):
         self.timed_count += bool(new) - bool(old)
         if old:
             del deadlines[bisect_left(deadlines, old)]
-            self._orders[_order_of(key, old)].delete(_place(old, key))
         if new:
             deadlines.insert(bisect_right(deadlines, new), new)
+        if self.HAS_ORDERS:
+            self._reorder(key, old, new)
+
+    def _reorder(self, key: bytes, old: int, new: int) -> None:
+        if old:
+            self._orders[_order_of(key, old)].delete(_place(old, key))
+        if new:
             self._orders[_order_of(key, new)].put(_place(new, key), b"")
         self.elapsed_count += (new >= ELAPSED) - (old >= ELAPSED)
         if old == self._first_elapsed or ELAPSED <= new < self._first_elapsed:
@@ -187,11 +196,11 @@ class RecordMap(SortedMap):
         super()._append(block, pairs)
         deadlines = deadlines_in(pairs.values())
         self._deadlines.append(_rising(deadlines))
-        if deadlines:
+        self.timed_count += len(deadlines)
+        if deadlines and self.HAS_ORDERS:
             keys = [key for key, record in pairs.items() if record[0] == IS_TIMED]
             for key, deadline in zip(keys, deadlines, strict=True):
                 self._orders[_order_of(key, deadline)].put(_place(deadline, key), b"")
-            self.timed_count += len(deadlines)
             self.elapsed_count = len(self._orders[2])
             self._next, self._first_elapsed = None, 0
 

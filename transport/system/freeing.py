@@ -7,7 +7,8 @@ from typing import Final
 
 from transport.system.memory import trim_heap
 
-OBJECTS_PER_STEP: Final = 8_192
+OBJECTS_PER_STEP: Final = 1_024
+"""An object that the garbage collector does not know counts as one, such as a block with all its pages."""
 
 
 async def free_in_steps(dropped: list[object]) -> None:

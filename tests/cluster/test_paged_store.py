@@ -1,9 +1,10 @@
-"""Servers whose stores lie in pages: damage in memory, and a cluster with 0.5.0."""
+"""Servers whose stores lie in pages: damage in memory and on disk, and a cluster with 0.5.0."""
 
 import asyncio
 from dataclasses import dataclass
 
 import pytest
+from zstandard import FRAME_HEADER
 
 from quorate import Client, Node, NodeConfig, Replicated, SyncClient, Table, command, query
 from storage.kv.messages.protocol import Found
@@ -110,3 +111,44 @@ def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
     late.start()
     check_loaded(late, index)
     cluster.check_no_alarm()
+
+
+def test_a_restore_beside_0_5_0_leaves_equal_rows_and_indexes(cluster, previous, tmp_path):
+    cluster.program = previous
+    old = cluster.form(1).leader()
+    cluster.program = TINY_PAGES
+    new = cluster.add()
+    new.start()
+    cluster.agree()
+    with SyncClient(new.address, timeout_s=DEADLINE_S) as client:
+        shop, file = Shop.on(client), str(tmp_path / "shop.backup")
+        shop.add(range(300))
+        assert new.cli("backup", file).code == 0
+        shop.add(range(300, 500))
+        assert new.cli("restore", file, "--replace").code == 0
+        assert shop.orders_of(7) == [7, 107, 207]
+        wait_until("it leads", lambda: new.cli("raft", "transfer", new.name).code == 0 or cluster.leader() is new)
+        assert shop.orders_of(7) == [7, 107, 207]
+    wait_until("the replicas agree", lambda: old.cli("verify").code == 0)
+    cluster.check_no_alarm()
+
+
+def test_a_page_that_was_damaged_on_disk_is_never_served(cluster):
+    cluster.program = TINY_PAGES
+    leader = cluster.form(3).leader()
+    with SyncClient(leader.address, timeout_s=DEADLINE_S) as client:
+        Shop.on(client).add(range(300))
+    state, server = cluster.same_state(), cluster.followers()[0]
+    assert server.ask("raft.snapshot")["ok"]
+    server.stop()
+    file = server.data_dir / "raft.db"
+    file.write_bytes(file.read_bytes().replace(FRAME_HEADER, bytes(4)))
+
+    server.start()
+    assert server.wait_exit() != 0
+    assert "raft.db is corrupt" in server.log_text()
+    server.data_dir.rename(server.data_dir.with_suffix(".damaged"))
+    server.options += (f"--peer={leader.address}",)
+    server.start()
+    cluster.agree()
+    assert cluster.same_state() == state

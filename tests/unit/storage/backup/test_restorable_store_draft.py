@@ -9,13 +9,16 @@ from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import IDLE_MS, Begin, Build, Commit, Part, StorePlan
 from storage.backup.store_draft import Records, encode_part
 from storage.envelope import MALFORMED, RAW, RESTORE
+from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition
 from storage.kv.messages.index_entries import Part as Attribute
+from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
-from storage.kv.state import indexes
+from storage.kv.state import indexes, keyspace, sorter, timers
 from storage.kv.state.keyspace import PLAUSIBLE_US
 from storage.kv.state.records import first_head, next_record
 from storage.kv.store import KeyValueStore
+from tests.support.tiny_pages import use_tiny_pages
 from transport.protocol import encode_payload
 
 NOW = PLAUSIBLE_US.start
@@ -180,6 +183,45 @@ def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_serv
             index = kept.get(definition.key(TABLE).encode())
             assert [*dict(index.entries.freeze())] == sorted(dict(index.places(rows.items())))
         assert [*server.compared_state()] == [*machine.compared_state()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_pages_and_restarts_change_nothing_while_rows_expire_amid_a_build_and_a_restore(seed, monkeypatch):
+    monkeypatch.setattr(indexes, "AT_ONCE_ROWS", 5)
+    monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 40)
+    monkeypatch.setattr(sorter, "RUN_BYTES", 2_000)
+    monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
+
+    def story(restarts):
+        rng, machine = Random(seed), made(6)
+        *upload, commit = steps(orders(rng), mode=("overwrite", "replace")[seed % 2])
+        plan = [None] * 4 + upload + [Build(1)] * rng.randrange(1, 15) + [commit] + [None] * 15
+        defined_at = {rng.randrange(len(plan) - 12): definition for definition in (LIVE, LATE)}
+        for now, step in enumerate(plan):
+            machine.advance(now)
+            machine.advance_wall(NOW // 1000 + now)
+            keys = [f"{TABLE}{number}" for number in rng.sample(range(300, 500), 30)]
+            writes = {key: order(rng) for key in keys[:24]} | dict.fromkeys(keys[24:])
+            yield run(machine, TimedCommit(writes=writes, expiries={key: rng.randrange(1, 9) for key in keys[:12]}))
+            if definition := defined_at.get(now):
+                run(machine, Put(definition.key(TABLE), definition.value))
+            yield step and send(machine, step)
+            if now in restarts:
+                machine, snapshot = made(6), machine.snapshot()
+                machine.restore(snapshot)
+            yield [*machine.compared_state()]
+            store = machine.inner.keyspace
+            for key, (entries, _) in store.indexes.saved().items():
+                places = dict(store.indexes.get(key).places(store.pairs(prefix_span(TABLE.encode()))))
+                shown = timers.view_of(entries, store.overdue_ms)
+                assert ([*dict(shown.pairs(*ALL_KEYS))], shown.count(*ALL_KEYS)) == (sorted(places), len(places))
+        assert store.overdue_ms
+        assert SAVED.key(TABLE).encode() in store.indexes.saved()
+
+    plain = [*story(())]
+    use_tiny_pages(monkeypatch)
+    assert [*story(range(seed % 3, 100, 3))] == plain
 
 
 def test_the_announced_steps_leave_the_commit_nothing_to_build_and_no_part_is_kept(monkeypatch):

@@ -188,6 +188,8 @@ ASYNCIO_CALLBACK: Final = "in callback"
 """In a line of asyncio's log that goes on with a callback's arguments."""
 PYTHON_EXITS: Final = "shutdown"
 """In the RuntimeError with which an exiting Python refuses a thread, or work for a pool."""
+MSGSPEC_PATH: Final = r"`\$([^`]*)`$"
+"""The end of an error, which names the part of a value that does not fit."""
 
 # These only add advice to an error.  If a library rewords one, the advice is missing and a test says so.
 MSGSPEC_NULL_FOR_FLOAT: Final = "`float`, got `null`"

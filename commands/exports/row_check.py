@@ -18,6 +18,7 @@ from commands.exports.rows import Place, Row, Shapes, place_of
 from commands.exports.shape_reader import ShapeReader
 from quorate.replicated.encoding.leeway import CONVERTED, KEY, LAX, ROW, Mark
 from quorate.replicated.encoding.shapes import Shape, Type
+from transport.frozen_texts import MSGSPEC_PATH
 
 _HAS_FRACTION: Final = re.compile(rb"\.[0-9]+(?:[,\]}eE]|\Z)").search
 _decode_exactly: Final = msgspec.json.Decoder(float_hook=exact_number).decode
@@ -32,7 +33,7 @@ class Misfit(NamedTuple):
 
 def path_in(why: str) -> str:
     """The part of a row that an error of msgspec is about, without positions in lists; "" for the whole row."""
-    return re.sub(r"\[\d+]", "[]", "".join(re.findall(r"`\$([^`]*)`$", why)))
+    return re.sub(r"\[\d+]", "[]", "".join(re.findall(MSGSPEC_PATH, why)))
 
 
 class RowCheck:

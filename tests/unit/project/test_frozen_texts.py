@@ -32,6 +32,7 @@ MESSAGE = re.compile(r"str\((error|exc)\w*\)|[\w.]+\.(message|strerror)")
 NO_MESSAGES: dict[str, tuple[str, ...]] = {
     "actors/backups/mark.py": ("restoring a log",),  # a line of the mark's file
     "actors/http/certificates.py": ("PRIVATE KEY",),  # a label of PEM
+    "commands/backups/moment.py": (r"\d{4}-?",),  # a pattern for times, with a comment
     "commands/exports/lines.py": ("SQLite format",),  # the first bytes of a file
     "quorate/hosting/advice.py": ("`[^`]*`|",),  # a pattern for the names of options
     "storage/backup/bucket_target.py": ("501 Not Implemented",),  # HTTP's status, which obstore gives only as text

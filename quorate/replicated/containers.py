@@ -6,7 +6,17 @@ A class declares them by annotation.  The objects are views that last for one ru
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from collections.abc import (
+    Callable,
+    Generator,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    MutableMapping,
+    ValuesView,
+)
 from copy import copy
 from datetime import timedelta
 from itertools import islice, repeat, tee
@@ -17,6 +27,7 @@ from quorate.replicated.encoding.index_layout import Declared, declared
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.transactions.loops import Bounds
 from quorate.replicated.transactions.prefetch import Origin, Reading
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Range
@@ -112,6 +123,17 @@ def check_limit(limit: int | None) -> None:
     """Raise ValueError unless this is None or a number of rows."""
     if limit is not None and (limit < 0 or not hasattr(limit, "__index__")):
         raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
+
+
+def continued(span_of: Callable[..., Range], place_of: Callable[..., str], *, reverse: bool) -> Callable[..., Range]:
+    """`span_of` with `after` as a further argument. place_of: makes the row's place of the range and `after`."""
+
+    def rest(*bounds: Any) -> Range:
+        low, high = span = span_of(*bounds[:-1])
+        place = place_of(span, bounds[-1])
+        return (low, min(high, place)) if reverse else (max(low, place + "\0"), high)
+
+    return rest
 
 
 class Table(Container, MutableMapping[K, V]):
@@ -260,6 +282,7 @@ class Table(Container, MutableMapping[K, V]):
         stop: K | tuple[Any, ...] | None = None,
         *,
         prefix: str | tuple[Any, ...] | None = None,
+        after: K | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[K, V]]:
@@ -267,15 +290,20 @@ class Table(Container, MutableMapping[K, V]):
 
         start, stop: a key, or the first parts of a tuple key, which sort before all keys that have them.
         prefix: the start of a str key, or the first parts of a tuple key.
+        after: the last key of the previous page.  Its row may be gone.
         reverse: begin with the highest key.
         """
         check_limit(limit)
-        rows, caller, (low, high) = self._rows, sys._getframe(1), self._span(start, stop, prefix)
+        bounds: Bounds = start, stop, prefix
+        span_of: Callable[..., Range] = self._span
+        if after is not None:
+            bounds, span_of = (*bounds, after), continued(span_of, self._place, reverse=reverse)
+        rows, caller, (low, high) = self._rows, sys._getframe(1), span_of(*bounds)
         if low >= high:
             return results(())
         rows.note_scan(self._key, self._keys, self._codec)
-        if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
-            rows.prefetch().before_range(loop, (low, high), Reading(self._origin(), self._span, reverse, limit), caller)
+        if (loop := rows.loop_at(caller, self._key, bounds)) and not loop.turns_page((start, stop, prefix)):
+            rows.prefetch().before_range(loop, (low, high), Reading(self._origin(), span_of, reverse, limit), caller)
         read = rows.page if limit and not rows.is_command else rows.items
         return results(read(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
 
@@ -306,6 +334,9 @@ class Table(Container, MutableMapping[K, V]):
 
     def _span(self, start: Any, stop: Any, prefix: Any) -> Range:
         return stored_range(self, start, stop, prefix)[1:]
+
+    def _place(self, _: Range, after: object) -> str:
+        return self._key + self._keys.encode_cursor(after)
 
     def _checked(self, key: object) -> str:
         """The stored form of a key that a method tests for.  Its absence may be a guess."""

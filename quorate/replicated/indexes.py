@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from heapq import merge
 from itertools import chain, compress, groupby, islice
 from operator import is_not
@@ -16,7 +17,7 @@ from types import FrameType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from quorate.errors import Duplicate
-from quorate.replicated.containers import Container, Table, check_limit, open_view, results
+from quorate.replicated.containers import Container, Table, check_limit, continued, open_view, results
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec, to_json
@@ -411,11 +412,16 @@ class Index(Container, Generic[K, V]):
     __slots__ = ("_index",)
     _index: RunIndex
 
-    def find(self, value: object, *, reverse: bool = False, limit: int | None = None) -> Iterator[tuple[K, V]]:
-        """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none."""
+    def find(
+        self, value: object, *, after: K | None = None, reverse: bool = False, limit: int | None = None
+    ) -> Iterator[tuple[K, V]]:
+        """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none.
+
+        after: the last key of the previous page.  Its row may be gone.
+        """
         index = self._index
-        span = self._foreseen(self._span_of_value, (value,), reverse, limit)
-        if limit is None and not reverse and not index.layout.is_scanned:
+        span = self._foreseen(self._span_of_value, (value,), reverse, limit, after=after)
+        if limit is None and after is None and not reverse and not index.layout.is_scanned:
             self._rows.note_lookup(value, index.stored.table, index.layout)
             if few := index.find_few(span, value):
                 return results(few)
@@ -427,6 +433,7 @@ class Index(Container, Generic[K, V]):
         stop: object = None,
         *,
         prefix: str | tuple[Any, ...] | None = None,
+        after: tuple[object, K] | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[K, V]]:
@@ -434,9 +441,11 @@ class Index(Container, Generic[K, V]):
 
         start, stop: a value, or the first parts of a tuple.
         prefix: the start of a str, or the first parts of a tuple.
+        after: the value and the key of the previous page's last row.  That row may be gone.
         reverse: begin with the highest value.
         """
-        return self._items(self._foreseen(self._span, (start, stop, prefix), reverse, limit), reverse, limit)
+        span = self._foreseen(self._span, (start, stop, prefix), reverse, limit, after=after)
+        return self._items(span, reverse, limit)
 
     def count(
         self,
@@ -458,15 +467,38 @@ class Index(Container, Generic[K, V]):
         return self._index.count(span, limit, sys._getframe(1)) if span[0] < span[1] else 0
 
     def _foreseen(
-        self, span_of: Callable[..., Range], bounds: Bounds, reverse: bool, limit: int | None, *, is_count: bool = False
+        self,
+        span_of: Callable[..., Range],
+        bounds: Bounds,
+        reverse: bool,
+        limit: int | None,
+        *,
+        after: object = None,
+        is_count: bool = False,
     ) -> Range:
         """The range that a method asks for.  In a loop, its fetch brings those of the next passes."""
         check_limit(limit)
-        index, span, caller = self._index, span_of(*bounds), sys._getframe(2)
-        if (loop := self._rows.loop_at(caller, index.stored.key, bounds)) and not index.layout.is_scanned:
+        asked = bounds
+        if after is not None:
+            place_of = self._place_of_key if span_of == self._span_of_value else self._place_of_pair
+            asked, span_of = (*bounds, after), continued(span_of, place_of, reverse=reverse)
+        index, span, caller = self._index, span_of(*asked), sys._getframe(2)
+        loop = self._rows.loop_at(caller, index.stored.key, asked)
+        if loop and not index.layout.is_scanned and not loop.turns_page(bounds):
             reading = Reading(index.origin, span_of, reverse, limit, is_count)
             self._rows.prefetch().before_range(loop, span, reading, caller)
         return span
+
+    def _place_of_key(self, span: Range, key: object) -> str:
+        return span[0] + self._index.origin.keys.encode_cursor(key)
+
+    def _place_of_pair(self, _: Range, after: object) -> str:
+        layout = self._index.layout
+        if isinstance(after, tuple | list) and len(after) == 2:
+            with suppress(TypeError):
+                return self._place_of_key(self._span_of_value(layout.from_json(after[0])), after[1])
+        value = layout.names[0] if len(layout.names) == 1 else f"({', '.join(layout.names)})"
+        raise TypeError(f"{layout.label}.range takes after=({value}, key) of the last row, not {after!r:.80}")
 
     def _span_of_value(self, value: object) -> Range:
         return self._index.stored.span(self._index.layout.entry(value))

@@ -20,7 +20,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect as described
 
-from quorate.replicated.encoding.layout import enum_base
+from quorate.replicated.encoding.layout import enum_base, from_json
 from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, has_entry, is_converted, order_of
 from quorate.replicated.encoding.values import ValueCodec, real_class, to_json
 from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part, has_none
@@ -149,6 +149,11 @@ class IndexLayout:
         if type(value) is self._plain_kind and (entry := self.definition.entry_of_tree({self._place: value})):
             return entry
         return self._text(self.parts(value))
+
+    def from_json(self, value: Any) -> Any:
+        """The value in an `after`, which may have been to a browser and back."""
+        kinds = [one.kind for one in self._attributes]
+        return from_json(value, kinds if len(kinds) > 1 else kinds[0])
 
     def entry_as_read(self, codec: ValueCodec, row: bytes) -> str | None:
         """The entry of the value that this code reads from a row's JSON. The servers may have another."""

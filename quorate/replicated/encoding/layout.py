@@ -17,7 +17,7 @@ from typing import Any, NewType, get_args, get_origin
 from urllib.parse import quote, unquote
 from uuid import UUID
 
-from msgspec import convert
+from msgspec import ValidationError, convert
 
 from quorate.replicated.encoding.values import real_class
 
@@ -99,6 +99,20 @@ def _enum_format(kind: Any, base: type) -> tuple[Callable[[Any], str], Callable[
     return lambda member: write(member.value), lambda text: kind(read(text))
 
 
+def from_json(value: Any, kind: Any) -> Any:
+    """What a key or an indexed value was before it went through JSON. kind: its class, or a list for a tuple's parts.
+
+    Anything else is returned as it is, for its encoder to take or refuse.
+    """
+    if isinstance(kind, list):
+        fits = isinstance(value, list | tuple) and len(value) == len(kind)
+        return tuple(map(from_json, value, kind)) if fits else value
+    try:
+        return convert(value, kind) if type(value) in (str, int, float) and kind is not float else value
+    except ValidationError:
+        return value
+
+
 class KeyCodec:
     """Turns the keys of one table into text and back.  `label` names the table in errors."""
 
@@ -146,6 +160,13 @@ class KeyCodec:
         if self._is_tuple and isinstance(bound, tuple) and len(bound) < len(self._types):
             return self.encode_prefix(bound)
         return self.encode(bound)
+
+    def encode_cursor(self, key: Any) -> str:
+        """The text of the key in an `after`, which may have been to a browser and back."""
+        try:
+            return self.encode(from_json(key, self._types if self._is_tuple else self._types[0]))
+        except TypeError as error:
+            raise TypeError(f"{error}; after= needs the key of the last row") from None
 
     def decode(self, row: str, start: int = 0) -> Any:
         """The key whose text is `row[start:]`.  Raises TypeError if no key has exactly this text."""

@@ -40,6 +40,10 @@ class Loop:
         self._previous, self._latest = self._latest, bounds
         self._passes += 1
 
+    def turns_page(self, bounds: Bounds) -> bool:
+        """Whether the latest pass only adds an `after` to the previous bounds. Its rows decide the next `after`."""
+        return len(self._latest) > len(bounds) and self._previous[: len(bounds)] == bounds
+
     @property
     def reach(self) -> int:
         """How many ranges to fetch ahead. A search takes time, so after failures it is made ever more rarely."""

@@ -71,13 +71,13 @@ class Desk(Replicated, name="bookings"):
             self.unsent.add(-1)
 
     @command
-    def migrate(self, start: tuple[int, str] | None) -> tuple[int, str] | None:
-        """Price one batch of bookings.  Returns the key at which the next batch starts, or None at the end."""
-        rows = list(self.seats.range(start, limit=BATCH + 1))
-        for _, booking in rows[:BATCH]:
+    def migrate(self, after: tuple[int, str] | None) -> tuple[int, str] | None:
+        """Price one batch of bookings.  Returns its last key, or None at the end."""
+        rows = list(self.seats.range(after=after, limit=BATCH))
+        for _, booking in rows:
             if booking.price is None:
                 self._charge(booking)
-        return rows[BATCH][0] if len(rows) > BATCH else None
+        return rows[-1][0] if rows else None
 
     def _charge(self, booking: Booking) -> None:
         booking.price = FRONT_ROW_PRICE if booking.seat.startswith("A") else PRICE
@@ -86,7 +86,7 @@ class Desk(Replicated, name="bookings"):
 
 if __name__ == "__main__":
     with hosted() as client:
-        desk, start = Desk.on(client), None
-        while start := desk.migrate(start):
+        desk, last = Desk.on(client), None
+        while last := desk.migrate(last):
             pass
         print(desk.totals())

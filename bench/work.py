@@ -33,7 +33,17 @@ from bench.harness.ports import Ports
 from bench.harness.sample import SampleError
 from bench.harness.slow_link import Network
 from bench.reports.calls import CallsResult, Comparison, Run
-from bench.workloads.service import Handled, JobQueue, Jobs, QuorateJobs, Service, new_user, steps, work_off
+from bench.workloads.service import (
+    Handled,
+    JobQueue,
+    Jobs,
+    QuorateJobs,
+    Service,
+    insert_rows,
+    new_user,
+    steps,
+    work_off,
+)
 from bench.workloads.shop import ITEMS, PATIENCE_S, WARM_UP_S
 from quorate.testing import count_requests
 
@@ -167,6 +177,17 @@ class Testbed:
             expect(f"a lookup in {table}", self.service.by_email(table, user.email), [(keys[-1], user)])
         return run
 
+    def inserts(self, seconds: float, table: str, processes: int) -> Run:
+        """Add rows under new keys, from several processes at once."""
+        self._shop.settle()
+        manager, pool = self._processes
+        start = manager.Barrier(processes)
+        futures = [pool.submit(insert_rows, self._shop.door, table, seconds, start) for _ in range(processes)]
+        rows, rates = zip(*(future.result() for future in futures), strict=True)
+        self._written[table] += sum(rows)
+        expect(f"the length of {table}", self.service.size(table), self._written[table])
+        return Run(sum(rates))
+
     def lookups(self, seconds: float, *, by_index: bool) -> Run:
         """Read one user."""
 
@@ -224,6 +245,11 @@ def _write(title: str, table: str) -> Row:
     return Row(title, partial(Testbed.writes, table=table), "a plain write", partial(Testbed.writes, table="plain"))
 
 
+def _adds(processes: int) -> Row:
+    ours, theirs = (partial(Testbed.inserts, table=table, processes=processes) for table in ("numbered", "random"))
+    return Row(f"`add` by {processes} processes at once", ours, "inserts by `uuid4()`", theirs)
+
+
 ROWS: Final = {
     "jobs": _beside_postgres("does nothing", 0),
     "jobs-command": _beside_postgres("writes a row, exactly once", None),
@@ -236,6 +262,8 @@ ROWS: Final = {
     "index": _write("a write with an index", "indexed"),
     "unique": _write("a write with a unique index", "unique"),
     "expiry": _write("a write with expiry", "timed"),
+    "add-2": _adds(2),
+    "add-6": _adds(6),
     "lookup": Row(
         "a lookup by index",
         partial(Testbed.lookups, by_index=True),

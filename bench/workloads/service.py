@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from threading import Barrier
 from time import monotonic, monotonic_ns, sleep
 from typing import Final, NamedTuple, Protocol
+from uuid import UUID, uuid4
 
-from bench.workloads.shop import PATIENCE_S
+from bench.workloads.shop import PATIENCE_S, WARM_UP_S
 from quorate import Counter, Queue, Replicated, SyncClient, Table, command, consume, query
 
 FILL_STEP: Final = 4_000
@@ -44,6 +45,8 @@ class Service(Replicated, name="service"):
     unique: Table[int, User] = Table(unique=["email"])
     timed: Table[int, User]
     users: Table[int, User] = Table(index=["email"])
+    numbered: Table[int, User]
+    random: Table[UUID, User]
     jobs: Queue[int]
     done: Table[tuple[int, int], None]
     laps: Counter
@@ -55,6 +58,14 @@ class Service(Replicated, name="service"):
             self.timed.set(key, new_user(key), ttl_s=LONG_S)
         else:
             getattr(self, table)[key] = new_user(key)
+
+    @command
+    def insert(self, table: str) -> None:
+        """Add a row under a new key."""
+        if table == "numbered":
+            self.numbered.add(new_user(0))
+        else:
+            self.random[uuid4()] = new_user(0)
 
     @query
     def size(self, field: str) -> int:
@@ -178,6 +189,20 @@ class QuorateJobs(NamedTuple):
     def _service(self) -> Iterator[Service]:
         with ExitStack() as stack:
             yield Service.on(self.door.client(stack), self.instance)
+
+
+def insert_rows(door: ClientDoor, table: str, seconds: float, start: Barrier) -> tuple[int, float]:
+    """One of several processes that insert at once. Returns all its rows, and its rate after the warm-up."""
+    with ExitStack() as stack:
+        service, rows = Service.on(door.client(stack)), 0
+        service.size(table)
+        start.wait(PATIENCE_S)
+        for length_s in WARM_UP_S, seconds:
+            before, began = rows, monotonic()
+            while monotonic() < began + length_s:
+                service.insert(table)
+                rows += 1
+        return rows, (rows - before) / (monotonic() - began)
 
 
 def work_off(queue: JobQueue, wait_s: float | None, start: Barrier, end: Barrier) -> Handled:

@@ -29,6 +29,7 @@ from commands.exports.rows import (
     Places,
     Row,
     Shapes,
+    blocks_of,
     counts_as_row,
     is_passing,
     is_schema,
@@ -38,6 +39,7 @@ from commands.exports.rows import (
 )
 from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
+from quorate.replicated.new_keys import counter_value
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
@@ -106,6 +108,8 @@ class Importer:
             if self._store.is_limited and (row := self._as_written(Row(key, given))):
                 self._check_rights(row)
             place, name = split(key)
+            if not place and blocks_of(key) and counter_value(given) is None:
+                raise LineError(number, f"{key:.120} counts keys, so it needs a number from 0 on; correct the line")
             if place is not previous:
                 previous, field = place, check.of(place) if place else None
             if not place or not field:
@@ -187,7 +191,15 @@ class Importer:
             if not (load and self._load(rows, load)):
                 load = None
                 self._write(rows)
+                self._end_blocks(rows)
             yield rows
+
+    def _end_blocks(self, rows: list[Row]) -> None:
+        """Have running programs take their next keys above the counters among these rows."""
+        folders = [one for row in rows if (one := blocks_of(row.key)) and not self._store.why_not("write", one)]
+        blocks = (key for key, _ in self._store.scan(() if self._options.dry_run else folders))
+        while keys := [*islice(blocks, _BATCH_ROWS)]:
+            self._store.commit(TimedCommit(writes=dict.fromkeys(keys)))
 
     def _wanted(self, rows: Iterable[Row]) -> Iterator[Row]:
         split, previous, is_table = Places().split, None, False
@@ -251,7 +263,7 @@ class Importer:
             commit = replace(
                 self._commit_of(writes, before, _HOLD_MS if losses else 0),
                 revision=revision,
-                present=verdict.present,
+                present=[*verdict.present, *(key for key, _, _ in writes if before[key] and blocks_of(key))],
                 absent=[row.key for row in writes if before[row.key] is None],
                 lookups=verdict.lookups,
             )
@@ -308,6 +320,8 @@ class Importer:
             return "added"
         if value == row.value and abs(deadline - row.deadline) <= _SAME_DEADLINE_MS:
             return "unchanged"
+        if blocks_of(row.key):
+            return "overwritten" if (counter_value(row.value) or 0) > (counter_value(value) or 0) else "kept"
         return "overwritten" if self._options.overwrite and not is_schema(row.key) else "kept"
 
     def _ticket(self, rows: list[Row], hold_ms: int) -> WideTicket | None:

@@ -21,11 +21,12 @@ from transport.errors import QuorateError
 from transport.util.decoding import UNDECODABLE
 
 _INSTANCE: Final = "replicated/([^/]+)/([^/]+)/"
-_FIELD: Final = re.compile(_INSTANCE + "([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
+_FIELD: Final = re.compile(_INSTANCE + r"(?!\.keys/)([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
 _WAITING: Final = re.compile(_INSTANCE + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
-_PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~queue/[^/]+/errors/alone-)").match
+_PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~keys/|~queue/[^/]+/errors/alone-)").match
 _INDEX: Final = re.compile(_INSTANCE + "~index/").match
 _BOOKMARK: Final = re.compile(_INSTANCE + "~changes/").match
+_KEY_COUNTER: Final = re.compile(_INSTANCE + r"\.keys/([^/]+)").fullmatch
 _SHAPES: Final = re.compile(r"replicated/(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
 _ITEM: Final = re.compile(r"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z").search
 
@@ -109,9 +110,15 @@ def is_schema(key: str) -> bool:
     return "/~" in key and bool(_INDEX(key) or _SHAPES(key))
 
 
+def blocks_of(key: str) -> str:
+    """For a counter of `Table.add`, the prefix of its blocks (quorate/replicated/new_keys.py); else ""."""
+    found = _KEY_COUNTER(key) if "/.keys/" in key else None
+    return found.expand(r"replicated/\1/\2/~keys/\3/") if found else ""
+
+
 def counts_as_row(key: str) -> bool:
-    """False for the schema and the bookmarks of `change_rows`, which only travel with the rows."""
-    return "/~" not in key or not (is_schema(key) or _BOOKMARK(key))
+    """False for the schema, the bookmarks of `change_rows` and the counters of `add`: they travel with the rows."""
+    return not (blocks_of(key) or ("/~" in key and (is_schema(key) or _BOOKMARK(key))))
 
 
 def check_server(status: dict[str, Any]) -> None:

@@ -19,6 +19,7 @@ The files here:
 - many_rows.py: `change_rows`, which changes a table in batches
 - fields.py: the descriptors of fields
 - containers.py: `Table` and `Counter`
+- new_keys.py: the keys that `Table.add` gives
 - queues.py: `Queue`; pickles of `FailedItem` name this module
 - indexes.py: `Index`, and the checks of unique ones
 - rows.py: the decoded rows of one run

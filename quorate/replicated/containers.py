@@ -21,11 +21,12 @@ from copy import copy
 from datetime import timedelta
 from itertools import islice, repeat, tee
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, cast, overload
 
 from quorate.replicated.encoding.index_layout import Declared, declared
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.new_keys import NewKeys
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.loops import Bounds
 from quorate.replicated.transactions.prefetch import Origin, Reading
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
+IntKey = TypeVar("IntKey", bound=int)
 
 DURATION_MAX_S: Final = 3_660 * 86_400
 """The longest TTL or delay. A Unix time that is given by mistake is above this."""
@@ -216,6 +218,15 @@ class Table(Container, MutableMapping[K, V]):
         """The value of a key, or the default if the table has no such row."""
         value = self._rows.get(self._checked(key), self._codec)
         return default if value is ABSENT else value
+
+    def add(self: Table[IntKey, V], row: V) -> IntKey:
+        """Store a row under a new int key, and return that key.  It never replaces a row.
+
+        Keys begin at 1, stay below 2**53 and rise within a process.  They have gaps, and are not the order of commits.
+        """
+        key = cast("IntKey", NewKeys(self._rows, self._key, self._keys, self._codec.label).take())
+        self[key] = row
+        return key
 
     def set(self, key: K, value: V, *, ttl_s: float | None = None) -> None:
         """Assign a row that expires `ttl_s` seconds after the commit, in real time.  With None it never expires.

@@ -15,7 +15,7 @@ from quorate.replicated.backends import Backend, backend_for
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated
-from quorate.replicated.encoding.layout import instance_of, path_segment
+from quorate.replicated.encoding.layout import KEY_BLOCKS, KEY_COUNTERS, instance_of, path_segment
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import AnyClient
@@ -27,7 +27,7 @@ from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
-_INTERNAL: Final = (RESERVATIONS_KEY, "~index/", "~changes/")
+_INTERNAL: Final = (RESERVATIONS_KEY, "~index/", "~changes/", KEY_BLOCKS, KEY_COUNTERS)
 """How the keys of an instance begin that hold none of its data."""
 _PAGE_ROWS: Final = 32
 
@@ -62,6 +62,7 @@ class _DeleteInstance:
 
     From asyncio, write `await delete_instance.aio(room)`.  A call sees the whole instance or an empty one.  Once the
     deletion has begun, the servers finish it.  The object can still be used, and begins a new instance.
+    Only the counters of `Table.add` stay, so that no key is given twice.
     """
 
     def __call__(self, instance: Replicated) -> None:
@@ -136,7 +137,10 @@ class _Deletion:
         current_guard()
         backend = _backend_of(instance, "delete_instance")
         self.client = backend.client
-        self.start, self._end = prefix_span(key_bytes(backend.prefix))
+        first, self._end = prefix_span(key_bytes(backend.prefix))
+        counters, self.start = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))
+        self._strays = [(first, counters)]
+        """Only keys that were put by hand sort before the counters."""
         self._has_begun = False
 
     def command(self) -> bytes:
@@ -147,6 +151,8 @@ class _Deletion:
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
         self.start, self._has_begun = step.next, True
+        if not self.start and self._strays:
+            self.start, self._end = self._strays.pop()
 
     def __enter__(self) -> None:
         pass

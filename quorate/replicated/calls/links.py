@@ -46,7 +46,7 @@ _Request = Callable[..., Any]
 """A call of a client, which takes `timeout_s`."""
 
 NO_DEADLINES: Final = (
-    "a ttl_s or a delay_s needs a cluster of level 4: upgrade every server, then see `quorate status`; "
+    "a table's add, a ttl_s or a delay_s needs a cluster of level 4: upgrade every server, then see `quorate status`; "
     "nothing was written"
 )
 

@@ -21,6 +21,10 @@ from msgspec import ValidationError, convert
 
 from quorate.replicated.encoding.values import real_class
 
+KEY_COUNTERS = ".keys/"
+"""The counters of `Table.add` in an instance.  They sort before all fields, so one range deletes the rest."""
+KEY_BLOCKS = "~keys/"
+
 _DIGITS = 20
 _INT_END: int = 10**_DIGITS
 _SEPARATOR = "#"
@@ -125,6 +129,7 @@ class KeyCodec:
         self._types: list[Any] = [
             real_class(part.__supertype__ if isinstance(part, NewType) else part) for part in parts
         ]
+        self.are_ints = not self._is_tuple and self._types == [int]
         self._formats = _FORMATS | {kind: _enum_format(kind, base) for kind in self._types if (base := enum_base(kind))}
         if not parts or any(kind not in self._formats for kind in self._types):
             raise TypeError(

@@ -378,6 +378,23 @@ class Transaction:
             self.guessed = {*self.guessed, *self.guesses.snapshot.guess_absent(unknown)}
         return [key for key in keys if key in self.guessed or self.before(key) is None]
 
+    def takes_as_unused(self, key: str, later: Iterable[str]) -> bool:
+        """Whether a key has neither a row nor a write. A remote source guesses so, and the commit checks that.
+
+        later: the keys that will be asked for next. After repeated losses, they are fetched with this one.
+        """
+        if key in self.writes or key in self.pending.writes:
+            return False
+        if self.guesses and not self.knows_before(key):
+            if self.guesses.snapshot.may_guess:
+                check_key(key)
+                self.guessed = self.guessed or set()
+                self.guessed.add(key)
+                self.guesses.snapshot.guessed.add(key)
+                return True
+            self.guesses.snapshot.expect(later)
+        return self._read(key) is None
+
     def scan(self, start: str, end: str, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, bytes]]:
         """The rows of a range that exist both when the scan begins and when it gets to them, in order.
 

@@ -124,7 +124,8 @@ def _add_names(answer: Catalog, view: _View, start: bytes) -> None:
         if len(answer.groups) == PAGE:
             answer.next = key_text(key)
             return
-        if prefix := _named(view, key):
+        # The counters of `Table.add` outlive their instance.
+        if (prefix := _named(view, key)) and not (prefix.count(b"/") == 3 and key.startswith(prefix + b".keys/")):
             answer.groups.append(Group(key_text(prefix), "name", view.count(*prefix_span(prefix))))
             view.skip(prefix)
 
@@ -163,7 +164,7 @@ def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool
             kind = _STATES.get(side[1])
         elif parts[3] == _SIDE:
             continue
-        elif not parts[3].startswith(b"~"):
+        elif not parts[3].startswith((b"~", b".keys")):
             kind = "ready" if _ITEM.search(parts[4]) else None if only_queues else "table"
         if kind:
             first = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None

@@ -1,0 +1,106 @@
+"""The keys that `Table.add` gives.  This is a stored format.
+
+    replicated/NAME/INSTANCE/.keys/TABLE            the counter: the highest key of any block
+    replicated/NAME/INSTANCE/~keys/TABLE/PROCESS    a process's block of keys, as JSON; it expires
+
+Only a new block changes the counter, so processes seldom conflict.  A block is kept in the store, and changes in one
+commit with the row.  So a rerun wastes no key, and no fork or restore can leave a process with a block that the counter
+does not cover.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.replicated.encoding.layout import KEY_BLOCKS, KEY_COUNTERS, KeyCodec
+from quorate.replicated.rows import Rows
+from quorate.replicated.transactions.transaction import Transaction
+
+_KEY_MAX: Final = 2**53 - 1
+"""JavaScript reads every key exactly."""
+_PASSED_MAX: Final = 2**52
+"""A new block lies above the table's keys up to this one.  One higher key must not use up all that are left."""
+_BLOCK_MIN: Final = 32
+_BLOCK_MAX: Final = 2_048
+_BLOCK_GROWTH: Final = 8
+_BLOCK_TTL_MS: Final = 3_600_000
+_PROGRAM: Final = secrets.token_hex(4)
+"""With the pid, this names a process.  Two processes of one name would only conflict more often."""
+
+
+class _Block(NamedTuple):
+    next: int = 1
+    last: int = 0
+    size: int = 0
+
+
+_decode_block = msgspec.json.Decoder(_Block).decode
+
+
+def counter_value(stored: bytes) -> int | None:
+    """The number in a table's counter; None if it holds anything else."""
+    digits = stored.strip()
+    return int(digits) if digits.isdigit() and len(digits) <= 20 else None
+
+
+class NewKeys:
+    """Gives keys for the table with this prefix, in one run of a command."""
+
+    def __init__(self, rows: Rows, table: str, keys: KeyCodec, label: str) -> None:
+        if not keys.are_ints:
+            raise TypeError(f"{label}.add needs a Table[int, ...]; with other keys, write `table[key] = row`")
+        self._run: Transaction = rows.writer(label)
+        self._rows, self._table, self._keys, self._label = rows, table, keys, label
+        instance, _, name = table[:-1].rpartition("/")
+        self._counter_key = f"{instance}/{KEY_COUNTERS}{name}"
+        self._block_key = f"{instance}/{KEY_BLOCKS}{name}/{_PROGRAM}-{os.getpid()}"
+
+    def take(self) -> int:
+        """The next key.  The commit checks that it has no row."""
+        block = _Block()
+        with suppress(msgspec.DecodeError):  # A new block replaces a damaged one.
+            block = _decode_block(self._run.get(self._block_key) or b"[]")
+        while block.next > block.last or not self._is_free(block):
+            block = self._new_block(min(max(block.size * _BLOCK_GROWTH, _BLOCK_MIN), _BLOCK_MAX))
+        self._run.put(self._block_key, b"[%d,%d,%d]" % (block.next + 1, block.last, block.size))
+        return block.next
+
+    def _stored(self, key: int) -> str:
+        return self._table + self._keys.encode(key)
+
+    def _is_free(self, block: _Block) -> bool:
+        key, later = self._stored(block.next), map(self._stored, range(block.next + 1, block.last + 1))
+        return not self._rows.holds(key) and self._run.takes_as_unused(key, later)
+
+    def _new_block(self, size: int) -> _Block:
+        counter = counter_value(self._run.get(self._counter_key) or b"0")
+        if counter is None:
+            raise TypeError(
+                f"{self._label} cannot read {self._counter_key!r}: it holds no number; "
+                "set it to the highest key so far with `quorate kv put`"
+            )
+        if counter >= _KEY_MAX:
+            raise OverflowError(f"{self._label}.add has no key left below 2**53; choose keys, or use a new table")
+        highest = self._highest_from(counter)
+        block = _Block(highest + 1, min(highest + size, _KEY_MAX), size)
+        self._run.put(self._counter_key, b"%d" % block.last)
+        self._run.expire(self._block_key, _BLOCK_TTL_MS)
+        return block
+
+    def _highest_from(self, counter: int) -> int:
+        """The counter, or a higher key that was chosen by hand.  Rows that others add are below the range it reads."""
+        start, end, skip = self._stored(counter + 1), self._stored(_PASSED_MAX), len(self._table)
+
+        def is_higher(key: str) -> bool:
+            return start <= key < end and len(key) == len(end) and key[skip:].isascii() and key[skip:].isdigit()
+
+        last_row = [*islice(filter(is_higher, self._rows.keys(start, end, reverse=True)), 1)]
+        # The scan does not show the rows that this commit deletes.
+        written = filter(is_higher, chain(self._run.writes, self._run.pending.writes))
+        return max((int(key[skip:]) for key in chain(last_row, written)), default=counter)

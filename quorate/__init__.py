@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from quorate.replicated.methods import command, query
     from quorate.replicated.queues import FailedItem, Queue
     from quorate.replicated.workers.consumers import consume
+    from quorate.replicated.workers.schedules import schedule
     from quorate.replicated.workers.singletons import singleton
     from quorate.sync_client import AnyClient, SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
@@ -133,6 +134,7 @@ __all__ = [
     "instance_name",
     "list_instances",
     "query",
+    "schedule",
     "singleton",
 ]
 
@@ -176,6 +178,10 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.hosting import api
 
         return api
+    if name == "schedule":
+        from quorate.replicated.workers import schedules
+
+        return schedules
     if name == "singleton":
         from quorate.replicated.workers import singletons
 

@@ -54,7 +54,7 @@ class MemoryClient(SyncClient):
         self._make = partial(AsyncMemoryClient, memory)
 
     def advance(self, seconds: float) -> None:
-        """Move the clock at once: rows expire, and delayed items and retries become due.
+        """Move the clock at once: rows expire, and delayed items, retries and schedules become due.
 
         Running consumers keep their claims, and singletons their locks.  `time.time()` does not move.
         """
@@ -64,7 +64,8 @@ class MemoryClient(SyncClient):
     def drain(self, seconds: float = 0.0, *, timeout_s: float = 30.0) -> None:
         """Wait until the running consumers have worked off all that is due, also what their handlers append.
 
-        seconds: let so much time pass meanwhile.  The clock stops at each delay and retry, until that work is done.
+        seconds: let so much time pass meanwhile.  The clock stops at each delay, retry and due time of a schedule,
+        until that work is done.
         timeout_s: raise TimeoutError after so much real time.
         """
         for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):

@@ -67,6 +67,8 @@ class MemoryStore:
         """They are called after each change, in its thread, and must not wait."""
         self.held_leases: set[int] = set()
         self.consumers: set[Consumer] = set()
+        self.schedules: list[Callable[[KeyValueStore], int]] = []
+        """Each appends what is due, and returns its next due time in milliseconds."""
 
     @contextmanager
     def access(self, ahead_ms: int = 0) -> Iterator[KeyValueStore]:
@@ -100,6 +102,11 @@ class MemoryStore:
         # A large delete, the end of a large lease and an index's build take steps, which no test should wait for.
         while (end_ms := store.next_end_ms) is not None and end_ms <= store.time_ms:
             self._advance_log(_STEP_MS, 0)
+        self._run_schedules()
+
+    def _run_schedules(self) -> int:
+        """Returns the first of their next due times."""
+        return min((catch_up(self.store) for catch_up in self.schedules.copy()), default=maxsize)
 
     def _advance_log(self, by_ms: int, leases_by_ms: int) -> None:
         """The log's time makes no jumps, which would cost watches their history.  Leases age apart from it."""
@@ -133,7 +140,8 @@ class MemoryStore:
                 if not (busy := self._busy_queue()):
                     if not ahead_ms:
                         return
-                    step_ms = min(ahead_ms, (store.next_deadline_ms or maxsize) - store.wall_ms)
+                    next_ms = min(store.next_deadline_ms or maxsize, self._run_schedules())
+                    step_ms = min(ahead_ms, next_ms - store.wall_ms)
                     ahead_ms -= step_ms
                     self._catch_up(step_ms)
                     continue

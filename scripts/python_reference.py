@@ -31,7 +31,7 @@ other modules may change. `quorate.__version__` is the release. The guides to [r
 [hosting](hosted.md) and [clients](../how-to/programs.md) show them at work."""
 SECTIONS: Final = {
     "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter change_rows singleton",
-    "Queues": "Queue consume FailedItem",
+    "Queues": "Queue consume schedule FailedItem",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
     "Clients": "Client AnyClient KeyValue Watch Lease Lock CallLimits ClusterKey",

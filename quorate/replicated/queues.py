@@ -47,7 +47,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     """Items in the order of their commits.  All processes can append without conflicts.
 
     Declare it as `outbox: Queue[Mail]`.  `peek`, `popleft`, `len` and loops see only the items that are ready: none
-    that is delayed, claimed by `consume`, or set aside.  Outside of a method, `site.outbox` serves only for `consume`.
+    that is delayed, claimed by `consume`, or set aside.  Outside of a method, `site.outbox` serves only for `consume`
+    and `schedule`.
     """
 
     __slots__ = ()
@@ -198,7 +199,7 @@ class QueueReference(Queue[Any]):
         def _rows(self) -> NoReturn:
             raise AttributeError(
                 f"{self._codec.label} can be used only inside a @command or a @query, through its `self`, "
-                "or be given to `consume`"
+                "or be given to `consume` or `schedule`"
             )
 
 

@@ -1,6 +1,6 @@
 """`make jobs`: a job service goes through rolling deploys, through faults, and through a soak.
 
-This file has the stages. fleet.py runs their replicas, and service.py is the application.
+This file has the stages. fleet.py runs their replicas, service.py is the application, and ticks.py judges its schedule.
 """
 
 import random
@@ -45,6 +45,7 @@ def sound_jobs(longest_s):
 def deploys(fleet, *, rounds, longest, **_):
     """Each deploy restarts the replicas in turn, while they have jobs and a stream. Every job runs once, to its end."""
     fleet.start(STYLES)
+    ticks = fleet.follow_ticks()
     for replica in fleet.replicas:
         fleet.open_stream(replica)
     fleet.supply = sound_jobs(longest)
@@ -64,13 +65,15 @@ def deploys(fleet, *, rounds, longest, **_):
     fleet.settle()
     fleet.expect_none("were cut or doubled", [job for job in fleet.jobs if fleet.story(job) != ["began", "done"]])
     fleet.expect_none("took effect twice", [job for job, count in fleet.effects.items() if count > 1])
-    return f"{len(stops_s)} stops met {met} running jobs, and the longest took {max(stops_s):.1f} s"
+    ticked = ticks.judge(fleet.expect, has_outages=False)
+    return f"{len(stops_s)} stops met {met} running jobs, and the longest took {max(stops_s):.1f} s; {ticked}"
 
 
 def faults(fleet, *, longest, **_):
     """Killers, hung jobs and a full store come among sound jobs. A hung job that wakes up too late is fenced."""
     limit_s = longest + 10
     fleet.start(STYLES, "--quota", "1MiB", time_limit_s=limit_s)
+    ticks = fleet.follow_ticks()
     fleet.supply, fleet.restarts_the_dead = sound_jobs(longest), True
     for queue, hung_s in zip(QUEUES, (86_400, limit_s + 3), strict=True):
         fleet.go_on(5)
@@ -83,7 +86,8 @@ def faults(fleet, *, longest, **_):
     refused = sum("StoreFull" in fleet.story(job) for job in fleet.jobs)
     fleet.expect(refused, "no job has met the full store")
     deaths = len(fleet.notes[None]) - len(STYLES)
-    return f"{deaths} workers were killed, and {refused} jobs met a full store"
+    ticked = ticks.judge(fleet.expect, has_outages=True)
+    return f"{deaths} workers were killed, and {refused} jobs met a full store; {ticked}"
 
 
 def fill_store(fleet):

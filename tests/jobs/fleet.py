@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from quorate import ClientError, SyncClient
 from tests.jobs.service import Job, Jobs
+from tests.jobs.ticks import TickLog
 from tests.ports import PortBlock
 from tests.support.command import PROGRAM, ROOT, environment
 from tests.support.waiting import wait_until
@@ -86,6 +87,9 @@ class Fleet:
         for replica in self.replicas:
             self.wait_ready(replica)
         self.client = self._stack.enter_context(SyncClient(*addresses))
+
+    def follow_ticks(self):
+        return self._stack.enter_context(TickLog(self.client))
 
     def _stop(self):
         for replica in self.replicas:

@@ -15,12 +15,13 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from quorate import Queue, Replicated, Table, command, consume, hosted, query
+from quorate import Queue, Replicated, Table, command, consume, hosted, query, schedule
 
 QUEUES = "first", "second"
 ATTEMPTS = 3
 IDLE_CONSUMERS = 500
 STREAM_WAIT_S = 10
+TICK_S = 10
 
 _has_begun = set()
 _streaming = threading.Lock()
@@ -61,6 +62,15 @@ class Jobs(Replicated, name="jobs"):
     @query
     def outcome(self) -> tuple[dict[int, int], dict[int, str]]:
         return dict(self.effects.items()), dict(self.aside.items())
+
+
+class Ticks(Replicated, name="ticks"):
+    due: Queue[set[str]]
+
+
+def ticking(client):
+    """The set has another order in each process."""
+    return schedule(Ticks.on(client).due, set("abcdef"), cron=f"*/{TICK_S} * * * * *", tz="Europe/Berlin")
 
 
 def note(what, job_id=None):
@@ -136,7 +146,7 @@ def serve():
 def in_blocks(**options):
     """It waits some time for its stream before it stops its consumers."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    with hosted() as client, ExitStack() as stack:
+    with hosted() as client, ticking(client), ExitStack() as stack:
         for queue in QUEUES:
             stack.enter_context(consumer(client, queue, function, **options))
         stack.callback(_streaming.acquire, timeout=STREAM_WAIT_S)
@@ -146,6 +156,7 @@ def in_blocks(**options):
 def until_exit(**options):
     """It has no handler for SIGTERM."""
     client = hosted().start()
+    ticking(client).start()
     for queue, handler in zip(QUEUES, (function, coroutine), strict=True):
         consumer(client, queue, handler, **options).start()
     serve()
@@ -157,7 +168,7 @@ def on_a_loop(**options):
     async def main():
         stopping = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-        async with hosted() as client, AsyncExitStack() as stack:
+        async with hosted() as client, ticking(client), AsyncExitStack() as stack:
             for queue in QUEUES:
                 await stack.enter_async_context(consumer(client, queue, coroutine, **options))
             note("up")

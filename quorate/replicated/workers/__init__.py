@@ -8,6 +8,9 @@
 - late_jobs.py: which jobs a consumer still takes while `run` stops
 - handlers.py: runs a consumer's handler on a thread or a loop
 - django_connections.py: drops Django's dead and old connections around a job
+- schedules.py: `schedule`, which appends jobs at due times
+- timetable.py: a schedule's record in the store, and when it appends
+- cron.py: the due times of a cron expression
 - singletons.py: `singleton`
-- background.py: starts and stops a singleton or a consumer
+- background.py: starts and stops a singleton, a consumer or a schedule
 """

@@ -1,4 +1,4 @@
-"""`Background`: how `singleton` and `consume` start and stop their task on a client's loop."""
+"""`Background`: how `singleton`, `consume` and `schedule` start and stop their task on a client's loop."""
 
 from __future__ import annotations
 

@@ -284,6 +284,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
+        "Run a job every day": ["unit/quorate/replicated/workers/test_schedules.py::test_the_manuals_nightly_report"],
     },
     "docs/reference/queues.md": {
         "Unreadable items": [

@@ -1,0 +1,63 @@
+"""The due times of a cron expression in a time zone. All times are whole seconds since 1970."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from datetime import UTC, datetime
+from typing import Final
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+_NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_CRON_ADVICE: Final = 'write the minute, hour, day, month and weekday, as in "0 3 * * *", or "@daily"'
+_ZONE_ADVICE: Final = 'tz is the name of a time zone, such as "Europe/Berlin"'
+
+
+class Cron:
+    """A checked expression. Its `text` names it with its zone, whatever its case and spacing."""
+
+    def __init__(self, expression: str, tz: str) -> None:
+        if not isinstance(expression, str):
+            raise TypeError(f"cron is a str, not {expression!r:.80}: {_CRON_ADVICE}")
+        fields = _NICKNAMES.get(expression.strip().lower(), expression).upper().split()
+        try:
+            next(times := CronSim(" ".join(fields), datetime(2000, 1, 1, tzinfo=UTC)))
+        except (CronSimError, StopIteration) as error:
+            why = str(error).lower() or "it is never due"
+            raise ValueError(f"cannot use cron={expression!r:.80} ({why}): {_CRON_ADVICE}") from None
+        # cronsim allows for summer time only in five fields, so the seconds are added here.
+        self._minutes, self._seconds = " ".join(fields[-5:]), sorted(times.seconds)
+        self._zone = _zone_of(tz)
+        self.text = " ".join([*fields, tz])
+
+    def next_after(self, time_s: int) -> int:
+        """The first due time after this one."""
+        minutes = CronSim(self._minutes, datetime.fromtimestamp(time_s - 60, self._zone))
+        times = (int(minute.timestamp()) + second for minute in minutes for second in self._seconds)
+        # Within a repeated hour, cronsim begins with times of the hour's first pass.
+        return next(due_s for due_s in times if due_s > time_s)
+
+    def last_between(self, after_s: int, until_s: int) -> int | None:
+        """The last due time after one time and up to another, if there is any. A long span costs little."""
+        span = range(self.next_after(after_s), until_s + 1)
+        return span[bisect_right(span, until_s, key=self.next_after)] if span else None
+
+
+def _zone_of(tz: str) -> ZoneInfo:
+    if not isinstance(tz, str):
+        raise TypeError(f"{_ZONE_ADVICE}, not {tz!r:.80}")
+    if tz == "localtime":
+        raise ValueError(f"{_ZONE_ADVICE}: 'localtime' differs between machines")
+    try:
+        return ZoneInfo(tz)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"{_ZONE_ADVICE}, and there is none named {tz!r:.80}") from None

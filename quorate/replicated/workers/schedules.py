@@ -1,0 +1,231 @@
+"""`schedule`, which appends an item to a queue at each due time of a cron expression.
+
+There is no lock. Every process wakes at the due time and tries the same conditional commit (timetable.py), and one
+wins. The time is the cluster's. A process's own clock only says when to ask for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from contextlib import suppress
+from copy import copy
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+from quorate.client import Client
+from quorate.errors import Compacted
+from quorate.internals import loop_of
+from quorate.key_value import result_of
+from quorate.memory import AsyncMemoryClient, memory_of
+from quorate.memory_store import MemoryStore
+from quorate.replicated.calls.client_loop import submit
+from quorate.replicated.calls.links import decoded, is_unknown_command
+from quorate.replicated.queues import Queue, QueueReference
+from quorate.replicated.workers.background import Background, until_stop
+from quorate.replicated.workers.cron import Cron
+from quorate.replicated.workers.timetable import SET_BACK_S, Timetable
+from quorate.watch import is_transient
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.commit_protocol import Fetched, Retry, TimedCommit
+from storage.kv.messages.protocol import Changed, Changes, Failed, Watch, encode
+from storage.kv.store import KeyValueStore
+from transport.client.errors import ClientError, Refused, Unreachable
+from transport.protocol import ForStore
+from transport.telemetry.logs import logger, with_error_texts
+from transport.util.decoding import Decode, decoder
+
+V = TypeVar("V")
+
+_LOOK_S: Final = 30.0
+"""How long a reading of the cluster's time serves. A machine may sleep, and clocks may be set."""
+_PAUSE_MIN_S: Final = 0.01
+_RETRY_S: Final = 1.0
+_STOP_S: Final = 1.0
+
+_log = logger("quorate.schedule", with_error_texts)
+_decode_time: Decode[etcd.DeadlinesResponse | etcd.Refusal | Failed] = decoder(
+    etcd.DeadlinesResponse | etcd.Refusal | Failed
+)
+
+
+class schedule(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
+    """Append `item` to a queue once for each due time, however many processes run this schedule.
+
+        async with schedule(site.outbox, "digest", cron="0 3 * * *", tz="Europe/Berlin"):
+            async with consume(site.outbox, send_mail):
+                await serve()
+
+    With a SyncClient, `with` and `start` work too.  Entering does not wait for the cluster.
+
+    cron: the minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily".  A sixth field in front
+    gives the second.
+    tz: the name of the time zone.
+
+    After an outage, one item makes up for all missed times.  A first start makes up for none.  A schedule is its queue,
+    item, cron and zone: changing one of them makes a first start.
+    """
+
+    _NAME = _NOUN = "schedule"
+
+    def __init__(self, queue: Queue[V], item: V, *, cron: str, tz: str = "UTC") -> None:
+        if not isinstance(queue, QueueReference):
+            raise TypeError(
+                f"schedule takes a queue of a replicated object, as in `site.outbox` outside of its methods, "
+                f"not {type(queue).__name__}"
+            )
+        super().__init__(queue.backend.client)
+        self._queue = queue
+        self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz))
+
+    def stop(self) -> None:
+        """Append no more from this process.  It waits up to a second for a commit that is under way."""
+        super().stop()
+
+    def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
+        timetable = copy(self._timetable)
+        if isinstance(client, AsyncMemoryClient):
+            return _InMemory(memory_of(client), timetable).start(client, stopping)
+        return submit(client, partial(_InCluster(client, self._queue, timetable).serve, stopping))
+
+
+class _ClusterClock:
+    """The cluster's time of day. The schedules of one client share their readings."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._asking = asyncio.Lock()
+        self._time_s = 0.0
+        self._asked_at = -inf
+        self.revision = 0
+        """The store's at the last reading."""
+
+    async def read(self, max_age_s: float = 0) -> float:
+        """A time that the cluster has reached."""
+        oldest = monotonic() - max_age_s
+        async with self._asking:
+            if self._asked_at <= oldest:
+                asked_at = monotonic()
+                self._time_s, self._asked_at = await self._ask(), asked_at
+        return self._time_s
+
+    def seconds_until(self, time_s: int) -> float:
+        """An estimate from the last reading."""
+        return time_s - self._time_s - (monotonic() - self._asked_at)
+
+    async def _ask(self) -> float:
+        # The store knows only the time of its last entry, so an empty commit goes first.
+        stamped = await self._client.propose(ForStore(encode(TimedCommit())))
+        if is_unknown_command(stamped):
+            raise Refused("schedule needs a cluster of level 4: upgrade every server, then see `quorate status`")
+        result_of(stamped, Changed)
+        answer = _decode_time(await self._client.read(ForStore(encode(etcd.DeadlinesRequest()))))
+        if not isinstance(answer, etcd.DeadlinesResponse) or not answer.wall_ms:
+            raise Refused("the cluster does not tell its time: see `quorate status`")
+        self.revision = answer.header.revision
+        return answer.wall_ms / 1000
+
+
+_clocks: WeakValueDictionary[tuple[Client, asyncio.AbstractEventLoop], _ClusterClock] = WeakValueDictionary()
+
+
+class _InCluster:
+    """A schedule from its start to its stop, on the client's loop."""
+
+    def __init__(self, client: Client, queue: QueueReference, timetable: Timetable) -> None:
+        self._client, self._queue, self._timetable = client, queue, timetable
+        self._clock = _clocks.setdefault((client, loop_of(client)), _ClusterClock(client))
+        self._is_idle = asyncio.Event()
+        self._revision = 0
+        """The latest one that is known to precede the next due time."""
+
+    async def serve(self, stopping: asyncio.Event) -> None:
+        async with asyncio.TaskGroup() as group:
+            following = group.create_task(self._follow())
+            await until_stop(stopping)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_STOP_S):
+                    await self._is_idle.wait()
+            following.cancel()
+
+    async def _follow(self) -> None:
+        trouble: type[ClientError] | None = None
+        # The clients of `hosted` share a loop, which outlives the close of one.
+        while self._queue.backend.is_open:
+            try:
+                await self._catch_up()
+                trouble = None
+                await self._wait()
+            except ClientError as error:
+                kind = Unreachable if is_transient(error) else type(error)
+                if kind is not trouble and self._client.is_open:
+                    _log.warning("a schedule of %s waits, and keeps trying: %s", self._queue.prefix, error)
+                trouble = kind
+                await asyncio.sleep(_RETRY_S)
+
+    async def _wait(self) -> None:
+        """Wait until the next time is probably due, or until the clock is set back."""
+        idle, left_s = self._timetable.idle, inf
+        while left_s > _LOOK_S and idle.start - SET_BACK_S <= await self._clock.read(_LOOK_S) < idle.stop:
+            self._revision, left_s = self._clock.revision, self._clock.seconds_until(idle.stop)
+            await asyncio.sleep(min(max(left_s, _PAUSE_MIN_S), _LOOK_S))
+
+    async def _recall(self) -> None:
+        """Search the history for a deleted record. The job of this very due time may have deleted the instance."""
+        answer = await self._client.read(ForStore(encode(Watch(self._timetable.key, False, self._revision))))
+        with suppress(Compacted):
+            for change in result_of(answer, Changes).changes:
+                self._timetable.recall(change.value)
+
+    async def _catch_up(self) -> None:
+        client, timetable = self._client, self._timetable
+        self._is_idle.clear()
+        try:
+            while True:
+                fetched = decoded(await client.read(ForStore(encode(timetable.fetch))), Fetched)
+                if self._revision and fetched.rows[0][0] is None:
+                    await self._recall()
+                if (commit := timetable.plan(fetched, int(await self._clock.read()))) is None:
+                    self._revision = fetched.revision
+                    return
+                answer = decoded(await client.propose(ForStore(encode(commit))), Changed | Retry)
+                if isinstance(answer, Retry):
+                    await asyncio.sleep(answer.wait_ms / 1000)
+                elif commit.appends:
+                    self._queue.backend.check_shape(commit.writes)
+        finally:
+            self._is_idle.set()
+
+
+class _InMemory:
+    """A schedule that a store in memory calls as its clock moves, so that a test never races with a task."""
+
+    def __init__(self, memory: MemoryStore, timetable: Timetable) -> None:
+        self._memory, self._timetable = memory, timetable
+
+    def start(self, client: Client, stopping: asyncio.Event) -> Future[None]:
+        ended = submit(client, partial(self._serve, stopping))
+        with self._memory.access() as store:
+            self._catch_up(store)
+            self._memory.schedules.append(self._catch_up)
+        ended.add_done_callback(lambda _: self._memory.schedules.remove(self._catch_up))
+        return ended
+
+    async def _serve(self, stopping: asyncio.Event) -> None:
+        while self._memory.is_in_real_time and not stopping.is_set():
+            with self._memory.access() as store:
+                left_ms = self._catch_up(store) - store.wall_ms
+            with suppress(TimeoutError):
+                async with asyncio.timeout(left_ms / 1000):
+                    await stopping.wait()
+        await stopping.wait()
+
+    def _catch_up(self, store: KeyValueStore) -> int:
+        timetable, now_s = self._timetable, store.wall_ms // 1000
+        while now_s not in timetable.idle:
+            if commit := timetable.plan(decoded(store.read(encode(timetable.fetch)), Fetched), now_s):
+                result_of(store.apply(encode(commit)), Changed)
+        return timetable.idle.stop * 1000

@@ -1,0 +1,209 @@
+"""`schedule` appends once for each due time."""
+
+import asyncio
+import queue
+from contextlib import ExitStack
+from dataclasses import field, make_dataclass
+from datetime import datetime
+from hashlib import sha256
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+
+from quorate import Queue, Replicated, consume, delete_instance, query, schedule
+from quorate.memory import memory_of
+from quorate.replicated.calls.links import decoded
+from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.workers.cron import Cron
+from quorate.replicated.workers.schedules import _InCluster
+from quorate.replicated.workers.timetable import Timetable
+from quorate.testing import MemoryClient
+from storage.kv.messages.commit_protocol import Fetched
+from storage.kv.messages.protocol import encode
+from tests.support.pages import blocks
+
+DAY = 86_400
+NOON = int(datetime.fromisoformat("2030-01-01T12:00Z").timestamp())
+
+
+class Reports(Replicated, name="reports"):
+    due: Queue[str]
+
+    @query
+    def count(self) -> int:
+        return len(self.due)
+
+
+def set_clock(client, time_s):
+    with memory_of(client).access() as store:
+        store.advance_wall(time_s * 1000)
+
+
+@pytest.fixture
+def client():
+    with MemoryClient() as client:
+        set_clock(client, NOON)
+        yield client
+
+
+@pytest.fixture
+def reports(client):
+    return Reports.on(client)
+
+
+def nightly(reports, item="sales", **options):
+    return schedule(reports.due, item, **{"cron": "0 0 * * *", **options})
+
+
+def timetable(kind=str, item="sales"):
+    return Timetable("replicated/reports/default/due/", ValueCodec(kind, "due"), item, Cron("@daily", "UTC"))
+
+
+def test_the_manuals_nightly_report():
+    page = {"__name__": __name__}
+    for block in blocks("docs/how-to/timers.md")[1:]:
+        exec(block.text, page)
+    page["test_a_month_of_reports"]()
+
+
+async def test_copies_append_once_and_failed_jobs_end_nothing(client):
+    times = []
+
+    async def fail(_):
+        times.append(memory_of(client).store.wall_ms // 1000)
+        raise ValueError
+
+    async with client.async_client() as other:
+        reports = Reports.on(other)
+        async with nightly(reports), nightly(reports, cron="@daily"), consume(reports.due, fail, attempts=1):
+            await client.drain_aio(3 * DAY)
+    await asyncio.to_thread(client.drain, DAY)
+    assert times == [NOON + days * DAY for days in (0.5, 1.5, 2.5)]
+    assert Reports.on(client).count() == 0
+
+
+def test_one_item_makes_up_for_an_outage_unless_the_schedule_has_changed(client, reports):
+    nightly(reports).start().stop()
+    client.drain(900 * DAY)
+    with ExitStack() as stack:
+        for change in ({"item": "stock"}, {"cron": "1 0 * * *"}, {"tz": "Asia/Tokyo"}):
+            stack.enter_context(nightly(reports, **change))
+        assert reports.count() == 0
+    with nightly(reports), nightly(reports):
+        assert reports.count() == 1
+    assert int(client.kv.get(timetable().key).value) == NOON + 899.5 * DAY
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_one_of_two_racing_commits_wins(client, reports, is_deleted):
+    rivals = timetable(), timetable()
+    for now_s in (NOON, NOON + DAY):
+        if is_deleted:
+            delete_instance(reports)
+        fetched = decoded(client.read(encode(rivals[0].fetch)), Fetched)
+        for rival in rivals:
+            client.propose(encode(rival.plan(fetched, now_s)))
+    assert reports.count() == 1
+
+
+@pytest.mark.parametrize(("off_days", "extra", "then"), [(-400, 0, 3), (-1, 0, 3), (1, 1, 2), (400, 1, 3)])
+def test_it_goes_on_after_a_lone_servers_clock_was_wrong(client, reports, off_days, extra, then):
+    with nightly(reports):
+        set_clock(client, NOON + off_days * DAY)
+        assert reports.count() == extra
+        set_clock(client, NOON)
+        client.drain(3 * DAY)
+        assert reports.count() == extra + then
+
+
+async def test_a_job_that_deletes_its_instance_is_not_appended_again_by_a_late_process(client):
+    async with client.async_client() as other:
+        reports = Reports.on(other)
+        early, late = (_InCluster(other, reports.due, timetable()) for _ in range(2))
+        await asyncio.gather(early._catch_up(), late._catch_up())
+        for _ in range(2):
+            client.advance(DAY)
+            await early._catch_up()
+            assert await reports.count.aio() == 1
+            await delete_instance.aio(reports)
+            await late._catch_up()
+            assert await reports.count.aio() == 0
+
+
+def test_closing_the_client_ends_it(client, reports):
+    nightly(reports).start()
+    client.close()
+    with client:
+        client.drain(DAY)
+        assert reports.count() == 0
+
+
+def test_an_object_in_memory_follows_the_real_clock():
+    reports, made = Reports.in_memory(), queue.Queue()
+    with consume(reports.due, made.put), nightly(reports, cron="* * * * * *"):
+        assert made.get(timeout=60) == "sales"
+
+
+@pytest.mark.parametrize("tz", ["Europe/Berlin", "America/New_York", "America/Santiago", "Australia/Lord_Howe"])
+@pytest.mark.parametrize("cron", ["15 2 * * *", "45 1 * * *", "@daily", "30 23 * * *", "20 15 2 * * *"])
+def test_summer_time_neither_doubles_nor_drops_a_day(cron, tz):
+    times, days = Cron(cron, tz), []
+    due_s = times.next_after(NOON)
+    for _ in range(365):
+        following = times.next_after(due_s)
+        assert times.next_after(due_s + 3000) == times.next_after(following - 1) == following
+        days.append(datetime.fromtimestamp(due_s := following, ZoneInfo(tz)).toordinal())
+    assert days == [*range(days[0], days[0] + 365)]
+
+
+def test_a_frequent_job_runs_through_the_repeated_hour():
+    times, start = (
+        Cron("15 * * * * *", "Europe/London"),
+        int(datetime.fromisoformat("2025-10-26T00:00:15Z").timestamp()),
+    )
+    assert all(times.next_after(time_s) == time_s + 60 for time_s in range(start, start + 3 * 3600, 60))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda fields: make_dataclass("Job", fields),
+        lambda fields: msgspec.defstruct("Job", fields, array_like=True),
+        lambda fields: pydantic.create_model("Job", **{name: (*rest, ...)[:2] for name, *rest in fields}),
+    ],
+)
+def test_a_new_default_and_the_order_of_a_set_keep_the_schedule(make):
+    old, new = make([("shops", set[int])]), make([("shops", set[int]), ("days", int, 7)])
+    one, other = set(range(0, 9, 8)), set(range(8, -1, -8))
+    assert [*one] != [*other]
+    key = timetable(old, old(shops=one)).key
+    assert timetable(new, new(shops=other)).key == key
+    assert timetable(new, new(shops=one, days=8)).key != key
+
+
+def test_the_key_is_a_stored_format():
+    job = make_dataclass(
+        "Job", [("z", list[int]), ("a", dict[str, float]), ("more", list, field(default_factory=list))]
+    )
+    digest = sha256(b'0 0 * * * UTC\n{"a":{"x":2.0,"y":1.0},"z":[2,1]}').hexdigest()[:32]
+    assert timetable(job, job([2, 1], {"y": 1, "x": 2})).key == f"replicated/reports/default/~schedule/due/{digest}"
+
+
+@pytest.mark.parametrize(
+    ("wrong", "text"),
+    [
+        ({"cron": "@reboot"}, "number of fields"),
+        ({"cron": "0 24 * * *"}, "bad hour"),
+        ({"cron": "0 0 30 2 *"}, "bad day"),
+        ({"cron": "0 0 */31 * 1#2"}, "never due"),
+        ({"cron": 3}, "is a str"),
+        *(({"tz": tz}, "name of a time zone") for tz in ("Berlin", "Europe", "", "localtime", None)),
+        ({"item": 3}, "cannot store"),
+        ({"item": "x" * 70_000}, "64 KiB"),
+    ],
+)
+def test_bad_arguments_are_refused_at_once(reports, wrong, text):
+    with pytest.raises((TypeError, ValueError), match=text):
+        nightly(reports, **wrong)

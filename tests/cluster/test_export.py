@@ -533,6 +533,30 @@ def test_a_bulk_load_and_a_guess_yield_to_other_writers_and_skip_only_duplicates
     assert counts(server, "import", file) == {"added": 78, "taken": 2}
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("server", ["", "previous"], indirect=True)
+def test_an_import_only_raises_the_counter_of_keys(server, client, file):
+    shop, counter = Shop.on(client), SHOP + ".keys/users"
+
+    def add():
+        return shop.change(lambda it: it.users.add(User(None)))
+
+    assert [add(), add()] == [1, 2]
+    assert counts(server, "export", file)["rows"] == 2
+    assert [key for key in rows_of(file) if "keys/" in key] == [counter]
+    delete_instance(shop)
+    assert add() == 33
+    assert counts(server, "import", file, "--overwrite") == {"added": 2}
+    assert add() == 65
+    file.write_bytes(line_of(Row(counter, b"500")))
+    counts(server, "import", file, "--dry-run")
+    assert add() == 66
+    counts(server, "import", file)
+    assert add() == 501
+    file.write_bytes(line_of(Row(counter, b"-1")))
+    assert "needs a number" in attempt(server, "import", file).err
+
+
 def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file):
     client.kv.put_many({SHOP + "last_id": "5", SHOP + "seats": "1", SHOP + "token": '"old"', SHOP + "same": "1"})
     counts(server, "export", file)

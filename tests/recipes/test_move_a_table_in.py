@@ -68,7 +68,7 @@ def terminal(cluster, server, tmp_path):
 
 def assert_moved(server):
     rows = [value for key, (value, _) in sorted(server.state().items()) if key.startswith(SHOP + "products/")]
-    assert (len(rows), rows[-1], int(server.get(SHOP + "last_id"))) == (1_101, LAST, LAST_ID)
+    assert (len(rows), rows[-1]) == (1_101, LAST)
     assert all(b'"price":"19.90"' in row and b'"note":null' in row for row in rows[:-1])
 
 

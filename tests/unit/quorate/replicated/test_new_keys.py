@@ -18,6 +18,7 @@ from quorate import (
     Replicated,
     SyncClient,
     Table,
+    change_rows,
     command,
     delete_instance,
     instance_name,
@@ -107,6 +108,16 @@ def test_threads_share_a_block(shop: Shop) -> None:
         keys = [*pool.map(shop.order, map(str, range(60)))]
     assert sorted(keys) == [*range(1, 61)]
     assert shop.ask() == {key: str(number) for number, key in enumerate(keys)}
+
+
+def test_a_change_of_rows_skips_those_that_it_adds(shop: Shop) -> None:
+    shop.do(lambda shop: [shop.order() for _ in range(300)])
+
+    def copy(shop: Shop, _key: int, what: str) -> None:
+        shop.orders.add(what)
+
+    assert change_rows(shop, Shop.orders, copy, name="copy") == 300
+    assert len(shop.ask()) == 600
 
 
 def test_a_block_goes_back_with_its_counter_and_expires() -> None:

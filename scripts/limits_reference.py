@@ -86,6 +86,13 @@ SECTIONS: Final = {
             "storage.kv.state.indexes INDEXES_MAX",
             "lookups in a further one scan the table",
         ),
+        Limit("items of a row's indexed list", _count, "storage.kv.messages.index_entries ROW_ITEMS_MAX", "refused"),
+        Limit(
+            "items of indexed lists in the rows that one `@command` writes or deletes",
+            _count,
+            "storage.kv.state.indexes COMMAND_ITEMS_MAX",
+            "refused",
+        ),
         Limit(
             "keys of a `put_many`; comparisons of a transaction; operations in its `then`, and in its `otherwise`",
             _count,

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
-from itertools import islice
 from typing import Final, NamedTuple
 
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit, appended_key
-from storage.kv.messages.index_entries import Definition, definition_in, table_of, tree_of
+from storage.kv.messages.index_entries import Definition, definition_in, table_of
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
-from storage.kv.state.indexes import DEFINITION_MARK
+from storage.kv.state.indexes import DEFINITION_MARK, sampled_rows
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import is_lock, value_of
 from storage.kv.state.timers import is_claim
 
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10
-_SAMPLED_ROWS: Final = 64
 _ENTRY_OVERHEAD_BYTES: Final = 10
 
 
@@ -73,14 +71,13 @@ def unbuilt_index_bytes(keys: Keyspace) -> int:
 
 
 def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, start: bytes) -> int:
-    """The memory of the entries from a row on, by a sample from both ends: old rows may lack a new field."""
+    """The memory of the entries from a row on, by a sample."""
     span = start, prefix_span(table)[1]
-    rows = dict(islice(keys.records.pairs(*span), _SAMPLED_ROWS))
-    rows.update(islice(keys.records.pairs(*span, reverse=True), _SAMPLED_ROWS))
+    rows = sampled_rows(keys.records, span)
     entries = sorted(
         entry.encode() + key[len(table) :]
         for key, record in rows.items()
-        if (entry := definition.entry_of_tree(tree_of(value_of(record)))) is not None
+        for entry in definition.entries(value_of(record)) or ()
     )
     if not entries:
         return 0

@@ -65,6 +65,7 @@ NEW_AT: Final = {
         "snapshots of compressed pages with their indexes",
         "restores that end with their indexes ready",
         "a memory budget",
+        "indexes of floats, Decimals and lists, and indexes that ignore case",
     ),
 }
 """What users gain with each level, as `status` says it."""

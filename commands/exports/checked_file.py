@@ -18,7 +18,7 @@ PRAGMA journal_mode = OFF;
 CREATE TABLE rows (key TEXT PRIMARY KEY, value BLOB, deadline INTEGER, line INTEGER, is_verbatim INTEGER);
 CREATE TABLE warnings (text TEXT);
 CREATE TABLE blocked (key TEXT PRIMARY KEY, holder TEXT, why TEXT, round INTEGER);
-CREATE TABLE entries (of_index TEXT, key TEXT, entry TEXT, PRIMARY KEY (of_index, key)) WITHOUT ROWID;
+CREATE TABLE entries (of_index TEXT, key TEXT, entry TEXT, PRIMARY KEY (of_index, key, entry)) WITHOUT ROWID;
 CREATE INDEX by_entry ON entries (of_index, entry);
 CREATE TABLE seen (text TEXT);
 """
@@ -139,9 +139,15 @@ class CheckedFile:
 
     # --- indexes as they would be, for a dry run ----------------------------------------------------------------------
 
-    def enter(self, index: str, key: str, entry: str | None, *, replaces: bool = True) -> None:
-        """Set the entry of a row."""
-        self._run(f"INSERT OR {'REPLACE' if replaces else 'IGNORE'} INTO entries VALUES (?, ?, ?)", (index, key, entry))
+    def enter(self, index: str, key: str, entries: list[str], *, replaces: bool = True) -> None:
+        """Set the entries of a row."""
+        of_row = "FROM entries WHERE of_index = ? AND key = ?"
+        if replaces:
+            self._run(f"DELETE {of_row}", (index, key))
+        elif self._run(f"SELECT 1 {of_row}", (index, key)).fetchone():
+            return
+        for entry in entries or [""]:  # A row without entries is known too.
+            self._run("INSERT INTO entries VALUES (?, ?, ?)", (index, key, entry))
 
     def holders(self, index: str, entry: str, most: int) -> list[str]:
         """The rows with an entry."""

@@ -36,10 +36,9 @@ class _Unique(Struct, frozen=True, eq=False):
     label: str
     is_declared: bool
 
-    def entry(self, value: bytes | None) -> str | None:
-        """A row's entry, unless it has None in it, which any number of rows may share."""
-        entry = self.index.entry(value)
-        return None if entry is None or has_none(entry) else entry
+    def entries(self, value: bytes | None) -> list[str]:
+        """A row's entries, without those with None in them, which any number of rows may share."""
+        return [entry for entry in self.index.entries(value) if not has_none(entry)]
 
     @property
     def why(self) -> str:
@@ -80,16 +79,16 @@ class UniqueValues:
         """
         self._learn({place.table: place for place in places_in(row.key for row in rows) if place.is_row})
         wanted: defaultdict[_Value, list[str]] = defaultdict(list)
-        leaving, present, split = set[tuple[_Unique, str]](), set[str](), Places().split
+        leaving, present, split = set[tuple[_Unique, str, str]](), set[str](), Places().split
         for place, of_table in groupby(rows, lambda row: split(row.key)[0]):
             uniques = self._of_table[place.table] if place and place.is_row else []
             for key, value, _ in of_table:
                 for unique in uniques:
-                    if (entry := unique.entry(value)) != (unique.entry(before[key]) if before[key] else None):
-                        leaving.add((unique, key))
-                        if entry:
-                            wanted[unique, entry].append(key)
-                    elif entry:
+                    old, new = {*unique.entries(before[key])}, {*unique.entries(value)}
+                    leaving.update((unique, entry, key) for entry in old - new)
+                    for entry in sorted(new - old):
+                        wanted[unique, entry].append(key)
+                    if old & new:
                         present.add(key)
         holders = defaultdict[_Value, list[str]](list) if is_guess else self._holders([*wanted])
         blocked = _blocked({one: keys for one, keys in wanted.items() if keys[1:] or holders[one]}, holders, leaving)
@@ -123,7 +122,7 @@ class UniqueValues:
         for row in rows:
             if (place := place_of(row.key)) and place.is_row:
                 for unique in self._of_table[place.table]:
-                    self._file.enter(unique.index.key, row.key, unique.entry(row.value))
+                    self._file.enter(unique.index.key, row.key, unique.entries(row.value))
 
     def _learn(self, tables: dict[str, Place]) -> None:
         """Find the unique indexes of the tables that the batch before did not have."""
@@ -136,7 +135,7 @@ class UniqueValues:
         return unique.is_declared or not any(self._has_repeats(unique, rows) for rows in sources)
 
     def _has_repeats(self, unique: _Unique, rows: Iterable[Row | tuple[str, bytes]]) -> bool:
-        return self._file.has_repeats(filter(None, (unique.entry(row[1]) for row in rows)))
+        return self._file.has_repeats(entry for row in rows for entry in unique.entries(row[1]))
 
     def _candidates(self, tables: dict[str, Place]) -> dict[str, list[_Unique]]:
         """The indexes of each table that may be unique."""
@@ -199,12 +198,12 @@ class UniqueValues:
         if index.key not in self._copied:
             self._copied.add(index.key)
             for key, value in self._store.scan([index.table]):
-                self._file.enter(index.key, key, unique.entry(value), replaces=False)
+                self._file.enter(index.key, key, unique.entries(value), replaces=False)
         return self._file.holders(index.key, entry, _HOLDERS)
 
 
 def _blocked(
-    wanted: dict[_Value, list[str]], holders: dict[_Value, list[str]], leaving: set[tuple[_Unique, str]]
+    wanted: dict[_Value, list[str]], holders: dict[_Value, list[str]], leaving: set[tuple[_Unique, str, str]]
 ) -> dict[str, tuple[str, str]]:
     """A row that is blocked keeps its stored values, and may so block further ones."""
     blocked: dict[str, tuple[str, str]] = {}
@@ -212,7 +211,7 @@ def _blocked(
         count = len(blocked)
         for (unique, entry), keys in wanted.items():
             has = holders[unique, entry]
-            staying = [key for key in has if len(has) > 1 or key in blocked or (unique, key) not in leaving]
+            staying = [key for key in has if len(has) > 1 or key in blocked or (unique, entry, key) not in leaving]
             rivals = staying[:1] + [key for key in keys if key not in blocked]
             if rivals:  # All may be blocked by another index.
                 blocked |= dict.fromkeys(rivals[1:], (rivals[0], unique.why))

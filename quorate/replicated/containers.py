@@ -150,6 +150,7 @@ class Table(Container, MutableMapping[K, V]):
 
     index: the attributes, or tuples of them, by which `by` finds rows.
     unique: the same, and a row is refused with Duplicate if another one has its value.
+    ignore_case: the attributes that these indexes compare whatever their case.  Rows keep their spelling.
     """
 
     __slots__ = ("_declared",)
@@ -159,12 +160,13 @@ class Table(Container, MutableMapping[K, V]):
         *,
         unique: Iterable[str | tuple[str, ...]] | None = None,
         index: Iterable[str | tuple[str, ...]] | None = None,
+        ignore_case: Iterable[str] = (),
     ) -> None:
-        if unique is None and index is None:
+        if unique is None and index is None and not ignore_case:
             super().__init__()
         self._key, self._declared = (
             "of a class",
-            declared([] if unique is None else unique, [] if index is None else index),
+            declared([] if unique is None else unique, [] if index is None else index, ignore_case),
         )
 
     def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:

@@ -105,13 +105,20 @@ class ContainerField(Field):
 class IndexedField(ContainerField):
     """A table with indexes."""
 
-    def __init__(self, name: str, label: str, annotation: Any, default: Any, indexes: Declared) -> None:
+    def __init__(self, name: str, label: str, annotation: Any, default: Any, declared: Declared) -> None:
         super().__init__(name, label, annotation, default)
-        self.indexes = indexes
+        self.declared = indexes, ignore_case = declared
         rows = get_args(annotation)[1]
         # A generic base leaves the check to the class that names the type.
-        declared = {} if isinstance(rows, TypeVar) else indexes
-        self._layouts = {names: IndexLayout(rows, names, label, is_unique=one) for names, one in declared.items()}
+        known = {} if isinstance(rows, TypeVar) else indexes
+        self._layouts = {
+            names: IndexLayout(rows, names, label, is_unique=one, ignore_case=ignore_case)
+            for names, one in known.items()
+        }
+        if unused := ignore_case.difference(*indexes):
+            raise TypeError(
+                f"{label}: ignore_case names {min(unused)!r}, which is in no index; add it to index or unique"
+            )
         self._codec.indexes = self._layouts.values()
         if len(indexes) > INDEXES_MAX:
             raise TypeError(f"{label} has {len(indexes)} indexes, and a table may have {INDEXES_MAX}")
@@ -125,19 +132,19 @@ class IndexedField(ContainerField):
 
 def make_field(owner: type, name: str, stored_name: str, annotation: Any, default: Any) -> Field:
     """The descriptor for an annotation.  Raises TypeError if such a field cannot be stored."""
-    if (get_origin(annotation) or annotation) is Table and (indexes := _indexes_of(owner, name)):
-        return IndexedField(stored_name, f"{owner.__name__}.{name}", annotation, default, indexes)
+    if (get_origin(annotation) or annotation) is Table and any(declared := _indexes_of(owner, name)):
+        return IndexedField(stored_name, f"{owner.__name__}.{name}", annotation, default, declared)
     kind = ContainerField if _is_container(annotation) else ValueField
     return kind(stored_name, f"{owner.__name__}.{name}", annotation, default)
 
 
 def _indexes_of(owner: type, name: str) -> Declared:
     """The indexes that a class and its bases declare for a table. A base's methods still need that base's indexes."""
-    found: Declared = {}
+    found = Declared({})
     for base in reversed(owner.__mro__):
         member = vars(base).get(name)
-        own = member.indexes if isinstance(member, IndexedField) else declared_indexes(member) or {}
-        found |= {names: is_unique or found.get(names, False) for names, is_unique in own.items()}
+        if own := member.declared if isinstance(member, IndexedField) else declared_indexes(member):
+            found = found.joined(own)
     return found
 
 

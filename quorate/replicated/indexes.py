@@ -8,11 +8,11 @@ checks all.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from heapq import merge
 from itertools import chain, compress, groupby, islice
-from operator import is_not
+from operator import is_, is_not, ne
 from types import FrameType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
@@ -27,24 +27,33 @@ from quorate.replicated.transactions.loops import Bounds
 from quorate.replicated.transactions.prefetch import Origin, Reading
 from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
+from storage.kv.messages.index_entries import has_none
+from transport.client.errors import TooLarge
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-_Claim: TypeAlias = tuple[str, Any, str | None, bool]
-"""A row's key, its value and entry in an index, and whether no other row has had that entry."""
+_Claim: TypeAlias = tuple[str, Any, Collection[str], bool]
+"""A row's key, its value and entries in an index, and whether no other row has had any of those."""
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 _FEW_ROWS = 16
+
+
+def _is_replaced(value: Any, earlier: Any) -> bool:
+    """Whether a value is another object than before. Tuples are made for each look, so their parts count."""
+    if type(value) is not tuple or type(earlier) is not tuple:
+        return value is not earlier
+    return len(value) != len(earlier) or (not all(map(is_, value, earlier)) and any(map(_is_replaced, value, earlier)))
 
 
 class _Changes:
     """Finds the rows whose indexed attributes may have changed, among many that a run holds.
 
-    Nothing reports a change in place, so each lookup has to compare them all. This runs no Python code for each row.
+    Nothing reports a change in place, so each lookup has to compare them all. Only a list runs Python code per row.
     """
 
     def __init__(self, rows: Rows, table: str, layout: IndexLayout) -> None:
-        self._rows, self._table, self._has_time = rows, table, layout.has_time
+        self._rows, self._table, self._layout = rows, table, layout
         self._records: dict[str, Any] = {}
         self._columns = [(getter, dict[str, Any]()) for getter in layout.getters]
         """Each attribute as it was last seen, in the order of `_records`."""
@@ -60,10 +69,11 @@ class _Changes:
         keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
         self._reassigned_seen = len(self._reassigned)
         try:
-            for getter, column in self._columns:
+            for at, (getter, column) in enumerate(self._columns):
                 now = [*map(getter, self._records.values())]
-                if self._has_time or now != [*column.values()]:
-                    keys += compress(column, map(is_not, now, column.values()))
+                if self._layout.needs_identity or now != [*column.values()]:
+                    differs = _is_replaced if at == self._layout.definition.list_at else is_not
+                    keys += compress(column, map(differs, now, column.values()))
         except AttributeError:  # The method may yet complete a record.
             keys += self._records
         for key in keys:
@@ -92,6 +102,7 @@ class RunIndex:
         "_changes",
         "_codec",
         "_keys",
+        "_listed",
         "_own",
         "_ranks",
         "_reuses",
@@ -109,6 +120,8 @@ class RunIndex:
         self._own = Overlay(self.stored)
         self._values: dict[str, Any] = {}
         """For each of the table's rows that the run holds, the value by which it is in `_own`."""
+        self._listed: dict[str, tuple[Any, dict[str, Any]]] = {}
+        """The latest value and entries of a command's rows with lists. Each of their items asks for them."""
         self._ranks: dict[str, int] = {}
         """In which order those rows came, as of the latest lookup."""
         self._before: Overlay | None = None
@@ -122,6 +135,9 @@ class RunIndex:
 
     def items(self, span: Range, *, reverse: bool, wanted: int, value: Any = ABSENT) -> Iterator[tuple[Any, Any]]:
         """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
+        return (item for _, item in self._placed(span, reverse=reverse, wanted=wanted, value=value))
+
+    def _placed(self, span: Range, *, reverse: bool, wanted: int, value: Any) -> Iterator[tuple[str, tuple[Any, Any]]]:
         rows, table = self._rows, self.stored.table
         rows.note_scan(table, self._keys, self._codec)
         if rows.is_command:
@@ -131,23 +147,41 @@ class RunIndex:
         stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
         others = (row for row in stored if ranks.get(row[1], held) >= held) if held else stored
         is_computed, skip = self.layout.is_computed and value is not ABSENT, len(table)
-        for _, key, raw in merge(others, own, reverse=reverse) if own else others:
+        for place, key, raw in merge(others, own, reverse=reverse) if own else others:
+            if self.layout.has_list:  # The row must still have this very item.
+                span = place, place + "\0"
             is_own = rows.is_command and (rows.holds(key) or key in run.writes)
             if is_own and not self._is_in(span, key, rows.value(key)):
                 continue
             item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
             if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
-                yield item
+                yield place, item
                 if not rows.is_open:
                     rows.reader()
 
     def _is_in(self, span: Range, key: str, record: Any, sought: Any = ABSENT) -> bool:
         """Whether a record's value puts it into a range, whatever is stored for it."""
         value = self._value_of(record)
-        if sought is not ABSENT and value == sought:
+        if sought is not ABSENT and not self.layout.needs_identity and value == sought:
             return True
-        place = self.stored.place(key, self._entry(value))
-        return place is not None and span[0] <= place < span[1]
+        entries = self._entries(key, value)
+        if self.layout.has_list:  # Such a range is of one entry.
+            return self.stored.entry_at(span[0]) in entries
+        return any(span[0] <= self.stored.place(key, entry) < span[1] for entry in entries)
+
+    def duplicates(self) -> Iterator[list[Any]]:
+        """The keys of each group of rows that share an entry without None."""
+        placed = self._placed(self.stored.span(), reverse=False, wanted=0, value=ABSENT)
+        for entry, group in groupby(placed, lambda one: self._unique_entry(one[0], one[1][1])):
+            if entry and len(keys := [key for _, (key, _) in group]) > 1:
+                yield keys
+
+    def _unique_entry(self, place: str, record: Any) -> str | None:
+        """The entry that the row at a place is read with, unless any number of rows may share it."""
+        if self.layout.has_list:
+            return None if has_none(entry := self.stored.entry_at(place)) else entry
+        entries = self._entries(self.stored.row_key(place), self._value_of(record))
+        return next((entry for entry, value in entries.items() if self.layout.counts_as_unique(value)), None)
 
     def count(self, span: Range, limit: int | None, caller: FrameType) -> int:
         """How many rows `items` would yield, up to a limit."""
@@ -206,11 +240,11 @@ class RunIndex:
                 yield item
 
     def missing(self) -> Iterator[Any]:
-        """The keys of the stored rows that have no entry, or not that of their value."""
+        """The keys of the stored rows that lack the entries of their value."""
         run, table = self._rows.flushed(), self.stored.table
         for key, raw in run.scan(table, prefix_end(table)):
-            entry = self.stored.entry(raw)
-            if key not in run.writes and (entry is None or entry != self.layout.entry_as_read(self._codec, raw)):
+            entries = self.layout.definition.entries(raw)
+            if key not in run.writes and (entries is None or entries != self.layout.entries_as_read(self._codec, raw)):
                 yield self._keys.decode(key, len(table))
                 self._rows.flushed()
 
@@ -220,20 +254,24 @@ class RunIndex:
         claims: list[_Claim] = []
         firsts: dict[str, str] = {}
         for key, record in records.items():
-            value = self._value_of(record)
-            entry, is_alone = self._entry(value), False
-            if entry is not None and self.layout.counts_as_unique(value):
+            whole = self._value_of(record)
+            entries = self._entries(key, whole)
+            is_alone, kept = bool(entries), None
+            for entry, value in entries.items():
+                if not self.layout.counts_as_unique(value):
+                    continue
                 first = firsts.setdefault(entry, key)
                 # Rows that came as duplicates stay free to change in all else.
                 if first != key:
                     if not (self._has_had(first, entry) and self._has_had(key, entry)):
                         raise self._duplicate(first, value)
                     self.layout.warn_of_duplicates()
-                if not run.knows_before(key) or stored.entry(run.before(key)) != entry:
-                    is_alone = self._check_others(key, value, entry, records)
+                if kept is None:
+                    kept = {*stored.entries(run.before(key))} if run.knows_before(key) else set()
+                is_alone &= entry not in kept and self._check_others(key, value, entry, records)
                 if self._reuses:
                     self._check_takers(value, entry, records)
-            claims.append((key, value, entry, is_alone))
+            claims.append((key, whole, entries, is_alone))
         return claims
 
     def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
@@ -248,7 +286,7 @@ class RunIndex:
             is_own = rows.holds(other) or other in run.writes
             if not is_own and self._has_left(raw, entry):
                 rows.found(other, self._codec, raw)  # Reading the row reports it, and saves it as it is read.
-            elif other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
+            elif other not in ignored and (not is_own or self._has(other, entry)):
                 if not self._has_had(key, entry):
                     raise self._duplicate(other, value)
                 if not is_own or self._has_had(other, entry):
@@ -259,28 +297,31 @@ class RunIndex:
     def _has_left(self, raw: bytes, entry: str) -> bool:
         """Whether a row that is stored with an entry is read with another. An unreadable row keeps its entry."""
         try:
-            return self.layout.may_miss and self.stored.entry(to_json(self._codec.decode(raw, ""))) != entry
+            return self.layout.may_miss and entry not in self.stored.entries(to_json(self._codec.decode(raw, "")))
         except TypeError:
             return False
 
     def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
         """A row may keep its stored value, but cannot take it back from a row that the run has given it to."""
         for _, other in self._own.between(*self.stored.span(entry)):
-            if other not in ignored and self._entry(self._value(other)) == entry and not self._has_had(other, entry):
+            if other not in ignored and self._has(other, entry) and not self._has_had(other, entry):
                 raise self._duplicate(other, value)
+
+    def _has(self, key: str, entry: str) -> bool:
+        return entry in self._entries(key, self._value(key))
 
     def _has_had(self, key: str, entry: str) -> bool:
         """Whether a row had this value before the run, even if the index missed it."""
         before = self._rows.reader().before(key)
         if not isinstance(before, bytes):
             return False
-        return self.stored.entry(before) == entry or self.layout.entry_as_read(self._codec, before) == entry
+        return entry in self.stored.entries(before) or entry in (self.layout.entries_as_read(self._codec, before) or ())
 
     def assigned(self, claims: list[_Claim]) -> None:
         """Note that the records which `check` has passed are in their rows."""
-        for key, value, entry, is_alone in claims:
+        for key, value, entries, is_alone in claims:
             self._values[key] = value
-            self._own.set(key, entry)
+            self._own.set(key, entries)
             if is_alone:
                 self._settled.add(key)
             else:
@@ -296,10 +337,10 @@ class RunIndex:
             return
         written = [key for key in self._values if key not in settled and key in run.writes]
         for key in written:
-            if self._own.places[key] is None and self._values[key] is not ABSENT:
+            if not self._own.places[key] and self._values[key] is not ABSENT:
                 before = run.before(key)
-                if before is None or self.stored.entry(before) is not None:
-                    self.layout.entry(self._values[key])  # It raises why no lookup would find the row.
+                if not isinstance(before, bytes) or self.layout.definition.entries(before) is not None:
+                    self.layout.entries(self._values[key])  # It raises why no lookup would find the row.
         if written:
             self.check({key: self._rows.value(key) for key in written})
 
@@ -311,20 +352,26 @@ class RunIndex:
         for key, value in self._values.items():
             if key not in run.writes or value is ABSENT or not self.layout.counts_as_unique(value):
                 continue
-            if (entry := stored.entry(run.writes[key])) is None:
-                if (own := self._entry(value)) and not self._has_had(key, own):
-                    missed[own] = value
-                continue
-            first = firsts.setdefault(entry, key)
-            if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
-                raise self._duplicate(first, value)
-            if entry != self._entry(value):
-                self._warn_of_form("misses rows whose stored form does not follow from their value alone")
-                for _, other, *_ in run.reads_of(stored).holders(run, stored.span(entry)):
-                    if other not in run.writes and not self._has_had(key, entry):
-                        raise self._duplicate(other, value)
+            own, entries = self._entries(key, value), stored.entries(run.writes[key])
+            if not entries:
+                missed |= {entry: one for entry, one in own.items() if not self._has_had(key, entry)}
+            for entry in entries:
+                if not self.layout.counts_as_unique(one := own.get(entry, value)):
+                    continue
+                first = firsts.setdefault(entry, key)
+                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
+                    raise self._duplicate(first, one)
+                if entry not in own:
+                    self._check_stored_form(key, one, entry)
         if missed:
             self._check_by_scan(missed)
+
+    def _check_stored_form(self, key: str, value: Any, entry: str) -> None:
+        run = self._rows.reader()
+        self._warn_of_form("misses rows whose stored form does not follow from their value alone")
+        for _, other, _ in run.reads_of(self.stored).holders(run, self.stored.span(entry)):
+            if other not in run.writes and not self._has_had(key, entry):
+                raise self._duplicate(other, value)
 
     def _check_by_scan(self, values: dict[str, Any]) -> None:
         """Raise Duplicate for values, given by their entries, for whose stored form the servers have no entry."""
@@ -332,8 +379,9 @@ class RunIndex:
         self._warn_of_form("misses rows of an unexpected stored form, and a large table takes duplicates")
         if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             for key, raw in run.scan(table, prefix_end(table)):
-                if key not in run.writes and (entry := self.layout.entry_as_read(self._codec, raw)) in values:
-                    raise self._duplicate(key, values[entry])
+                for entry in self.layout.entries_as_read(self._codec, raw) or ():
+                    if key not in run.writes and entry in values:
+                        raise self._duplicate(key, values[entry])
 
     def _is_too_long_to_scan(self) -> bool:
         """Whether servers cannot index the stored form, and no commit could validate a scan.
@@ -344,6 +392,13 @@ class RunIndex:
         is_too_new = run.guesses is not None and self.stored.key in run.guesses.snapshot.too_new
         if not (is_too_new or self.layout.is_scanned) or run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             return False
+        if is_too_new and self.layout.definition.level > 5:  # No earlier release has such a class.
+            if run.count(table, prefix_end(table)) < ROWS_READ_MAX:
+                return False
+            raise TooLarge(
+                f"{self.layout.label} cannot keep {ROWS_READ_MAX:,} rows or more unique until the cluster is at "
+                f"level {self.layout.definition.level}; finish the upgrade of its servers"
+            )
         why = "until the cluster is at level 5" if is_too_new else "since servers cannot index its stored form"
         self._warn_of_form(f"takes duplicates in a large table {why}")
         return True
@@ -354,7 +409,7 @@ class RunIndex:
     def _note(self, key: str) -> None:
         """Move one of the run's rows to the place in the index that its present value has."""
         value = self._values[key] = self._value(key)
-        self._own.set(key, self._entry(value))
+        self._own.set(key, self._entries(key, value))
         self._settled.discard(key)
 
     def _follow_changes(self) -> None:
@@ -369,9 +424,10 @@ class RunIndex:
 
     def _follow_rows(self, suspects: Iterable[str]) -> None:
         values, table = self._values, self.stored.table
+        differs = _is_replaced if self.layout.needs_identity else ne
         for key in suspects:
             value = values[key]
-            if (now := self._value(key)) is not value and (now != value or self.layout.has_time):
+            if (now := self._value(key)) is not value and differs(now, value):
                 self._note(key)
         for key in self._rows.keys_after(self._rows_seen):
             self._rows_seen += 1
@@ -387,11 +443,16 @@ class RunIndex:
         except AttributeError:  # The row is deleted, or the end of the run will refuse it.
             return ABSENT
 
-    def _entry(self, value: Any) -> str | None:
+    def _entries(self, key: str, value: Any) -> dict[str, Any]:
+        if (known := self._listed.get(key)) and not _is_replaced(value, known[0]):
+            return known[1]
         try:
-            return None if value is ABSENT else self.layout.entry(value)
+            entries = {} if value is ABSENT else self.layout.entries(value)
         except (TypeError, ValueError):  # The method may yet complete the record.
-            return None
+            return {}
+        if self.layout.has_list and self._rows.is_command:
+            self._listed[key] = value, entries
+        return entries
 
     def _duplicate(self, other: str, value: Any) -> Duplicate:
         try:
@@ -406,7 +467,8 @@ class RunIndex:
 class Index(Container, Generic[K, V]):
     """The rows of a table in the order of some attributes, and then of their keys.  `Table.by` returns it.
 
-    A value of an index on several attributes is a tuple.
+    A value of an index on several attributes is a tuple.  A row with a list, a tuple or a set is in the index once
+    for each different item, and lookups take one item.
     """
 
     __slots__ = ("_index",)
@@ -520,7 +582,7 @@ class Index(Container, Generic[K, V]):
 
     def duplicates(self) -> Iterator[list[K]]:
         """The keys of each group of rows that share a value other than None.  This reads the whole index."""
-        return results(self._duplicates())
+        return results(self._index.duplicates())
 
     def missing(self) -> Iterator[K]:
         """The keys of the rows that `find` misses, since they are stored with another value than they are read with.
@@ -528,12 +590,6 @@ class Index(Container, Generic[K, V]):
         This reads the whole table.  Assign such a row to reindex it.
         """
         return results(self._index.missing())
-
-    def _duplicates(self) -> Iterator[list[K]]:
-        layout = self._index.layout
-        for value, items in groupby(self.range(), lambda item: layout.values_of(item[1])):
-            if layout.counts_as_unique(value) and len(keys := [key for key, _ in items]) > 1:
-                yield keys
 
     def _items(self, span: Range, reverse: bool, limit: int | None, value: Any = ABSENT) -> Iterator[tuple[K, V]]:
         if span[0] >= span[1]:
@@ -569,6 +625,9 @@ class IndexedTable(Table[K, V]):
 
     def _assign(self, records: dict[str, Any]) -> None:
         self._rows.writer(self._codec.label)
+        for layout in self._layouts.values():
+            for record in records.values() if layout.has_list else ():
+                layout.check_length(record)
         checked = [(index, index.check(records)) for index in self._indexes.values() if index.layout.is_unique]
         for key, value in records.items():
             self._rows.put(key, self._codec, value)

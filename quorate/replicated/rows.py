@@ -334,7 +334,11 @@ class Rows:
 
     def _check_indexes(self) -> bool:
         tables, self.indexes = self.indexes, {}  # They refer to this object.
-        for table in tables.values():
+        for (_, codec), table in tables.items():
+            for layout in codec.indexes:
+                for key, row in self._rows.items() if layout.has_list else ():
+                    if row.codec is codec and key in self._transaction.writes:
+                        layout.check_length(row.value)
             for index in table.values():
                 if index.layout.is_unique:
                     index.finish()
@@ -381,11 +385,12 @@ class Rows:
     def _mends(self, codec: ValueCodec, raw: bytes, known: bytes) -> bool:
         """Whether to save a row because an index misses it, as when `__post_init__` has filled a new field."""
         for index in codec.indexes:
-            if index.definition.entry(raw) != index.definition.entry(known):
+            if index.definition.entries(raw) != index.definition.entries(known):
                 self._mended_bytes += max(len(raw), len(known), _MENDED_BYTES_MAX // _MENDED_ROWS_MAX)
                 may_mend = self._transaction.may_mend and self._mended_bytes <= _MENDED_BYTES_MAX
-                # A unique index refuses a row for which it can have no entry.
-                if may_mend and all(one.definition.entry(known) for one in codec.indexes if one.is_unique):
+                # These indexes refuse a row that they cannot take.
+                strict = (one for one in codec.indexes if one.is_unique or one.has_list)
+                if may_mend and all(one.definition.entries(known) is not None for one in strict):
                     self._transaction.has_mended = True
                     return True
                 index.warn_of_missed_rows()

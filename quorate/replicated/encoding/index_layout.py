@@ -7,11 +7,14 @@ from the row.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from datetime import date, datetime
+from decimal import Decimal
 from difflib import get_close_matches
 from enum import Enum
+from fractions import Fraction
+from functools import partial
 from inspect import getattr_static, isfunction
 from operator import attrgetter, methodcaller
 from typing import Any, Final, NamedTuple, get_origin
@@ -21,20 +24,37 @@ import msgspec
 from msgspec import inspect as described
 
 from quorate.replicated.encoding.layout import enum_base, from_json
-from quorate.replicated.encoding.stored_forms import OMITTED, Form, form_of, has_entry, is_converted, order_of
+from quorate.replicated.encoding.stored_forms import (
+    OMITTED,
+    Form,
+    form_of,
+    has_entry,
+    is_converted,
+    item_form_of,
+    order_of,
+)
 from quorate.replicated.encoding.values import ValueCodec, real_class, to_json
-from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part, has_none
+from storage.kv.messages.case_folding import fold
+from storage.kv.messages.index_entries import (
+    EACH_KIND,
+    ROW_ITEMS_MAX,
+    TEXT_CHARS_MAX,
+    Definition,
+    Part,
+    has_none,
+    tree_of,
+)
+from transport.client.errors import TooLarge
 from transport.telemetry.logs import logger
 from transport.util.interrupts import is_from_signal
-
-Declared = dict[tuple[str, ...], bool]
-"""The attributes of each index of a table, and whether it is unique."""
 
 _DATE: Final = real_class(date)
 _DATETIME: Final[type[datetime]] = real_class(datetime)
 _CLASSES: Final[dict[type, type]] = {
     described.StrType: str,
     described.IntType: int,
+    described.FloatType: float,
+    described.DecimalType: Decimal,
     described.BoolType: bool,
     described.UUIDType: UUID,
     described.DateType: _DATE,
@@ -45,14 +65,37 @@ _PYDANTIC_CLASSES: Final = {
     **dict.fromkeys(("PastDate", "FutureDate"), _DATE),
     **dict.fromkeys(("AwareDatetime", "PastDatetime", "FutureDatetime"), _DATETIME),
 }
-_ORDERS: Final[dict[type, Any]] = {UUID: "uuid", _DATETIME: "datetime"}
+_ORDERS: Final[dict[type, Any]] = {UUID: "uuid", _DATETIME: "datetime", float: "float", Decimal: "decimal"}
+_COLLECTIONS: Final[dict[type, type]] = {
+    described.ListType: list,
+    described.VarTupleType: tuple,
+    described.TupleType: tuple,
+    described.SetType: set,
+    described.FrozenSetType: frozenset,
+}
+_LISTS: Final = (list, tuple, set, frozenset)
 _NO_HOOK: Final = getattr_static(Enum, "_missing_")
 _RECORDS: Final = (described.StructType, described.DataclassType, described.TypedDictType, described.NamedTupleType)
 
 
-def declared(unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tuple[str, ...]]) -> Declared:
+class Declared(NamedTuple):
+    """What `Table(...)` says."""
+
+    indexes: dict[tuple[str, ...], bool]
+    """The attributes of each index, and whether it is unique."""
+    ignore_case: frozenset[str] = frozenset()
+
+    def joined(self, other: Declared) -> Declared:
+        """All that either declares."""
+        more = {names: is_unique or self.indexes.get(names, False) for names, is_unique in other.indexes.items()}
+        return Declared(self.indexes | more, self.ignore_case | other.ignore_case)
+
+
+def declared(
+    unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tuple[str, ...]], ignore_case: Iterable[str]
+) -> Declared:
     """Check the arguments of `Table(...)`, and return the indexes that they declare."""
-    found: Declared = {}
+    found: dict[tuple[str, ...], bool] = {}
     for argument, given in (("index", index), ("unique", unique)):
         # A tuple could mean one index or several.
         if isinstance(given, str | tuple):
@@ -62,16 +105,21 @@ def declared(unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tupl
             if not names or not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
                 raise TypeError(f"an index is an attribute's name or a tuple of different ones, not {one!r:.80}")
             found[names] = argument == "unique"
-    return found
+    folded = [*ignore_case] if isinstance(ignore_case, Iterable) and not isinstance(ignore_case, str) else None
+    if folded is None or not all(isinstance(name, str) for name in folded):
+        raise TypeError(f'ignore_case takes a list of attributes, as in ["email"], not {ignore_case!r:.80}')
+    return Declared(found, frozenset(folded))
 
 
 class _Attribute(NamedTuple):
     name: str
     kind: Any
-    """The class of its values."""
+    """The class of its values, or of their items."""
     part: Part
+    """Its kind is that of one item, if the attribute is a collection."""
     form: Form | None = None
     """What a serializer makes of its values."""
+    collection: type | None = None
 
 
 class Scanned(Definition):
@@ -81,25 +129,31 @@ class Scanned(Definition):
         super().__init__(parts)
         self._codec, self._layout = codec, layout
 
-    def entry(self, row: bytes) -> str | None:
-        """The entry of the value that a row is read with."""
-        return self._layout.entry_as_read(self._codec, row)
+    def entries(self, row: bytes) -> list[str] | None:
+        """The entries of the value that a row is read with."""
+        return self._layout.entries_as_read(self._codec, row)
 
 
 class IndexLayout:
     """One index of a table. Raises TypeError if rows of this type cannot have it. `table` names the table in errors."""
 
-    def __init__(self, row_type: Any, names: tuple[str, ...], table: str, *, is_unique: bool) -> None:
+    def __init__(
+        self, row_type: Any, names: tuple[str, ...], table: str, *, is_unique: bool, ignore_case: Collection[str] = ()
+    ) -> None:
         self.names, self.is_unique = names, is_unique
         self.label = f"{table}.by({', '.join(map(repr, names))})"
         self._table, self._codec = table, ValueCodec(row_type, table)
         self._warnings: set[str] = set()
         records = _options(described.type_info(row_type))
         attributes = [_attribute(records, name, table) for name in names]
+        attributes = [_folded(one, table) if one.name in ignore_case else one for one in attributes]
         stored = [kept for one in attributes if (kept := _as_stored(one, records[0]))]
         self.is_scanned = len(stored) < len(attributes)
         self._attributes = attributes if self.is_scanned else stored
-        parts = [one.part for one in self._attributes]
+        parts = [
+            one.part._replace(kind=EACH_KIND + one.part.kind) if one.collection else one.part
+            for one in self._attributes
+        ]
         try:
             self.definition = Scanned(parts, self._codec, self) if self.is_scanned else Definition(parts)
         except ValueError as error:
@@ -112,9 +166,10 @@ class IndexLayout:
         is_converting = any(_converts(record, one) for record in records for one in attributes)
         self.may_miss = not self.is_scanned and (self.is_computed or is_converting)
         """Whether a row can be read with another value than the servers have indexed."""
-        self.has_time = any(one.kind is _DATETIME for one in self._attributes)
-        """Whether values that are equal to Python may differ here, as in the hour that repeats in autumn."""
-        _, kind, (self._place, _, _), form = self._attributes[0]
+        self.has_list = self.definition.has_list
+        self.needs_identity = any(one.kind in (_DATETIME, Decimal) for one in self._attributes)
+        """Whether `==` cannot tell a change: it overlooks the hour that repeats in autumn, and raises for an sNaN."""
+        _, kind, (self._place, _, _), form, _ = self._attributes[0]
         is_plain = len(names) == 1 and kind in (str, int) and isinstance(self._place, str) and form is None
         self._plain_kind = kind if is_plain else None
         """The class of the values that need no conversion."""
@@ -125,6 +180,20 @@ class IndexLayout:
         if isinstance(records[0], described.TypedDictType):
             self.getters = [methodcaller("get", name) for name in names]
             self.values_of = lambda row: row.get(names[0]) if len(names) == 1 else tuple(map(row.get, names))
+        if self.has_list:
+            getters, at = self.getters, self.definition.list_at
+            getters[at] = partial(_frozen, getters[at])
+            self.values_of = getters[0] if len(names) == 1 else lambda row: tuple(get(row) for get in getters)
+
+    def check_length(self, record: Any) -> None:
+        """Raise TooLarge if a record's list has more items than the servers index."""
+        at = self.definition.list_at
+        with suppress(AttributeError):  # The row is deleted, or the method may yet complete the record.
+            if isinstance(items := self.getters[at](record), tuple) and len(items) > ROW_ITEMS_MAX:
+                raise TooLarge(
+                    f"{self.label}: a row has {len(items):,} items in {self.names[at]}, and an index takes "
+                    f"{ROW_ITEMS_MAX:,}; spread them over several rows"
+                )
 
     def counts_as_unique(self, value: Any) -> bool:
         """Whether only one row may have this value. As in SQL, any number may have None."""
@@ -145,7 +214,7 @@ class IndexLayout:
         return value
 
     def entry(self, value: Any) -> str:
-        """The text that the entries of the rows with this value begin with."""
+        """The text that the entries of the rows with this value begin with. One item stands for a list."""
         if type(value) is self._plain_kind and (entry := self.definition.entry_of_tree({self._place: value})):
             return entry
         return self._text(self.parts(value))
@@ -155,30 +224,41 @@ class IndexLayout:
         kinds = [one.kind for one in self._attributes]
         return from_json(value, kinds if len(kinds) > 1 else kinds[0])
 
-    def entry_as_read(self, codec: ValueCodec, row: bytes) -> str | None:
-        """The entry of the value that this code reads from a row's JSON. The servers may have another."""
+    def entries(self, value: Any) -> dict[str, Any]:
+        """The entries of a record's value, each with the value by which `find` gets to it."""
+        if not self.has_list:
+            return {self.entry(value): value}
+        parts, at = self.parts(value), self.definition.list_at
+        items = parts[at] if isinstance(parts[at], tuple) else [parts[at]]
+        values = items if len(parts) == 1 else [(*parts[:at], item, *parts[at + 1 :]) for item in items]
+        return {self.entry(one): one for one in values}
+
+    def entries_as_read(self, codec: ValueCodec, row: bytes) -> list[str] | None:
+        """The entries of the value that this code reads from a row's JSON. The servers may have others."""
         try:
-            return self.entry(self.values_of(codec.decode(row, "")))
+            return sorted(self.entries(self.values_of(codec.decode(row, ""))))
         except (TypeError, ValueError):
             return None
 
     def check_rows(self, rows: Iterable[bytes]) -> None:
         """Warn if the index misses one of these stored rows, or if two of them are duplicates."""
-        entries: set[str] = set()
+        taken: set[str] = set()
         for row in rows:
-            entry = stored = self.definition.entry(row)
+            entries = stored = self.definition.entries(row)
             try:
                 if self.may_miss:
-                    entry = self.definition.entry(to_json(self._codec.decode(row, "")))
+                    entries = self.definition.entries(to_json(self._codec.decode(row, "")))
             except Exception as error:  # The call has not asked for this row.
                 if is_from_signal(error):
                     raise
-            if stored is None or entry != stored:
+            if self.has_list and stored is None and self.definition.list_length(tree_of(row)) > ROW_ITEMS_MAX:
+                self.warn(f"misses rows with over {ROW_ITEMS_MAX:,} items; shorten those that its missing() names")
+            elif stored is None or entries != stored:
                 self.warn_of_missed_rows()
-            if self.is_unique and entry and not has_none(entry):
-                if entry in entries:
+            if self.is_unique and entries:
+                if not taken.isdisjoint(entries):
                     self.warn_of_duplicates()
-                entries.add(entry)
+                taken.update(entry for entry in entries if not has_none(entry))
 
     def warn_of_missed_rows(self) -> None:
         """Log that lookups miss rows, and how to repair that."""
@@ -200,8 +280,9 @@ class IndexLayout:
     def bound(self, value: Any) -> str:
         """The text of a range's start or stop, which may be the first parts of a tuple."""
         parts = self.parts(value, may_be_short=True)
-        if any(isinstance(part, str) and len(part) > TEXT_CHARS_MAX for part in parts):
-            raise ValueError(f"{self.label} is in order only in the first {TEXT_CHARS_MAX} characters of a text")
+        for one, part in zip(self._attributes, parts, strict=False):
+            if isinstance(part, str) and len(fold(part) if one.part.kind == "folded" else part) > TEXT_CHARS_MAX:
+                raise ValueError(f"{self.label} is in order only in the first {TEXT_CHARS_MAX} characters of a text")
         return self._text(parts)
 
     def prefix(self, prefix: Any) -> str:
@@ -219,6 +300,10 @@ class IndexLayout:
         kind = attribute.kind
         if attribute.form:
             usual = self._as_json(_Attribute(*attribute[:3]), value)
+            if kind in (float, Decimal) and usual is not None:
+                if not (number := Decimal(value if type(usual) is Fraction else str(usual))).is_finite():
+                    return usual
+                value = kind(number)  # A serializer expects its own type.
             stored = attribute.form(value)
             # Samples have chosen the kind. A row whose form does not fit it has no entry, but must still be written.
             return stored if stored is not OMITTED and has_entry(attribute.part.kind, stored) else usual
@@ -226,6 +311,9 @@ class IndexLayout:
             return None
         if type(value) is kind and kind in (str, int, bool):
             return value
+        if kind in (float, Decimal) and isinstance(value, (kind, int, float)) and not isinstance(value, bool):
+            # A float is stored as it prints, and a Decimal field reads that text.
+            return float(value) if isinstance(value, float) else Fraction(value) if kind is float else Decimal(value)
         if isinstance(value, Enum) and (isinstance(value, kind) or kind in (str, int)):
             value = value.value
         # Pydantic's `use_enum_values` leaves an enum's value in the record.
@@ -233,24 +321,49 @@ class IndexLayout:
         # To Python a bool is an int, and a datetime is a date.
         is_alike = isinstance(value, bool) == (kind is bool) and isinstance(value, _DATETIME) == (kind is _DATETIME)
         if not (is_alike and isinstance(value, kind)) or isinstance(value, Enum):
-            expected = f"{attribute.name} of type {attribute.kind.__name__}"
+            expected = (
+                f"{'one item of ' if attribute.collection else ''}{attribute.name} of type {attribute.kind.__name__}"
+            )
             raise TypeError(f"{self.label}: expected {expected}, got {value!r:.80}")
         if isinstance(value, str | int):  # A subclass is stored as its base.
             return str.__str__(value) if isinstance(value, str) else int(value)
         return msgspec.json.decode(to_json(value))
 
 
+def _frozen(getter: Callable[[Any], Any], record: Any) -> Any:
+    """A record's list as a tuple, which a later change in place leaves alone."""
+    items = getter(record)
+    return tuple(items) if isinstance(items, _LISTS) else items
+
+
+def _folded(attribute: _Attribute, table: str) -> _Attribute:
+    if attribute.kind is not str:
+        raise TypeError(f"{table}: ignore_case is for a str, but {attribute.name} holds {attribute.kind.__name__}")
+    return attribute._replace(part=attribute.part._replace(kind="folded"))
+
+
 def _as_stored(attribute: _Attribute, record: Any) -> _Attribute | None:
     """An attribute in the form that its record stores. None if the servers cannot index that."""
-    name, kind, (place, usual, default), _ = attribute
+    name, kind, (place, usual, default), _, collection = attribute
     if isinstance(record, _RECORDS) or not is_converted(record.cls, name):
         return attribute
-    if (form := form_of(record.cls, name, kind)) is None or (order := order_of(form, kind, usual)) is None:
+    form = item_form_of(record.cls, name, kind, collection) if collection else form_of(record.cls, name, kind)
+    if form is None or (order := order_of(form, kind, usual)) is None:
         return None
+    if order != usual and usual in ("folded", "float", "decimal"):  # No other kind compares as these do.
+        return None
+    given = record.cls.model_fields[name].default
     with suppress(ValueError):  # Pydantic takes a default that its serializer refuses.
-        if default and (stored := form(record.cls.model_fields[name].default)) is not OMITTED:
+        if collection:
+            default = _default_json([*map(form, given)]) if isinstance(given, _LISTS) else default
+        elif default and (stored := form(given)) is not OMITTED:
             default = to_json(stored)
-    return _Attribute(name, kind, Part(place, order, default), form)
+    return _Attribute(name, kind, Part(place, order, default), form, collection)
+
+
+def _default_json(default: Any) -> bytes:
+    """Items are sorted, since each process has its own order of a set."""
+    return to_json(sorted(default, key=to_json) if isinstance(default, _LISTS) else default)
 
 
 def _is_computed(record: Any, name: str) -> bool:
@@ -296,16 +409,19 @@ def _attribute_of(record: Any, name: str, table: str) -> _Attribute:
         raise TypeError(f"{table}: {record.cls.__name__} has no field {name!r} to index; {hint}")
     label = f"{table}: {record.cls.__name__}.{name}"
     field = _model_field(model, name, label) if model else record.fields[names.index(name)]
-    kind = _class_of(field.type, label)
+    collection, options = _items_of(field.type)
+    kind = _class_of(options, label)
     place: str | int = field.encode_name
     if isinstance(record, described.NamedTupleType) or getattr(record, "array_like", False):
         place = names.index(name) + (getattr(record, "tag_field", None) is not None)
     default = None  # A row that lacks the field cannot be read, or reads differently each time.
     if field.default is not msgspec.NODEFAULT:
-        default = to_json(None if field.default is msgspec.UNSET else field.default)
+        default = _default_json(None if field.default is msgspec.UNSET else field.default)
+    elif collection and (get_origin(field.default_factory) or field.default_factory) in _LISTS:
+        default = b"[]"
     elif not field.required and field.default_factory is msgspec.NODEFAULT:
         default = b"null"
-    return _Attribute(name, kind, Part(place, _ORDERS.get(kind, "plain"), default))
+    return _Attribute(name, kind, Part(place, _ORDERS.get(kind, "plain"), default), collection=collection)
 
 
 def _model_field(model: Any, name: str, label: str) -> described.Field:
@@ -323,13 +439,22 @@ def _model_field(model: Any, name: str, label: str) -> described.Field:
     except TypeError:
         kind = described.AnyType()
     if field.default_factory or field.is_required():
-        return described.Field(name, name, kind)
+        return described.Field(name, name, kind, default_factory=field.default_factory or msgspec.NODEFAULT)
     return described.Field(name, name, kind, required=False, default=field.default)
 
 
-def _class_of(kind: Any, label: str) -> Any:
+def _items_of(kind: Any) -> tuple[type | None, list[Any]]:
+    """The class of a collection and the types of its items; for any other type, None and its own options."""
+    options = [one for one in _options(kind) if not isinstance(one, described.NoneType)]
+    if len(options) != 1 or (collection := _COLLECTIONS.get(type(only := options[0]))) is None:
+        return None, options
+    items = only.item_types if isinstance(only, described.TupleType) else [only.item_type]
+    return collection, [one for item in items for one in _options(item)]
+
+
+def _class_of(options: list[Any], label: str) -> Any:
     classes: set[Any] = set()
-    for option in _options(kind):
+    for option in options:
         if isinstance(option, described.LiteralType):
             classes.update(type(value) for value in option.values if value is not None)
         elif isinstance(option, described.EnumType):
@@ -342,5 +467,8 @@ def _class_of(kind: Any, label: str) -> Any:
         elif not isinstance(option, described.NoneType):
             classes.add(_CLASSES.get(type(option)))
     if len(classes) != 1 or None in classes:
-        raise TypeError(f"{label} cannot be indexed; use a str, int, bool, UUID, date, datetime or enum, or None too")
+        raise TypeError(
+            f"{label} cannot be indexed; use a str, int, float, Decimal, bool, UUID, date, datetime or enum, "
+            "or a list, tuple or set of one of them"
+        )
     return classes.pop()

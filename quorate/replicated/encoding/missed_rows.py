@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from operator import ne
 from typing import Any
 
 import msgspec
@@ -41,7 +42,7 @@ class MissedRows:
         except msgspec.DecodeError:  # A validator has made a record of other JSON.
             pass
         old, new = tree_of(raw), tree_of(known)
-        missing = [one for one in self._layouts if len({*map(one.definition.entry_of_tree, (old, new))}) > 1]
+        missing = [one for one in self._layouts if ne(*map(one.definition.entries_of_tree, (old, new)))]
         for layout in missing:
             layout.warn_of_missed_rows()
         return bool(missing)

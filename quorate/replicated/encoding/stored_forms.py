@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
 from typing import Any, Final, TypeAlias
@@ -24,7 +25,10 @@ OMITTED: Final = object()
 
 _MOMENT: Final = real_class(datetime)(2031, 2, 3, 4, 5, 6, 789_012, UTC)
 _EAST: Final = timezone(timedelta(hours=2))
-_SAMPLES: Final = {type(one): one for one in ("Ab", 7, True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)}
+_SAMPLES: Final = {
+    type(one): one
+    for one in ("Ab", 7, 2.5, Decimal("2.5"), True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)
+}
 _MIDNIGHTS: Final = [real_class(datetime)(year, 1, 1, tzinfo=zone) for year in (2024, 2091) for zone in (UTC, None)]
 _SPARE_SAMPLES: Final = ("1", "1.5", "a", 0, 100, 10**6, False, *_MIDNIGHTS, *(one.date() for one in _MIDNIGHTS))
 """For a serializer that refuses the sample of its class."""
@@ -69,6 +73,19 @@ def form_of(model: Any, name: str, kind: Any) -> Form | None:
         if (tree := _dumped(model, name, _sample(kind))) and name not in tree:
             return None
     return partial(_written, model, name)
+
+
+def item_form_of(model: Any, name: str, kind: Any, collection: type) -> Form | None:
+    """How a model stores each item of a field. None if it does not store them as a list."""
+
+    def form(item: Any) -> Any:
+        stored = [None] if item is None else _written(model, name, collection([item]))
+        return stored[0] if type(stored) is list and len(stored) == 1 else OMITTED
+
+    with suppress(ValueError):
+        if form(_sample(kind)) is OMITTED:
+            return None
+    return form
 
 
 def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:

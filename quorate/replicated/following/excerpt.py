@@ -104,8 +104,10 @@ class Excerpt:
             span = key_bytes(index.table), key_bytes(prefix_end(index.table))
             if self._known_part(span) != span:
                 raise Miss
-            rows = ((index.place(key_text(key), index.entry(value)), value) for key, value in self._rows.pairs(*span))
-            places = self._places[index.key] = sorted((place, value) for place, value in rows if place)
+            rows = (
+                (place, value) for key, value in self._rows.pairs(*span) for place in index.places(key_text(key), value)
+            )
+            places = self._places[index.key] = sorted(rows)
         return places
 
     def _is_in_span(self, key: bytes) -> bool:

@@ -232,17 +232,17 @@ class Review:
         for row, meaning in samples:
             raw, stored, meant = to_json(row), [get(row, at) for at in places], [get(meaning, at) for at in places]
             path = self._subject.locate(self._new, places[stored.index(ABSENT) if ABSENT in stored else 0])[0]
-            entry = index.entry_as_read(self._codec, raw)
-            if entry is None or entry != index.definition.entry(raw):
+            entries = index.entries_as_read(self._codec, raw)
+            if entries is None or entries != index.definition.entries(raw):
                 change = f"{name} misses a row with {_shown(*stored)}"
                 faults.setdefault(f"{name} misses rows", Finding(path, Harm.INDEX, change, _REINDEX))
-            if entry is None or not index.is_unique or entry != index.entry_as_read(self._codec, raw):
+            if not entries or not index.is_unique or entries != index.entries_as_read(self._codec, raw):
                 continue
             if VARIES in meant or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
                 continue
-            if (other := holders.setdefault(entry, meant)) != meant:
+            if (other := holders.setdefault((*entries, index.definition.list_length(row)), meant)) != meant:
                 change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*meant)}"
-            elif entry and all(one == ABSENT for one in stored):
+            elif all(one == ABSENT for one in stored):
                 change = f"{name} is unique, and all rows that lack the field collide"
             else:
                 continue

@@ -32,7 +32,7 @@ def check_entries(index: StoredIndex) -> Check:
     layout, (start, end) = index.layout, index.span()
     assert layout, "a class has declared it"
     answer = yield CountFetch([], [], [(start, end), (index.table, prefix_end(index.table))])
-    if answer and answer.counts[0] < answer.counts[-1]:
+    if answer and answer.counts[0] < answer.counts[-1] and not layout.has_list:  # An empty list has no entry.
         layout.warn_of_missed_rows()
     has_more = layout.is_unique
     while has_more and (answer := (yield DuplicateFetch([], [(start, end, False, ROWS_READ_MAX)], []))):

@@ -8,7 +8,7 @@ index, the run scans the table.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from heapq import merge
@@ -47,13 +47,21 @@ class StoredIndex:
         start = f"{self.key}/{text}"
         return start, start[:-1] + ("$" if text else "0")  # These follow "#" and "/".
 
-    def place(self, key: str, entry: str | None) -> str | None:
+    def place(self, key: str, entry: str) -> str:
         """Where a row with this entry is."""
-        return None if entry is None else f"{self.key}/{entry}{key[len(self.table) :]}"
+        return f"{self.key}/{entry}{key[len(self.table) :]}"
 
-    def entry(self, write: Write) -> str | None:
-        """The entry of a row's JSON, if it has one."""
-        return self.definition.entry(write) if isinstance(write, bytes) else None
+    def entries(self, write: Write) -> Sequence[str]:
+        """The entries of a row's JSON."""
+        return (self.definition.entries(write) if isinstance(write, bytes) else None) or ()
+
+    def places(self, key: str, write: Write) -> list[str]:
+        """Where a row with this JSON is."""
+        return [self.place(key, entry) for entry in self.entries(write)]
+
+    def entry_at(self, place: str) -> str:
+        """The entry in a place."""
+        return place[len(self.key) + 1 :].removesuffix(place.split("#", self._marks)[-1])
 
     def row_key(self, place: str) -> str:
         """The key of the row at a place."""
@@ -90,23 +98,24 @@ class Overlay:
 
     def __init__(self, index: StoredIndex) -> None:
         self._index = index
-        self.places: dict[str, str | None] = {}
-        """By the rows' keys. None: the row is deleted, or has no entry."""
+        self.places: dict[str, list[str]] = {}
+        """By the rows' keys. A deleted row has none."""
         self._sorted: list[tuple[str, str]] = []
 
-    def set(self, key: str, entry: str | None) -> None:
-        """Give a row the place of this entry, or with None take it out of the index."""
-        if old := self.places.get(key):
+    def set(self, key: str, entries: Iterable[str]) -> None:
+        """Give a row the places of these entries, and no others."""
+        for old in self.places.get(key, ()):
             del self._sorted[bisect_left(self._sorted, (old, key))]
-        place = self.places[key] = self._index.place(key, entry)
-        if place:
+        places = self.places[key] = []
+        for entry in entries:
+            places.append(place := self._index.place(key, entry))
             insort(self._sorted, (place, key))
 
     def add_writes(self, writes: dict[str, Write]) -> None:
         """Update the places of the table's rows that these writes change."""
         for key, write in writes.items():
             if key.startswith(self._index.table):
-                self.set(key, self._index.entry(write))
+                self.set(key, self._index.entries(write))
 
     def count(self, start: str, end: str) -> int:
         """How many places a range has."""
@@ -196,8 +205,7 @@ class IndexReads:
             return False
         if self.counts:
             return True
-        place = self.index.place(key, self.index.entry(value))
-        return place is not None and any(start <= place < end for start, end, _ in self.spans)
+        return any(start <= place < end for place in self.index.places(key, value) for start, end, _ in self.spans)
 
     def _pending_places(self, run: Transaction) -> Overlay:
         pending = run.pending
@@ -256,10 +264,10 @@ class IndexReads:
         if rows is None:
             rows, is_whole = [], True
             for key, value in run.stored_rows(index.table):
-                if (place := index.place(key, index.entry(value))) and (is_whole or start <= place < end):
-                    rows.append((place, key, value))
-                elif place is None and index.layout:
-                    index.layout.warn_of_missed_rows()
+                places = index.places(key, value)
+                rows += [(place, key, value) for place in places if is_whole or start <= place < end]
+                if not places and index.layout:
+                    index.layout.check_rows([value])
                 is_whole &= len(rows) <= ROWS_READ_MAX
             rows.sort()
             index.report_duplicates(rows)

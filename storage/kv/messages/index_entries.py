@@ -1,4 +1,4 @@
-"""What an index is: its definition, and its entry for a row. This is a stored format: it must never change.
+"""What an index is: its definition, and its entries for a row. This is a stored format: it must never change.
 
     replicated/NAME/INSTANCE/TABLE/ROW                       a row, whose value is JSON
     replicated/NAME/INSTANCE/~index/TABLE/DIGEST             a definition, named after its value
@@ -6,7 +6,7 @@
 
 No virtual key is stored: servers derive them from the rows (storage/kv/state/indexes.py), and clients from their own
 writes. An entry has one text for each part of the definition, and each ends in "#". So entries sort as tuples of the
-values do.
+values do. A row has one entry, or one for each different item if a part is a list.
 
 Commits are validated against entries, so every server must get the same ones from any bytes, whatever its version of
 Python and msgspec.
@@ -15,9 +15,14 @@ Python and msgspec.
 from __future__ import annotations
 
 import json
+import math
 import re
+import struct
+import sys
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
 from functools import partial
 from hashlib import sha256
 from itertools import accumulate
@@ -25,6 +30,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from storage.kv.messages.case_folding import fold
 from transport.util.decoding import UNDECODABLE
 
 MARK: Final = "/~index/"
@@ -38,6 +44,8 @@ ROW_DEPTH_MAX: Final = 256
 """A row that is nested more deeply has no entry. A decoder's own limit depends on its caller's stack."""
 JSON_VALUES_MAX: Final = 1_024
 """A list or an object with more values in it has no entry."""
+ROW_ITEMS_MAX: Final = 1_000
+"""A row with a longer list has no entry in an index of its items."""
 
 Kind: TypeAlias = str
 """How a part reads its values. Each kind takes None.
@@ -46,8 +54,13 @@ plain: a bool, an int or a str, in this order. Dates and enums are stored as tho
 uuid, datetime: their usual texts.
 json (level 5): also a float, a list or an object.
 time:FORMAT (level 5): a time in a format of `strftime`, by its instant. Any other value is read as by json.
+float (level 6): a number, as the nearest float.
+decimal (level 6): a number or its text, exactly.
+folded (level 6): a str, whatever its case.
+each:KIND (level 6): a list, whose items are of that kind.
 """
 TIME_KIND: Final = "time:"
+EACH_KIND: Final = "each:"
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _DIGEST_CHARS: Final = 16
@@ -60,6 +73,11 @@ _DATETIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,32})?)(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
 ).fullmatch
 """Only some versions of Python read the hour 24."""
+_DECIMAL: Final = re.compile(
+    r"([+-]?)(?:(inf(?:inity)?)|(s?nan\d*)|(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d{1,20}))?)", re.ASCII | re.IGNORECASE
+).fullmatch
+"""What `Decimal` reads depends on the platform, and on Python's version of Unicode."""
+_COMPLEMENTS: Final = str.maketrans("0123456789", "9876543210")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _DIRECTIVES: Final = {
     **{f"%{letter}": f"(?P<{letter}>[0-9][0-9]?)" for letter in "ymdHIMS"},
@@ -100,14 +118,22 @@ class Definition:
         if len(self.value) > DEFINITION_BYTES_MAX:
             raise ValueError(f"the names and defaults of an index's attributes are over {DEFINITION_BYTES_MAX} bytes")
         self.digest = sha256(self.value).hexdigest()[:_DIGEST_CHARS]
-        self.level = 4 if all(part.kind in ("plain", "uuid", "datetime") for part in parts) else 5
+        self.level = max(_level_of(part.kind) for part in parts)
         """From this level of a cluster on, its servers keep the index."""
-        readers = [(name, _reader(kind), default) for name, kind, default in parts]
+        lists = [at for at, part in enumerate(parts) if part.kind.startswith(EACH_KIND)]
+        self.has_list = bool(lists)
+        self.list_at = lists[0] if lists else -1
+        """Which part is a list."""
+        self._defaults = [tree_of(part.default or b"") for part in parts]
+        readers = [(name, _reader(kind.removeprefix(EACH_KIND)), default) for name, kind, default in parts]
         self._readers = [(name, text_of, text_of(tree_of(default or b""))) for name, text_of, default in readers]
         # Else a small row could cost every server much work and memory.
         if len({part.name for part in parts}) < len(parts):
             raise ValueError("an index names an attribute twice")
-        if sum(len(text or "") for _, _, text in self._readers) > DEFAULTS_CHARS_MAX:
+        if len(lists) > 1:
+            raise ValueError("only one attribute of an index may be a list, a tuple or a set")
+        listed = sum(len(parts[at].default or b"") for at in lists)
+        if listed + sum(len(text or "") for _, _, text in self._readers) > DEFAULTS_CHARS_MAX:
             raise ValueError(f"the defaults of an index's attributes are over {DEFAULTS_CHARS_MAX} characters")
 
     def key(self, table: str) -> str:
@@ -115,12 +141,38 @@ class Definition:
         instance, name, _ = table.rsplit("/", 2)
         return f"{instance}{MARK}{name}/{self.digest}"
 
-    def entry(self, row: bytes) -> str | None:
-        """The entry of a row's JSON; None if the row has none, because an attribute is missing or of another kind."""
-        return self.entry_of_tree(tree_of(row))
+    def entries(self, row: bytes) -> list[str] | None:
+        """The entries of a row's JSON, in order. None if an attribute is missing, of another kind or too long."""
+        return self.entries_of_tree(tree_of(row))
+
+    def entries_of_tree(self, tree: Any) -> list[str] | None:
+        """The same of a row that `tree_of` has decoded."""
+        if not self.has_list:
+            return [entry] if (entry := self.entry_of_tree(tree)) else None
+        entries = [""]
+        for at, (_, text_of, _) in enumerate(self._readers):
+            value = self._value_in(tree, at)
+            items = value if at == self.list_at and value is not None else [value]
+            if type(items) is not list or len(items) > ROW_ITEMS_MAX or None in (texts := {*map(text_of, items)}):
+                return None
+            entries = [f"{entry}{text}" for entry in entries for text in texts]
+        return sorted(entries)
+
+    def list_length(self, tree: Any) -> int:
+        """How many items the list of a decoded row has; 0 if there is no list."""
+        items = self._value_in(tree, self.list_at) if self.has_list else None
+        return len(items) if type(items) is list else 0
+
+    def _value_in(self, tree: Any, at: int) -> Any:
+        name, default = self.parts[at].name, self._defaults[at]
+        if type(tree) is dict and type(name) is str:
+            return tree.get(name, default)
+        if type(tree) is list and type(name) is int:
+            return tree[name] if 0 <= name < len(tree) else default
+        return _ABSENT
 
     def entry_of_tree(self, tree: Any) -> str | None:
-        """The same of a row that `tree_of` has decoded."""
+        """The quick way to a decoded row's only entry, in an index without a list."""
         entry = ""
         for name, text_of, default in self._readers:
             if type(tree) is dict and type(name) is str:
@@ -135,7 +187,10 @@ class Definition:
         return entry
 
     def text(self, values: Sequence[Any]) -> str:
-        """How the entries with these first values begin. They are as JSON has them. Raises ValueError."""
+        """How the entries with these first values begin. Raises ValueError.
+
+        The values are as JSON has them, and one item stands for a list.
+        """
         texts = [text_of(value) for (_, text_of, _), value in zip(self._readers, values, strict=False)]
         if len(texts) < len(values) or None in texts:
             raise ValueError(f"this index can have no entry for {values!r:.80}")
@@ -190,7 +245,7 @@ def row_key(definition: Definition, virtual: str) -> str:
 _decode_quickly: Final = msgspec.json.Decoder().decode
 # How many digits `int` takes is a setting of the process.
 _decode_surely: Final = json.JSONDecoder(
-    parse_int=lambda text: int(text) if len(text) <= INT_DIGITS_MAX + 1 else _INT_END
+    parse_int=lambda text: int(text) if len(text) <= INT_DIGITS_MAX + 1 else Decimal(text)
 ).decode
 
 
@@ -281,6 +336,45 @@ def _float_text(value: float) -> str | None:
     return _int_text(whole) + (f"{rest * 16**digits // denominator:0{digits}x}#" if rest else "#")
 
 
+def _folded_text(value: Any) -> str | None:
+    return _str_text(fold(value)) if type(value) is str else _plain_text(value)
+
+
+def _binary_text(value: Any) -> str | None:
+    """A float's bits, in the order of the numbers, with NaN last. A lookup gives a Fraction to avoid rounding."""
+    rest = ""
+    if type(value) in (int, Decimal):
+        value = float(Decimal(value))  # Unlike an int, it overflows to infinity.
+    elif type(value) is Fraction:
+        near = float(max(-sys.float_info.max, min(value, sys.float_info.max)))
+        value, rest = math.nextafter(near, -math.inf) if near > value else near, "" if near == value else "+"
+    elif type(value) is not float:
+        return "a#" if value is None else None
+    if math.isnan(value):
+        return "n#"
+    bits = int.from_bytes(struct.pack(">d", abs(value)))
+    return f"f{(1 << 63) + (-bits if value < 0 else bits):016x}{rest}#"
+
+
+def _decimal_text(value: Any) -> str | None:
+    """The sign, the exponent and the significant digits, with NaN last. No exponent is ever multiplied out."""
+    if type(value) in (int, float, Decimal):
+        value = str(Decimal(value) if type(value) is int else value)
+    if type(value) is not str or not (found := _DECIMAL(value.strip(" \t\r\n").replace("_", ""))):
+        return "a#" if value is None else None
+    sign, infinity, nan, whole, fraction, power = found.groups("")
+    if nan or infinity:
+        return "n#" if nan else "d#" if sign == "-" else "m#"
+    if not (digits := (whole + fraction).lstrip("0")):
+        return "f#"
+    exponent, digits = int(power or 0) + len(digits) - len(fraction), digits.rstrip("0")
+    if len(digits) > TEXT_CHARS_MAX:
+        digits = digits[:TEXT_CHARS_MAX] + sha256(digits.encode()).hexdigest()
+    if sign == "-":  # "z" puts -1.2 after -1.23.
+        return f"e{_int_text(-exponent)}{digits.translate(_COMPLEMENTS)}z#"
+    return f"g{_int_text(exponent)}{digits}#"
+
+
 def _json_text(value: Any) -> str | None:
     """A list sorts by its items, and an object by its sorted pairs. Within them "$" ends a value, as no text has it."""
     text, end, room = "", object(), JSON_VALUES_MAX
@@ -317,6 +411,12 @@ def _formatted_time_text(pattern: re.Pattern[str], value: Any) -> str | None:
     return _datetime_text(usual) or _json_text(value)
 
 
+def _level_of(kind: Kind) -> int:
+    if kind in ("plain", "uuid", "datetime"):
+        return 4
+    return 5 if kind == "json" or kind.startswith(TIME_KIND) else 6
+
+
 def _reader(kind: Kind) -> Callable[[Any], str | None]:
     """What makes the texts of a kind's values. Raises ValueError if there is no such kind."""
     if kind in _TEXTS:
@@ -334,4 +434,7 @@ _TEXTS: Final[dict[str, Callable[[Any], str | None]]] = {
     "uuid": _uuid_text,
     "datetime": _datetime_text,
     "json": _json_text,
+    "float": _binary_text,
+    "decimal": _decimal_text,
+    "folded": _folded_text,
 }

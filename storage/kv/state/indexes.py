@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import islice
 from math import ceil
 from sys import maxsize
 from typing import Final, TypeAlias
 
-from storage.kv.messages.index_entries import MARK, Definition, definition_in, table_of, tree_of
-from storage.kv.messages.keys import prefix_span
+from storage.kv.messages.index_entries import MARK, ROW_ITEMS_MAX, Definition, definition_in, table_of, tree_of
+from storage.kv.messages.keys import Span, prefix_span
 from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.sorter import Sorter
@@ -27,6 +28,10 @@ AT_ONCE_ROWS: Final = 128
 ROWS_PER_MS: Final = 64
 """The pace of builds, by the log's time. It leaves most of a server's time to its clients."""
 STEP_ROWS_MAX: Final = 2_048
+COMMAND_ITEMS_MAX: Final = 20_000
+"""Of the indexed lists in the rows that one commit writes or deletes. Other commands wait while it is applied."""
+STEP_ITEMS_MAX: Final = 4_096
+"""A step of expiry or of a large delete ends with the row that reaches so many."""
 DEFINITION_MARK: Final = MARK.encode()
 
 _ROW_BYTES: Final = 512
@@ -39,6 +44,7 @@ _INDEX_WORK: Final = 32
 _MERGED_AT_ONCE: Final = 8_192
 _DECODED_ROWS: Final = 256
 """So many stay in the processor's cache."""
+_SAMPLED_ROWS: Final = 64
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
 _LASTING: Final = b"\0"
@@ -79,18 +85,28 @@ class Index:
         """How many rows were written since the last step. Each adds work, or shortens the mark's way."""
         self.size = 0
 
-    def place(self, key: bytes, tree: object) -> bytes | None:
-        """Where a decoded row is in `entries`."""
-        entry = self.definition.entry_of_tree(tree)
-        return None if entry is None else entry.encode() + key[len(self.table) :]
+    def places_of(self, key: bytes, tree: object) -> list[bytes]:
+        """Where a decoded row is in `entries`, in order."""
+        name = key[len(self.table) :]
+        if self.definition.has_list:
+            return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
+        return [only.encode() + name] if (only := self.definition.entry_of_tree(tree)) else []
 
-    def place_of_record(self, key: bytes, record: bytes | None) -> bytes | None:
-        """The same for a record, or for none."""
-        return self.place(key, tree_of(value_of(record))) if record else None
+    def places(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
+        """Each place of these rows, with the row's record."""
+        for key, record in rows:
+            if record:
+                for place in self.places_of(key, tree_of(value_of(record))):
+                    yield place, record
 
-    def places(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        """The place and the record of each of these rows that has an entry."""
-        return ((place, record) for key, record in rows if (place := self.place_of_record(key, record)))
+    def items_in(self, value: bytes) -> int:
+        """How many items of a list it has to index for a row's JSON."""
+        return min(self.definition.list_length(tree_of(value)), ROW_ITEMS_MAX) if self.definition.has_list else 0
+
+    def weight(self, record: bytes | None) -> int:
+        """As how many small rows a build counts a record."""
+        items = self.items_in(value_of(record)) if record and self.definition.has_list else 0
+        return (items or 1) + len(record or b"") // _ROW_BYTES
 
     def row_key(self, place: bytes) -> bytes:
         """The key of the row at a place."""
@@ -107,8 +123,10 @@ class Index:
     def read(self, rows: Iterable[tuple[bytes, object, bytes]], unread: bytes | None) -> None:
         """Give the sorter the next rows: the name, the decoded value and the stub of each."""
         assert self.sorter, "an index with unread rows has a sorter"
-        entry_of = self.definition.entry_of_tree
-        self.sorter.add([(entry.encode() + name, stub) for name, tree, stub in rows if (entry := entry_of(tree))])
+        entries_of = self.definition.entries_of_tree
+        self.sorter.add(
+            [(entry.encode() + name, stub) for name, tree, stub in rows for entry in entries_of(tree) or ()]
+        )
         self.unread = unread
 
     def merge(self, count: int) -> int:
@@ -136,6 +154,8 @@ class Indexes:
         """The indexes that are not ready. The first takes the next step."""
         self.size = 0
         """The bytes of all entries."""
+        self.list_count = 0
+        """How many indexes have a list."""
         self._by_key: dict[bytes, Index] = {}
         self._waiting = SortedMap()
         """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
@@ -147,6 +167,18 @@ class Indexes:
     def of_row(self, key: bytes) -> list[Index]:
         """The indexes of the table that has this key."""
         return self.of_table.get(key[: len(key) - len(key.split(b"/", 4)[-1])], [])
+
+    def items_in(self, key: bytes, value: bytes) -> int:
+        """How many items of lists a row with this value gives to all indexes of its table."""
+        return sum(index.items_in(value) for index in self.of_row(key))
+
+    def first_to_remove(self, records: SortedMap, keys: list[bytes]) -> list[bytes]:
+        """The first of these keys, up to the row with which their indexed lists reach STEP_ITEMS_MAX."""
+        items = STEP_ITEMS_MAX
+        for count, key in enumerate(keys if self.list_count else (), 1):
+            if (record := records.get(key)) and (items := items - self.items_in(key, value_of(record))) <= 0:
+                return keys[:count]
+        return keys
 
     # --- following the records ----------------------------------------------------------------------------------------
 
@@ -163,17 +195,20 @@ class Indexes:
         old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))
         for index in indexes:
             if index.sorter:
-                index.owed_rows += _weight(before or b"")
+                index.owed_rows += index.weight(before) + (index.weight(after) if index.definition.has_list else 0)
                 if index.unread is not None and key >= index.unread:
                     continue
-            left, place = before and index.place(key, old), index.place(key, new)
-            if left == place and deadline_of(before) == deadline_of(after):
-                continue
+            left, places = index.places_of(key, old) if before else [], index.places_of(key, new)
+            if left and deadline_of(before) == deadline_of(after):
+                if left == places:
+                    continue
+                if index.definition.has_list:
+                    left, places = sorted({*left} - {*places}), sorted({*places} - {*left})
             self.size -= index.size
-            if left and left != place:
-                index.set(left, None)
-            if place and after:
-                index.set(place, _stub_of(after))
+            for place in left if left != places else ():
+                index.set(place, None)
+            for place in places:
+                index.set(place, after and _stub_of(after))
             self.size += index.size
 
     def note_all(
@@ -206,6 +241,7 @@ class Indexes:
             return None
         index = self._by_key[key] = self.building[key] = Index(key, table, definition)
         self.of_table.setdefault(table, []).append(index)
+        self.list_count += definition.has_list
         return index
 
     def _begin_next(self, records: SortedMap, dropped: bytes, table: bytes) -> Index | None:
@@ -225,6 +261,7 @@ class Indexes:
 
     def _drop(self, index: Index) -> None:
         del self._by_key[index.key]
+        self.list_count -= index.definition.has_list
         self.building.pop(index.key, None)
         self.size -= index.size
         self.of_table[index.table].remove(index)
@@ -244,7 +281,7 @@ class Indexes:
     def _build(self, records: SortedMap, index: Index, rows: int) -> int:
         """Move the mark by about so many rows; returns how many it counted."""
         assert index.next_row is not None, "only an index that is not ready is built"
-        _, counted, index.next_row = _next_rows(records, index.table, index.next_row, rows)
+        _, counted, index.next_row = _next_rows(records, index, index.next_row, rows)
         if index.next_row is None:
             self._finish(records, index)
         else:
@@ -260,10 +297,11 @@ class Indexes:
     def _work(self, records: SortedMap, index: Index, work: int) -> int:
         """Do about so much of an index's work; returns how much was not needed."""
         while work > 0 and index.unread is not None:
-            # Indexes that are at the same row share its decoding.
+            # Indexes that are at the same row share its decoding. One with a list goes at its own pace.
             peers = [one for one in self.of_table[index.table] if one.unread == index.unread]
+            peers = [index] if index.definition.has_list else [one for one in peers if not one.definition.has_list]
             most = min(_DECODED_ROWS, 1 + work // (_READ_WORK * len(peers)))
-            pairs, counted, unread = _next_rows(records, index.table, index.unread, most)
+            pairs, counted, unread = _next_rows(records, index, index.unread, most)
             start = len(index.table)
             rows = [(key[start:], tree_of(value_of(record)), _stub_of(record)) for key, record in pairs]
             for one in peers:
@@ -280,6 +318,7 @@ class Indexes:
     def steps_ahead(self, records: SortedMap, size: int) -> int:
         """How often `step_ahead` is needed at most, for records of this size in bytes."""
         rows = sum(len(its) * records.count(*prefix_span(table)) for table, its in self.of_table.items())
+        rows += sum(_estimated_items(records, one) for one in self.building.values() if one.definition.has_list)
         work = _ROW_WORK * rows + _INDEX_WORK * len(self.building) + _READ_WORK * size // _ROW_BYTES
         return ceil(work / (_ROW_WORK * STEP_ROWS_MAX)) if rows else 0
 
@@ -360,7 +399,7 @@ class Indexes:
             if index.next_row is None:
                 made._finish(records, index)
             else:
-                passed = sum(_weight(record) for _, record in records.pairs(index.table, index.next_row))
+                passed = sum(index.weight(record) for _, record in records.pairs(index.table, index.next_row))
                 made._work(records, index, _ROW_WORK * passed)
         if any(len(its) >= INDEXES_MAX for its in made.of_table.values()):
             made._begin_all(records)  # all that are left have to wait
@@ -382,19 +421,27 @@ def _defined(key: bytes, record: bytes | None) -> Definition | None:
     return definition if definition and key.endswith(b"/" + definition.digest.encode()) else None
 
 
-def _weight(record: bytes) -> int:
-    return 1 + len(record) // _ROW_BYTES
+def sampled_rows(records: SortedMap, span: Span) -> dict[bytes, bytes]:
+    """Some rows from both ends of a span: old rows may lack a new field."""
+    first, last = (dict(islice(records.pairs(*span, reverse=reverse), _SAMPLED_ROWS)) for reverse in (False, True))
+    return first | last
+
+
+def _estimated_items(records: SortedMap, index: Index) -> int:
+    """Twice what a sample suggests. A spare step costs little, and a missing one delays the restore's commit."""
+    rows = sampled_rows(records, span := prefix_span(index.table))
+    return 2 * sum(map(index.weight, rows.values())) * records.count(*span) // max(len(rows), 1)
 
 
 def _next_rows(
-    records: SortedMap, table: bytes, start: bytes, most: int
+    records: SortedMap, index: Index, start: bytes, most: int
 ) -> tuple[list[tuple[bytes, bytes]], int, bytes | None]:
     """About so many rows from a key on, how many they count as, and the key after them; None at the table's end."""
     pairs: list[tuple[bytes, bytes]] = []
-    counted = 0
-    for pair in records.pairs(start, prefix_span(table)[1]):
+    counted, has_list = 0, index.definition.has_list
+    for pair in records.pairs(start, prefix_span(index.table)[1]):
         if counted >= most:
             return pairs, counted, pair[0]
         pairs.append(pair)
-        counted += 1 + len(pair[1]) // _ROW_BYTES  # `_weight`, without a call for each row
+        counted += index.weight(pair[1]) if has_list else 1 + len(pair[1]) // _ROW_BYTES  # saves a call for each row
     return pairs, counted, None

@@ -200,7 +200,7 @@ class Keyspace:
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
         first = self.records.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
-            self._expire_all(self.records.due(wall_ms, EXPIRED_KEYS_MAX))
+            self._expire_all(self.indexes.first_to_remove(self.records, self.records.due(wall_ms, EXPIRED_KEYS_MAX)))
             self._note_overdue()
         # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.
         if self.records.elapsed_count and self.has_elapsed_claims and self.records.next_claim_end() <= self.time_ms:

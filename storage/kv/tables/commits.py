@@ -37,6 +37,7 @@ from storage.kv.messages.index_entries import is_lookup
 from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.state.claims import apply_claims, claims_error, let_in
+from storage.kv.state.indexes import COMMAND_ITEMS_MAX
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.state.sorted_map import SortedMap
@@ -146,7 +147,7 @@ def _fitting(sizes: Iterable[int], room: int) -> int:
 
 def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Claimed | Retry | Failed:
     """Make all writes of a commit, or none, by the rules of the cluster's level."""
-    if error := commit_error(commit):
+    if error := commit_error(commit) or (_items_error(keys, commit) if keys.indexes.list_count else None):
         return error
     # A large delete would spare a row that is written now, and so leave a part of an instance.
     if keys.sweeps and level >= 4 and _meets(commit, [one[:2] for one in keys.sweeps]):
@@ -258,6 +259,20 @@ def commit_error(commit: Commit) -> Failed | None:
     if isinstance(commit, TimedCommit) and commit.claims and (error := claims_error(commit.claims)):
         return error
     return _ticket_error(commit.ticket.keys, commit) if commit.ticket else None
+
+
+def _items_error(keys: Keyspace, commit: Commit) -> Failed | None:
+    """Refuse writes with too many items in indexed lists. One row never has, so each can be changed and deleted."""
+    total = 0
+    for text, write in commit.writes.items():
+        key = key_bytes(text)
+        if any(index.definition.has_list for index in keys.indexes.of_row(key)):
+            record = keys.records.get(key)
+            values = (value for value in (record and value_of(record), write) if isinstance(value, bytes))
+            total += max((keys.indexes.items_in(key, value) for value in values), default=0)
+            if total > COMMAND_ITEMS_MAX:
+                return _over_limit(frozen_texts.WRITE_ITEMS_LIMIT.format(COMMAND_ITEMS_MAX))
+    return None
 
 
 def _ticket_error(keys: list[str], commit: Commit) -> Failed | None:

@@ -16,7 +16,7 @@ from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, F
 from storage.kv.messages.index_entries import has_none, index_of, tree_of
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
-from storage.kv.state.indexes import Index
+from storage.kv.state.indexes import COMMAND_ITEMS_MAX, Index
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import revision_of, text_rows, value_of
 from storage.kv.state.timers import View, unless_overdue, view_of
@@ -25,6 +25,8 @@ UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
 UNDONE_BYTES_MAX: Final = 32 << 20
 """The same for the size of the changed rows, then and now."""
+_UNDONE_ITEMS_MAX: Final = 4 * COMMAND_ITEMS_MAX
+"""The same for the items of their lists."""
 
 
 class _AtRevision(NamedTuple):
@@ -33,7 +35,7 @@ class _AtRevision(NamedTuple):
     source: Index
     entries: View
     """Of this or a later revision."""
-    changed: set[bytes | None]
+    changed: set[bytes]
     """Among them, the places of the rows that have changed between the two."""
     before: list[tuple[bytes, bytes]]
     """The places and records that those rows had, in order."""
@@ -105,14 +107,16 @@ class Lookups:
         changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
         olds = {change.key: change.before for change in reversed(changes)}
         news = keys.records.get_all(olds)
-        size = sum(map(len, filter(None, chain(olds.values(), news))))
-        if len(changes) > UNDONE_ROWS_MAX or size > UNDONE_BYTES_MAX:
+        records = [*filter(None, chain(olds.values(), news))]
+        if len(changes) > UNDONE_ROWS_MAX or sum(map(len, records)) > UNDONE_BYTES_MAX:
+            return None
+        if index.definition.has_list and sum(index.items_in(value_of(one)) for one in records) > _UNDONE_ITEMS_MAX:
             return None
         cut_ms = keys.cuts.at(revision)
         shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cut_ms))
-        changed = {*map(index.place_of_record, olds, news)}
+        changed = {place for place, _ in index.places(zip(olds, news, strict=True))}
         view = view_of(entries, cut_ms)
-        after = sorted(place for place in changed if place and view.get(place))
+        after = sorted(place for place in changed if view.get(place))
         return _AtRevision(index, view, changed, sorted(index.places(shown)), after)
 
 
@@ -133,8 +137,8 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
         if indexes := keys.indexes.of_row(key := key_bytes(text)):
             record = keys.records.get(key)
             trees = [tree_of(value) for value in (record and value_of(record), write) if isinstance(value, bytes)]
-            places = ((index, index.place(key, tree)) for index in indexes for tree in trees)
-            found += [key_text(index.key + b"/" + place) for index, place in places if place]
+            places = ((index, place) for index in indexes for tree in trees for place in index.places_of(key, tree))
+            found += [key_text(index.key + b"/" + place) for index, place in places]
     return found
 
 

@@ -120,8 +120,8 @@ def test_each_kind_of_record_is_indexed_with_the_defaults_of_old_rows(kind: Any,
 class Odd:
     """Few of its fields can be indexed."""
 
-    price: float
-    tags: list[str]
+    price: dict[str, float]
+    tags: list[list[str]]
     either: int | str
 
 

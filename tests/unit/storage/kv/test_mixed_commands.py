@@ -228,7 +228,7 @@ class Replicas:
         assert all(one.counts == [len(one.pages[0][0])] for one in scans)
         for rows, found in answers:
             if isinstance(rows, Fetched) and isinstance(found, Fetched):
-                wanted = sorted((entry, *row) for row in rows.pages[0][0] if (entry := definition.entry(row[1])))
+                wanted = sorted((entry, *row) for row in rows.pages[0][0] for entry in definition.entries(row[1]) or ())
                 assert [(row_key(definition, key), value) for key, value in found.pages[0][0]] == [
                     one[1:] for one in wanted
                 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from datetime import UTC, datetime, timedelta, timezone
+from hashlib import sha256
 from random import Random
 from typing import Any
 from uuid import UUID
@@ -13,6 +14,7 @@ import msgspec
 import pytest
 
 from storage.kv.messages import index_entries
+from storage.kv.messages.case_folding import fold
 from storage.kv.messages.index_entries import ROW_DEPTH_MAX, TEXT_CHARS_MAX, Definition, Part, definition_in, row_key
 
 ONE = Definition([Part("a")])
@@ -30,7 +32,7 @@ def test_entries_sort_as_tuples_of_their_values() -> None:
         return text, number, at.astimezone(zone), UUID(int=rng.randrange(3) << 125)
 
     rows = sorted(row() for _ in range(3_000))
-    entries = [definition.entry(msgspec.json.encode(one)) or "" for one in rows]
+    entries = ["".join(definition.entries(msgspec.json.encode(one)) or ()) for one in rows]
 
     assert all(entries)
     assert entries == sorted(entries, key=str.encode)
@@ -45,7 +47,7 @@ def test_floats_and_lists_sort_as_their_values() -> None:
         return tuple(rng.choices(("", "a", "a$", "#", "$sa"), k=rng.randrange(3)))
 
     rows = sorted((rng.choice((-1, 1)) * rng.choice(numbers), (texts(), texts())) for _ in range(2_000))
-    entries = [definition.entry(msgspec.json.encode(one)) or "" for one in rows]
+    entries = ["".join(definition.entries(msgspec.json.encode(one)) or ()) for one in rows]
 
     assert {entry.count("#") for entry in entries} == {2}
     assert entries == sorted(entries, key=str.encode)
@@ -53,7 +55,7 @@ def test_floats_and_lists_sort_as_their_values() -> None:
     assert definition.text([{"a": 1, "b": 2}]) == definition.text([{"b": 2, "a": 1}])
     assert definition.text([[0] * 500]) != definition.text([[0] * 501])
     for odd in (b"NaN", b"1e999", b'["\\ud800"]', b"[%s0]" % (b"0," * 1_024)):
-        assert definition.entry(b"[0,%s]" % odd) is None
+        assert definition.entries(b"[0,%s]" % odd) is None
 
 
 def test_a_formatted_time_has_the_entry_of_its_instant() -> None:
@@ -76,8 +78,8 @@ def test_none_and_bools_sort_before_numbers_and_strings() -> None:
 
 
 def test_a_row_without_the_attribute_has_the_entry_of_its_default() -> None:
-    assert Definition([Part("a", default=b'"free"')]).entry(b"{}") == ONE.text(["free"])
-    assert ONE.entry(b"{}") is None
+    assert Definition([Part("a", default=b'"free"')]).entries(b"{}") == [ONE.text(["free"])]
+    assert ONE.entries(b"{}") is None
 
 
 def test_long_strings_have_short_entries_that_still_differ() -> None:
@@ -104,7 +106,7 @@ def test_a_virtual_key_names_its_row() -> None:
     ],
 )
 def test_an_unreadable_row_has_no_entry(row: bytes) -> None:
-    assert ONE.entry(row) is None
+    assert ONE.entries(row) is None
 
 
 @pytest.mark.parametrize("digits", [640, 0])
@@ -117,7 +119,7 @@ def test_an_odd_value_beside_the_attribute_costs_no_entry(other: bytes, digits: 
     before = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(digits)
     try:
-        assert ONE.entry(b'{"b":%s,"a":1}' % other) == ONE.text([1])
+        assert ONE.entries(b'{"b":%s,"a":1}' % other) == [ONE.text([1])]
     finally:
         sys.set_int_max_str_digits(before)
 
@@ -147,7 +149,7 @@ def test_the_stored_forms_never_change() -> None:
         definition.value == b'[["\\u00e9","plain",null],["n","plain","-12"],["at","datetime",null],["id","uuid",null]]'
     )
     assert definition.key("replicated/a/b/c/") == "replicated/a/b/~index/c/805ed6f4a3c13ceb"
-    assert definition.entry(row.encode()) == f"sa%23b#h9788#i071500000#u{10:032x}#"
+    assert definition.entries(row.encode()) == [f"sa%23b#h9788#i071500000#u{10:032x}#"]
 
 
 @pytest.mark.parametrize(
@@ -168,3 +170,16 @@ def test_the_stored_forms_never_change() -> None:
 )
 def test_other_bytes_are_no_definition(value: bytes) -> None:
     assert definition_in(value) is None
+
+
+def test_the_entries_of_level_6_never_change() -> None:
+    """The digest is that of `str.casefold` in Python 3.14, which has Unicode 16.0."""
+    folded = fold("".join(map(chr, range(0x20000)))).encode(errors="surrogatepass")
+    assert sha256(folded).hexdigest().startswith("7d018ba52c49fd2f")
+    definition = Definition([Part(0, "float"), Part(1, "each:decimal"), Part(2, "folded")])
+    assert definition.entries(b'[1, ["12.50", 12.5, "-0.03"], "Ab"]') == [
+        "fbff0000000000000#ei0116z#sab#",
+        "fbff0000000000000#gi012125#sab#",
+    ]
+    for odd in (b'[true,[1],""]', b'[1,1,""]', b'[1,["."],""]', b'[1,[[1]],""]', b'[1,["1e%s"],""]' % (b"9" * 5_000)):
+        assert definition.entries(odd) is None

@@ -134,7 +134,7 @@ class Story:
         if not isinstance(scan, Fetched):
             return
         start, end = span(definition, *rng.choice(((), ("a",), ("b",))))
-        entries = [(definition.entry(value), key, value) for key, value in scan.pages[0][0]]
+        entries = [(entry, key, value) for key, value in scan.pages[0][0] for entry in definition.entries(value) or ()]
         virtual = [
             (f"{span(definition)[0]}{entry}{key[len(TABLE) :]}", value) for entry, key, value in entries if entry
         ]

@@ -13,6 +13,7 @@ from commands.exports.rows import Place
 from commands.exports.store import Store, range_of
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, TimedCommit
 from storage.kv.messages.keys import key_bytes
+from transport.client.errors import TooLarge
 
 
 class BulkLoad:
@@ -34,7 +35,10 @@ class BulkLoad:
         """Make the writes of a commit, unless another writer has come."""
         loaded, ahead = (*self._table, self._rows), (min(commit.writes, key=key_bytes), self._table[1], 0)
         scans = [(*self._indexes, 0), loaded if self._rows <= ROWS_READ_MAX else ahead]
-        if self._store.commit(replace(commit, revision=self._revision, scans=scans, counts=[loaded])):
+        try:
+            if self._store.commit(replace(commit, revision=self._revision, scans=scans, counts=[loaded])):
+                return False
+        except TooLarge:  # A call has defined an index of a list.
             return False
         self._revision, self._rows = self._store.revision, self._rows + len(commit.writes)
         return True

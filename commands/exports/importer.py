@@ -41,12 +41,13 @@ from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
 from quorate.replicated.new_keys import counter_value
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
+from storage.kv.messages.index_entries import ROW_ITEMS_MAX
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
 from storage.kv.state.claims import Name, state_prefix
 from storage.kv.state.timers import EXPIRY_MAX_MS, moves
 from storage.kv.tables.reservations import RESERVATIONS_KEY
-from transport.client.errors import Refused
+from transport.client.errors import Refused, TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.text import counted
 
@@ -124,6 +125,13 @@ class Importer:
                     raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.200}; {advice}")
                 kind = place.name, place.field, path_in(misfit.why), doubt
                 first.setdefault(kind, f"line {number}: {key}: {misfit.why:.300}; {doubt}")
+                counts[kind] += 1
+            if len(value) > 2 * ROW_ITEMS_MAX and (attribute := self._shapes.overlong_list(place, value)):
+                kind = place.name, place.field, attribute, "too long"
+                first.setdefault(
+                    kind,
+                    f"line {number}: {key}: {attribute} has over {ROW_ITEMS_MAX:,} items, so its index misses the row",
+                )
                 counts[kind] += 1
         return [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
 
@@ -231,15 +239,25 @@ class Importer:
         return True
 
     def _write(self, rows: list[Row]) -> None:
+        try:
+            if self._write_together(rows):
+                return
+        except TooLarge:  # Only the servers know all indexes, and so how many items the rows give them.
+            if len(rows) == 1:
+                raise
+        self._write(rows[: len(rows) // 2])
+        self._write(rows[len(rows) // 2 :])
+
+    def _write_together(self, rows: list[Row]) -> bool:
+        """Returns False if several rows keep losing."""
         if self._new_table == _table_of(rows[-1].key) and self._try(rows, 0, is_guess=True):
-            return
+            return True
         losses = 0
         while not self._try(rows, losses):
             losses += 1
             if losses > 2 and len(rows) > 1:
-                self._write(rows[: len(rows) // 2])
-                self._write(rows[len(rows) // 2 :])
-                return
+                return False
+        return True
 
     def _try(self, rows: list[Row], losses: int, *, is_guess: bool = False) -> bool:
         """Returns False if the batch has met a conflict, or is too large, or if the guess was wrong."""

@@ -17,6 +17,7 @@ import msgspec
 from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.stored_shapes import IndexParts, MarkedShape
+from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, Part, tree_of
 from transport.errors import QuorateError
 from transport.util.decoding import UNDECODABLE
 
@@ -217,6 +218,16 @@ class Shapes:
     def may_be_unique(self, place: Place, parts: IndexParts) -> bool:
         """An index that once was unique may be so again, since a rollback stores no shape."""
         return self._was_unique.get((place.name, place.field, parts), True)
+
+    def overlong_list(self, place: Place, value: bytes) -> str:
+        """The name of an indexed list that has too many items in a row; "" if none has."""
+        if value.count(b",") < ROW_ITEMS_MAX:
+            return ""
+        indexes = (parts for name, field, parts in self._was_unique if (name, field) == (place.name, place.field))
+        for name in (name for parts in indexes for name, kind in parts if kind.startswith(EACH_KIND)):
+            if Definition([Part(name, EACH_KIND + "plain")]).list_length(tree_of(value)) > ROW_ITEMS_MAX:
+                return str(name)
+        return ""
 
     def tables_within(self, prefixes: tuple[str, ...]) -> Iterator[tuple[str, str, Declared]]:
         """The class, field and declaration of each table that can have keys with one of the prefixes."""

@@ -13,7 +13,6 @@ from quorate import Duplicate, Table, TooLarge, change_rows
 from storage.kv.messages.index_entries import Definition, Part
 from storage.kv.messages.protocol import Put, encode
 from storage.kv.store import KeyValueStore
-from tests.simulation.life.story import story
 from tests.unit.quorate.replicated.sites import Local, Plan, fill, found, put, ranged, site_of
 
 
@@ -87,7 +86,6 @@ def test_a_command_sees_a_list_change_in_place(rows: int) -> None:
 
 
 @pytest.mark.parametrize("level", [5, 6])
-@story
 async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> None:
     """A row may repeat its own item. Below level 6 the calls scan."""
     client, kind = Local(level=level), site_of(Post, unique=["tags"], ignore_case=["tags"])
@@ -109,7 +107,6 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     assert client.store.keyspace.indexes.list_count == (level == 6)
 
 
-@story
 async def test_a_large_table_takes_no_unchecked_value_below_level_6() -> None:
     """The same call is checked after the rise."""
     client = Local(level=5)
@@ -127,7 +124,6 @@ async def test_a_large_table_takes_no_unchecked_value_below_level_6() -> None:
         await type(site).on(Local(client.store, 6)).change.aio(put, -1, Post(title="T7"))
 
 
-@story
 async def test_ignoring_case_outlasts_a_rollback() -> None:
     """The servers fold what the older code writes, and its own index still tells the spellings apart."""
     client, before = Local(level=6), site_of(Post, unique=[("price", "title")])
@@ -146,7 +142,6 @@ async def test_ignoring_case_outlasts_a_rollback() -> None:
     assert await new.ask.aio(lambda self: self.users[1].title) == "ΟΔΟΣ"
 
 
-@story
 async def test_rows_of_other_code_are_named_if_they_break_a_rule() -> None:
     """A row from before the field has an empty list, and is not missing."""
     client = Local(level=6)
@@ -171,7 +166,6 @@ def test_too_many_items_are_refused_and_change_rows_divides_its_work() -> None:
     assert site.ask(ranged, "tags", {}) == []
 
 
-@story
 async def test_batches_builds_and_expiry_go_by_items() -> None:
     """A few rows with long lists take several steps, and a snapshot between them leads to the same state."""
     client = Local(level=6)

@@ -130,14 +130,14 @@ def test_msgspec_changes_no_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     pieces += [b"\n", b" ", b"\x0c", b"\xc3\xa9", b"\xed\xa0\x80", b"\\", b"null", b"true", b',"a":', b"-", b"\x7f"]
     values = (b"".join(rng.choices(pieces, k=rng.randrange(1, 4))) for _ in range(5_000))
     rows = [form % value for value in values for form in (b'{"a":%s}', b'{"a":"%s"}', b'{"a":1,"%s":2}')]
-    quickly = [*map(ONE.entry, rows)]
+    quickly = [*map(ONE.entries, rows)]
 
     def refuse(_row: bytes) -> None:
         raise ValueError
 
     monkeypatch.setattr(index_entries, "_decode_quickly", refuse)
 
-    assert [*map(ONE.entry, rows)] == quickly
+    assert [*map(ONE.entries, rows)] == quickly
     assert 1_000 < quickly.count(None) < len(rows) - 1_000
 
 

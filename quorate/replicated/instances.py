@@ -27,7 +27,7 @@ from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
-_INTERNAL: Final = (RESERVATIONS_KEY, "~index/", "~changes/", KEY_BLOCKS, KEY_COUNTERS)
+_INTERNAL: Final = (RESERVATIONS_KEY, "~index/", "~changes/", "~schedule/", KEY_BLOCKS, KEY_COUNTERS)
 """How the keys of an instance begin that hold none of its data."""
 _PAGE_ROWS: Final = 32
 

@@ -31,6 +31,7 @@ from commands.exports.rows import (
     Shapes,
     blocks_of,
     counts_as_row,
+    is_due_time,
     is_passing,
     is_schema,
     place_of,
@@ -224,6 +225,8 @@ class Importer:
         # The application stores its shapes and indexes again.
         if is_passing(row.key) or (is_schema(row.key) and self._store.why_not("write", row.key)):
             return None
+        if is_due_time(row.key) and not self._options.jobs:
+            return None
         if (place := place_of(row.key)) and self._shapes.is_job(place):
             return _unclaimed(row, place) if self._options.jobs else None
         return row
@@ -340,6 +343,8 @@ class Importer:
             return "unchanged"
         if blocks_of(row.key):
             return "overwritten" if (counter_value(row.value) or 0) > (counter_value(value) or 0) else "kept"
+        if is_due_time(row.key):
+            return "kept"
         return "overwritten" if self._options.overwrite and not is_schema(row.key) else "kept"
 
     def _ticket(self, rows: list[Row], hold_ms: int) -> WideTicket | None:

@@ -27,6 +27,7 @@ _WAITING: Final = re.compile(_INSTANCE + "~queue/([^/]+)/(delayed|claimed|failed
 _PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~keys/|~queue/[^/]+/errors/alone-)").match
 _INDEX: Final = re.compile(_INSTANCE + "~index/").match
 _BOOKMARK: Final = re.compile(_INSTANCE + "~changes/").match
+_SCHEDULE: Final = re.compile(_INSTANCE + "~schedule/").match
 _KEY_COUNTER: Final = re.compile(_INSTANCE + r"\.keys/([^/]+)").fullmatch
 _SHAPES: Final = re.compile(r"replicated/(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
 _ITEM: Final = re.compile(r"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z").search
@@ -111,6 +112,11 @@ def is_schema(key: str) -> bool:
     return "/~" in key and bool(_INDEX(key) or _SHAPES(key))
 
 
+def is_due_time(key: str) -> bool:
+    """Whether a key has the last due time of a schedule. An old one would make the schedule append again."""
+    return "/~" in key and _SCHEDULE(key) is not None
+
+
 def blocks_of(key: str) -> str:
     """For a counter of `Table.add`, the prefix of its blocks (quorate/replicated/new_keys.py); else ""."""
     found = _KEY_COUNTER(key) if "/.keys/" in key else None
@@ -118,8 +124,8 @@ def blocks_of(key: str) -> str:
 
 
 def counts_as_row(key: str) -> bool:
-    """False for the schema, the bookmarks of `change_rows` and the counters of `add`: they travel with the rows."""
-    return not (blocks_of(key) or ("/~" in key and (is_schema(key) or _BOOKMARK(key))))
+    """False for the schema, the bookmarks of `change_rows`, the counters of `add` and due times: they only go along."""
+    return not (blocks_of(key) or ("/~" in key and (is_schema(key) or _BOOKMARK(key) or _SCHEDULE(key))))
 
 
 def check_server(status: dict[str, Any]) -> None:

@@ -1,0 +1,116 @@
+"""Schedules on real servers: limited keys, forks, wrong clocks, a full store, and imports."""
+
+import subprocess
+import sys
+import time
+
+import pytest
+
+from quorate import StoreFull, SyncClient, delete_instance, list_instances, schedule
+from tests.cluster.harness import generate
+from tests.support.command import ROOT, environment
+from tests.support.consumer import Tally
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+INSTANCE = "replicated/tally/default/"
+YEAR_S = 365 * 86_400
+SHIFT = """
+import time
+real = time.time_ns
+time.time_ns = lambda: real() + {} * 10**9
+time.time = lambda: time.time_ns() / 1e9
+"""
+FORKING = """
+import os, sys
+from quorate import SyncClient, schedule
+from tests.support.consumer import Tally
+schedule(Tally.on(SyncClient(sys.argv[1])).jobs, 1, cron="* * * * * *").start()
+if not os.fork():
+    sys.exit()
+os.wait()
+sys.stdin.read()
+"""
+
+
+def connected(cluster, key=None):
+    return SyncClient(*(one.address for one in cluster.servers), key=key, timeout_s=DEADLINE_S)
+
+
+def ticking(client, instance="default"):
+    return schedule(Tally.on(client, instance).jobs, 1, cron="* * * * * *")
+
+
+def rows(client, folder):
+    return client.kv.list(INSTANCE + folder).items
+
+
+def check_ticks(client, began):
+    """Wait for three items. Each has a due time of its own, by the true clock."""
+    wait_until("three items are there", lambda: len(rows(client, "jobs/")) >= 3)
+    (record,) = rows(client, "~schedule/")
+    times = [int(client.kv.get(record.key, revision=one.revision).value) for one in rows(client, "jobs/")]
+    assert times == sorted({*times})
+    assert began - 2 < times[0] < times[-1] < time.time() + 2
+
+
+@pytest.mark.parametrize("release", ["", "previous"])
+def test_tenants_share_a_schedule_which_outlasts_their_instance(cluster, tmp_path, caplog, request, release):
+    cluster.program = request.getfixturevalue(release) if release else cluster.program
+    cluster.key = generate(tmp_path / "cluster.key")
+    key = generate(tmp_path / "tenant.key", "--client-of", str(cluster.key), "--role", "write", "--prefix", INSTANCE)
+    cluster.form(1)
+    began = time.time()
+    with connected(cluster, key) as one, connected(cluster, key) as two, ticking(one), ticking(two), ticking(one, "b"):
+        check_ticks(one, began)
+        delete_instance(Tally.on(one))
+        check_ticks(one, began)
+    assert caplog.text.count("a schedule of replicated/tally/b/jobs/ waits") == 1
+
+
+@pytest.mark.parametrize("off_s", [YEAR_S, -YEAR_S])
+def test_the_wrong_clocks_of_a_leader_and_of_a_forking_program_do_not_count(cluster, off_s):
+    leader = cluster.add()
+    leader.program = sys.executable, "-c", SHIFT.format(off_s) + "from quorate.__main__ import main; main()"
+    leader.start()
+    cluster.form(2)
+    wait_until("its clock is outvoted", lambda: "the cluster's time" in str(leader.ask("health")))
+    assert cluster.leader() is leader
+    began, line = time.time(), [sys.executable, "-c", SHIFT.format(off_s) + FORKING, leader.address]
+    with connected(cluster) as client, subprocess.Popen(line, cwd=ROOT, env=environment(), stdin=subprocess.PIPE):
+        check_ticks(client, began)
+
+
+def test_it_waits_while_the_store_is_full(cluster, caplog):
+    cluster.add("--quota", "1MiB").start()
+    cluster.agree()
+    with connected(cluster) as client:
+        client.kv.put("ballast", bytes(1_200_000))
+        with pytest.raises(StoreFull):
+            client.kv.put("more", bytes(1_200_000))
+        began = time.time()
+        with ticking(client):
+            wait_until("it says why it waits", lambda: "keeps trying" in caplog.text)
+            client.kv.delete("ballast")
+            check_ticks(client, began)
+
+
+def test_an_import_brings_a_due_time_only_with_jobs_and_never_sets_it_back(cluster, tmp_path):
+    server, file = cluster.form(1).leader(), str(tmp_path / "rows.jsonl")
+    with connected(cluster) as client:
+
+        def imported(*options):
+            assert server.cli("import", file, *options).code == 0
+            return [one.value for one in rows(client, "~schedule/")]
+
+        with schedule(Tally.on(client).jobs, 1, cron="@yearly"):
+            (record,) = wait_until("it has begun", lambda: rows(client, "~schedule/"))
+        assert list_instances(Tally, client) == []
+        Tally.on(client).count(1)
+        assert server.cli("export", file).code == 0
+        client.kv.put(record.key, later := b"%d" % (int(record.value) + 1))
+        assert imported("--jobs", "--overwrite") == [later]
+        delete_instance(Tally.on(client))
+        assert imported() == []
+        assert imported("--jobs") == [record.value]

@@ -46,6 +46,7 @@ LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
 SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 VERSIONS = "unit/quorate/replicated/test_versions.py::test_the_releases_of_the_page_follow_each_other"
+SCHEDULES = "unit/quorate/replicated/workers/test_schedules.py::test_the_manuals_nightly_report"
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_poll"
 FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
@@ -284,7 +285,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
-        "Run a job every day": ["unit/quorate/replicated/workers/test_schedules.py::test_the_manuals_nightly_report"],
+        "Run a job every day": [SCHEDULES, SCHEDULES],
     },
     "docs/reference/queues.md": {
         "Unreadable items": [

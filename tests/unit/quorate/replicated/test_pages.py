@@ -3,6 +3,7 @@
 import json
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from uuid import UUID
 
 import msgspec
@@ -13,7 +14,7 @@ from quorate.testing import count_requests
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.levels import LEVEL
-from tests.unit.quorate.replicated.sites import Local, Plan, Rank, Site, User, fill, people, put, site_of
+from tests.unit.quorate.replicated.sites import Local, Plan, Rank, Site, User, fill, people, put, ranged, site_of
 
 WAYS = {
     "table": lambda users, key, **more: users.range(after=key, **more),
@@ -159,3 +160,11 @@ async def test_a_command_conflicts_only_within_its_page(way, changed, commits):
     client.before_commit, client.commits = lambda: rival.change.aio(put, changed, User(None, age=1)), 0
     await site.change.aio(lambda state: put(state, -1, User(None, age=sum(page(state, way, 2)))))
     assert client.commits == commits
+
+
+@pytest.mark.parametrize(("price", "rest"), [("19.990", [1, 2, 3]), (19.99, [1, 2, 3]), (20, [2, 3]), ("NaN", [2, 3])])
+def test_a_price_in_a_cursor_may_be_a_text_or_a_number(price, rest):
+    row_type = make_dataclass("Row", [("tags", list[Plan]), ("price", Decimal)])
+    site = site_of(row_type, index=[("tags", "price")]).in_memory()
+    site.change(fill, {key: row_type([*Plan], Decimal(text)) for key, text in enumerate(["19.99"] * 2 + ["NaN"] * 2)})
+    assert site.ask(ranged, ("tags", "price"), {"prefix": (Plan.FREE,), "after": [["free", price], 0]}) == rest

@@ -70,7 +70,9 @@ def test_every_headline_call_is_measured_beside_postgresql() -> None:
 
 def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) -> None:
     """A loss is shown like a win, and either result may be missing."""
-    folder = shutil.copytree(KEPT, tmp_path / "results", ignore=shutil.ignore_patterns(CALLS, pages.WORK))
+    folder = shutil.copytree(
+        KEPT, tmp_path / "results", ignore=shutil.ignore_patterns(CALLS, pages.WORK, pages.MILLION)
+    )
     machine, store = read(KEPT / FAILOVERS, FailoverResult).machine, headlines(folder)
     many = calls.ROWS["booking-64"].title
 
@@ -130,7 +132,7 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
 
 def test_the_headlines_name_the_release_and_the_build_of_python(tmp_path: Path) -> None:
     """A row of another release says so."""
-    shutil.copytree(KEPT, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(pages.WORK))
+    shutil.copytree(KEPT, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(pages.WORK, pages.MILLION))
     failovers = read(KEPT / FAILOVERS, FailoverResult)
     machine = replace(failovers.machine, quorate="9.0.0", python="3.13.0 without profile-guided optimisation")
     booking = Comparison("a booking", 2, "PostgreSQL", [Run(100)], [Run(200)], [])

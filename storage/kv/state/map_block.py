@@ -31,6 +31,8 @@ class MapBlock(Struct, eq=False, gc=False):
     """How many keys were deleted since the pages were made."""
     epoch: object = None
     """Only the map that has this epoch may change the block."""
+    order: list[bytes] | None = None
+    """The hot keys in order, from the first read of a range on. A write that adds or removes one keeps it so."""
 
     @classmethod
     def of_pages(cls, pages: Iterable[Page]) -> MapBlock:
@@ -40,7 +42,8 @@ class MapBlock(Struct, eq=False, gc=False):
 
     def copy(self, epoch: object) -> MapBlock:
         """An equal block that can be changed."""
-        return MapBlock(self.count, self.hot.copy(), self.pages, self.stale.copy(), self.deletes, epoch)
+        order = self.order.copy() if self.order else None
+        return MapBlock(self.count, self.hot.copy(), self.pages, self.stale.copy(), self.deletes, epoch, order)
 
     def joined(self, upper: MapBlock) -> MapBlock:
         """One block for this and the next."""
@@ -66,9 +69,17 @@ class MapBlock(Struct, eq=False, gc=False):
                 self.stale[key] = None
         return value
 
+    def hot_keys(self, start: bytes, end: bytes) -> list[bytes]:
+        """The hot keys of a range, in order."""
+        if not self.hot:
+            return []
+        if (order := self.order) is None:
+            order = self.order = sorted(self.hot)
+        return order[bisect_left(order, start) : bisect_left(order, end)]
+
     def runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
         """The pairs of a range, page by page. step: 1 for rising keys, -1 for falling ones."""
-        hot = sorted([key for key in self.hot if start <= key < end])
+        hot = self.hot_keys(start, end)
         if not self.pages:
             yield _run(self.hot, hot[::step])
             return
@@ -93,7 +104,7 @@ class MapBlock(Struct, eq=False, gc=False):
 
     def count_between(self, start: bytes, end: bytes) -> int:
         """The number of pairs in a range. At most two pages are read."""
-        count = _count(self.hot, start, end)
+        count = len(self.hot_keys(start, end))
         if self.pages:
             pages = [self.pages[number] for number in self._numbers_of(start, end)]
             count += sum(_count(page.read(), start, end) for page in {*pages[:1], *pages[-1:]})

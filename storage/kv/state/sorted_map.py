@@ -13,7 +13,7 @@ Which pairs are hot, and where blocks and pages end, differs between servers. No
 from __future__ import annotations
 
 import weakref
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -110,12 +110,11 @@ class SortedMap:
     def _runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
         numbers = range(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
         for block in map(self._blocks.__getitem__, numbers[::step]):
-            if block.pages or len(numbers) == 1:
+            if block.pages:
                 yield from block.runs(start, end, step)
-            else:
-                # Much of a block is in order already, so this is quicker than comparing each key with both ends.
-                keys = sorted(block.hot)
-                keys = keys[bisect_left(keys, start) : bisect_left(keys, end)][::step]
+            elif keys := block.hot_keys(start, end):
+                if step < 0:
+                    keys.reverse()
                 yield zip(keys, map(block.hot.__getitem__, keys), strict=True)
 
     def count(self, start: bytes, end: bytes) -> int:
@@ -163,6 +162,8 @@ class SortedMap:
             self._count += 1
             self._size += len(key)
         self._hot_bytes += len(key) + PAIR_BYTES
+        if block.order is not None:
+            insort(block.order, key)
         return block.hot
 
     def grew(self, value_bytes: int) -> None:
@@ -188,6 +189,8 @@ class SortedMap:
             block.take_cold(key)
         else:
             self._hot_bytes -= len(key) + len(before) + PAIR_BYTES
+            if block.order is not None:
+                del block.order[bisect_left(block.order, key)]
         block.count -= 1
         self._count -= 1
         self._size -= len(key) + len(before)

@@ -115,6 +115,28 @@ def test_blocks_stay_bounded_however_keys_come_and_go() -> None:
     assert len(filled._blocks) < 10
 
 
+def test_a_range_is_found_without_a_scan_of_its_block_also_after_writes() -> None:
+    """A consumer reads two ranges for each item that it takes, on every server."""
+    compared = []
+
+    class Key(bytes):
+        def __lt__(self, other: bytes) -> bool:
+            compared.append(self)
+            return super().__lt__(other)
+
+    queue = SortedMap.of_sorted((Key(b"%03d" % number), b"") for number in range(400))
+    before = list(queue.pairs(b"0", b"9"))
+    copy = queue.copy()
+    compared.clear()
+
+    queue.delete(b"000")
+    queue.put(b"001+", b"")
+
+    assert [key for key, _ in queue.pairs(b"0", b"002")] == [b"001", b"001+"]
+    assert len(compared) < 100
+    assert list(copy.pairs(b"0", b"9")) == before
+
+
 def test_the_garbage_collector_does_not_see_the_pairs() -> None:
     """A full collection over a million tracked objects stops the server for 100 ms and more."""
     filled = SortedMap()

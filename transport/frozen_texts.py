@@ -91,7 +91,6 @@ TOO_DEEP: Final = "it is malformed, or nested more than {} levels deep"
 NO_INTEGER: Final = "cannot add to key {}: its value is no integer; correct or delete it"
 COUNTER_OVERFLOW: Final = "cannot add to key {}: a counter stays within ±(2**63 - 1)"
 WRITE_ROWS_LIMIT: Final = "write at most {} rows"
-WRITE_ITEMS_LIMIT: Final = "write or delete rows with at most {} items in indexed lists"
 READ_ROWS_LIMIT: Final = "read at most {} rows"
 READ_RANGES_LIMIT: Final = "read at most {} ranges"
 WRITES_RESERVATION: Final = "a commit must not write the key of its turns"
@@ -133,6 +132,10 @@ NO_KEY_FITS: Final = "cannot append after key {}: no key fits there; delete it"
 
 QUEUE_RESERVED: Final = "a command has reserved the queue for a moment"
 """Consumers know by it that they only have to pause."""
+
+# --- since 0.6.0: results of commands ---------------------------------------------------------------------------------
+
+WRITE_ITEMS_LIMIT: Final = "write or delete rows with at most {} items in indexed lists"
 
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------
 

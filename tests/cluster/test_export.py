@@ -3,6 +3,7 @@
 import json
 import time
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import NamedTuple
 
 import pytest
@@ -568,3 +569,69 @@ def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file
         f"warning: {SHOP}token stays as it is, and the file has another value",
     ]
     assert "seats goes back from 9 to 1" in attempt(server, "import", file, "--overwrite").err
+
+
+@dataclass
+class Product:
+    codes: list[str]
+    price: Decimal
+
+
+class Market(Replicated, name="market"):
+    products: Table[int, Product] = Table(unique=["codes"], index=["price"], ignore_case=["codes"])
+
+    @command
+    def offer(self, key, codes, price="1"):
+        self.products[key] = Product(codes, Decimal(price))
+
+    @query
+    def with_code(self, code):
+        return [key for key, _ in self.products.by("codes").find(code)]
+
+    @query
+    def cheapest(self):
+        return [key for key, _ in self.products.by("price").range()]
+
+
+@pytest.mark.parametrize("release", ["", "previous"])
+@pytest.mark.long
+def test_a_limited_key_writes_and_follows_indexes_of_prices_and_lists(cluster, request, release, tmp_path):
+    cluster.key = generate(tmp_path / "cluster.key")
+    server = started(cluster, program=request.getfixturevalue(release) if release else None)
+    with SyncClient(
+        server.address, key=limited(cluster, "write", "replicated/market/"), timeout_s=DEADLINE_S
+    ) as client:
+        market = Market.on(client)
+        market.offer(1, ["a", "b"], "10")
+        answers = iter(market.with_code.watch("Z"))
+        assert next(answers) == []
+        market.offer(2, ["c", "z"], "9.50")
+        assert next(answers) == [2]
+        with pytest.raises(Duplicate):
+            market.offer(3, ["d", "B"])
+        wait_until("the copy has both", lambda: market.cheapest.stale().answer == [2, 1])
+        market.offer(2, ["c", "e"])
+        assert next(answers) == []
+        wait_until("the copy follows", lambda: market.with_code.stale("E").answer == [2])
+
+
+@pytest.mark.long
+def test_long_lists_are_deleted_imported_and_restored(cluster, tmp_path):
+    server, file, backup = started(cluster), tmp_path / "rows.jsonl", tmp_path / "backup"
+    with connected(server) as client:
+        market = Market.on(client)
+        for key in range(25):
+            market.offer(key, [f"c{key}.{at}" for at in range(1_000)])
+        wait_until("the shape is stored", lambda: client.kv.get("replicated/~shape.market"))
+        counts(server, "backup", backup)
+        counts(server, "export", file)
+        file.write_text(file.read_text().replace('"c9.0"', '"c9.0","one too many"'))
+        delete_instance(market)
+        market.offer(99, ["C3.500"])
+        for options in (["--dry-run"], []):
+            done = attempt(server, "import", file, *options)
+            assert (done.json["added"], done.json["taken"]) == (24, 1)
+            assert "codes has over 1,000 items" in str(done)
+        assert [market.with_code(code) for code in ("C24.999", "c3.500", "c3.0")] == [[24], [99], []]
+        counts(server, "restore", backup, "--replace")
+        assert market.with_code("C3.500") == [3]

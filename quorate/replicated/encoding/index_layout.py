@@ -92,7 +92,7 @@ class Declared(NamedTuple):
 
 
 def declared(
-    unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tuple[str, ...]], ignore_case: Iterable[str]
+    unique: Iterable[str | tuple[str, ...]], index: Iterable[str | tuple[str, ...]], ignore_case: object
 ) -> Declared:
     """Check the arguments of `Table(...)`, and return the indexes that they declare."""
     found: dict[tuple[str, ...], bool] = {}

@@ -346,7 +346,7 @@ def _binary_text(value: Any) -> str | None:
     if type(value) in (int, Decimal):
         value = float(Decimal(value))  # Unlike an int, it overflows to infinity.
     elif type(value) is Fraction:
-        near = float(max(-sys.float_info.max, min(value, sys.float_info.max)))
+        near = float(value) if abs(value) <= sys.float_info.max else math.inf if value > 0 else -math.inf
         value, rest = math.nextafter(near, -math.inf) if near > value else near, "" if near == value else "+"
     elif type(value) is not float:
         return "a#" if value is None else None

@@ -36,6 +36,7 @@ TABLE = "replicated/site/main/users/"
 PLAN = Definition([Part("plan")])
 BOTH = Definition([Part("plan"), Part("age", default=b"0")])
 ANY = Definition([Part("plan", "json")])
+EACH = Definition([Part("plan", "each:folded"), Part("age", "decimal", b"0")])
 WALL_MS = 1_800_000_000_000
 
 
@@ -95,21 +96,21 @@ def insert(store: KeyValueStore, name: str, plan: str, ticket: Ticket | None = N
 class Story:
     """Random writes of every kind, to a server that runs on and to one that keeps loading its own snapshot."""
 
-    def __init__(self, seed: int) -> None:
-        self.rng = Random(seed)
+    def __init__(self, seed: int, definitions: tuple[Definition, ...] = (PLAN, BOTH)) -> None:
+        self.rng, self.definitions = Random(seed), definitions
         self.level = 3
         self.steady, self.restarting = store_with(level=3), store_with(level=3)
         self.checked = 0
 
     def step(self, number: int) -> None:
         if number == 40:
-            self.level = 4
+            self.level = max(one.level for one in self.definitions)
         passed_ms = self.rng.choice((0, 1, 1, 400))
         for store in (self.steady, self.restarting):
             store.at_cluster_level(self.level)
             if passed_ms:
                 store.advance(store.time_ms + passed_ms)
-            if self.level == 4:
+            if self.level >= 4:
                 store.advance_wall(WALL_MS + store.time_ms)
         if self.rng.random() < 0.1:
             puts = [kv.put(*self._pair()) for _ in range(4)]
@@ -122,7 +123,7 @@ class Story:
         if self.rng.random() < 0.15:
             self.restarting = restarted(self.restarting, self.level)
             assert b"".join(self.restarting.compared_state()) == b"".join(self.steady.compared_state())
-        for definition in (PLAN, BOTH):
+        for definition in self.definitions:
             assert state(self.steady, definition) == state(self.restarting, definition)
             if state(self.steady, definition) == "ready":
                 self._check(self.rng.choice((self.steady, self.restarting)), definition)
@@ -135,9 +136,7 @@ class Story:
             return
         start, end = span(definition, *rng.choice(((), ("a",), ("b",))))
         entries = [(entry, key, value) for key, value in scan.pages[0][0] for entry in definition.entries(value) or ()]
-        virtual = [
-            (f"{span(definition)[0]}{entry}{key[len(TABLE) :]}", value) for entry, key, value in entries if entry
-        ]
+        virtual = [(f"{span(definition)[0]}{entry}{key[len(TABLE) :]}", value) for entry, key, value in entries]
         reverse = rng.random() < 0.5
         wanted = sorted((one for one in virtual if start <= one[0] < end), reverse=reverse)
         answer = read(store, encode(IndexFetch([], [(start, end, reverse, 999)], [], revision, rng.randrange(3))))
@@ -151,9 +150,11 @@ class Story:
     def _pair(self) -> tuple[str, bytes]:
         rng = self.rng
         if rng.random() < 0.08:
-            definition = rng.choice((PLAN, BOTH))
+            definition = rng.choice(self.definitions)
             return definition.key(TABLE), definition.value if rng.random() < 0.8 else b"other"
-        plan = rng.choice(("a", "a", "b", "a#", "é", None, 7, 0.5))
+        plan: object = rng.choice(("a", "a", "b", "a#", "é", None, 7, 0.5))
+        if EACH in self.definitions and rng.random() < 0.8:
+            plan = rng.choices((plan, "A", "b", "É"), k=rng.randrange(5))
         value = rng.choice((row(plan), row(plan, age=rng.randrange(3)), row(plan, age=1), b"{", b"5"))
         table = rng.choice((TABLE,) * 9 + (TABLE[:-1] + "2/",))
         return table + rng.choice(("", "x/", "é#")) + str(rng.randrange(9)), value
@@ -189,13 +190,16 @@ class Story:
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))])
-def test_lookups_agree_with_a_scan_on_every_server(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("second", [BOTH, EACH], ids=["values", "lists"])
+def test_lookups_agree_with_a_scan_on_every_server(
+    seed: int, second: Definition, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(indexes, "AT_ONCE_ROWS", 6)
     monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 4)
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)
     monkeypatch.setattr(etcd, "VISITS_MAX", 12)
     monkeypatch.setattr(sorter, "RUN_BYTES", 100)
-    story = Story(seed)
+    story = Story(seed, (PLAN, second))
 
     for number in range(500):
         story.step(number)
@@ -430,3 +434,15 @@ def test_a_waiting_definition_begins_on_every_server_whatever_keys_lie_before_it
             one.apply(kv.delete(other.key(TABLE)))
 
     assert [state(one) for one in (*stores, restarted(store))] == ["ready"] * 3
+
+
+def test_a_large_delete_steps_by_the_items_of_lists() -> None:
+    """Thirty rows would otherwise go at once."""
+    store = store_with(0, EACH, level=6)
+    for number in range(30):
+        store.apply(kv.put(f"{TABLE}{number}", row([*range(1_000)])))
+    store.apply(encode(etcd.DeleteRangeRequest(TABLE.encode(), TABLE.encode() + b"\xff")))
+    for left in (10, 5, 0):
+        assert len(store) == left + 1  # and the definition
+        store.advance(store.time_ms + 1)
+    assert store.keyspace.indexes.size == 0

@@ -32,6 +32,7 @@ from storage.kv.messages.commit_protocol import (
     WideTicket,
     Write,
 )
+from storage.kv.messages.index_entries import is_lookup
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
 from storage.kv.tables.commits import added, commit_error
@@ -92,7 +93,9 @@ class Source(Protocol):
 
 def first_page(span: Range, wanted: int, *, reverse: bool) -> PageRequest:
     """The page with which a scan or a lookup begins. wanted: how many rows it will take, or 0."""
-    return *span, reverse, min(max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+    # Spare rows serve the next command of a batch, if they are enough. An index unpacks each cold row separately.
+    is_exact = 2 * wanted > FIRST_PAGE_ROWS and is_lookup(span[0])
+    return *span, reverse, min(wanted if is_exact else max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
 
 
 def next_page(page: PageRequest, last: str) -> PageRequest:

@@ -107,6 +107,21 @@ def test_a_forged_cursor_stays_within_the_range_and_a_wrong_one_is_explained():
     site.ask(check)
 
 
+async def test_a_page_of_20_by_index_fetches_no_spare_rows():
+    def count(state, limit):
+        return len([*state.users.by("email").find(None, limit=limit)])
+
+    first = Local(level=LEVEL)
+    for key in range(40):
+        first.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b'{"email":null}'))
+    await Site.on(first).change.aio(count, 1)
+    short, long = Metered(first.store, LEVEL), Metered(first.store, LEVEL)
+
+    assert [await Site.on(short).ask.aio(count, 20), await Site.on(long).ask.aio(count, 21)] == [20, 21]
+    assert short.requests == long.requests == 1
+    assert short.received < long.received
+
+
 async def test_page_1000_costs_what_page_1_does():
     async def cost(way, after, reverse):
         client = Metered(first.store, LEVEL)

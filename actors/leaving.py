@@ -14,6 +14,7 @@ from typing import Any
 from actors.gossip.messages import LeaveRequest
 from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest, RaftView, TransferLeadership, ViewRequest
+from actors.raft.status import RaftStatus
 from actors.reconciler.messages import ReconcilerStatusRequest
 from actors.runtime.actor import AskError
 from actors.runtime.system import System
@@ -43,8 +44,8 @@ class Leaving:
 
     async def leave(self) -> dict[str, Any]:
         """Leave Raft, then gossip; returns who has acknowledged it.  Raises LeaveError when the server stays."""
-        status = await self._ask("raft", RaftStatusRequest())
-        if any(peer["id"] != self._identity.id for peer in status["peers"]):
+        status = await self._raft_status()
+        if any(peer.id != self._identity.id for peer in status.peers):
             if not await self._until(self._status_unless_leader):
                 raise LeaveError(
                     f"cannot leave: {self._identity.name} leads and no other voter could take over within "
@@ -60,10 +61,10 @@ class Leaving:
         _log.info("left the cluster")
         return {"left": True, "name": self._identity.name, **answer}
 
-    async def _status_unless_leader(self) -> dict[str, Any] | None:
+    async def _status_unless_leader(self) -> RaftStatus | None:
         """Raft's status on this server; None while this server leads, which is told to transfer leadership."""
-        status = await self._ask("raft", RaftStatusRequest())
-        if status["role"] == "leader":
+        status = await self._raft_status()
+        if status.role == "leader":
             await self._ask("raft", TransferLeadership())
             return None
         return status
@@ -74,8 +75,8 @@ class Leaving:
         if status is None:
             return False
         # A removed server does not hear of the next leader: all are asked if the one that removed it has handed over.
-        others = [peer["address"] for peer in status["peers"] if peer["id"] != self._identity.id]
-        addresses = [status["leader_address"]] if status["leader_address"] else others
+        others = [peer.address for peer in status.peers if peer.id != self._identity.id]
+        addresses = [status.leader_address] if status.leader_address else others
         return any(await asyncio.gather(*map(self._has_removed_us, addresses)))
 
     async def _has_removed_us(self, address: str) -> bool:
@@ -93,9 +94,9 @@ class Leaving:
         """Why no leader has removed this server, as far as is known, and what to do."""
         out = f"{self._identity.name} out of the Raft configuration within {STEP_TIMEOUT_S:g} s"
         try:
-            status = await self._ask("raft", RaftStatusRequest())
-            address = status["leader_address"]
-            if not (address and status["quorum"]):
+            status = await self._raft_status()
+            address = status.leader_address
+            if not (address and status.quorum):
                 return f"no leader took {out}; see `health`, and try again when the cluster has a quorum"
             decided: Json = await self._system.ref("reconciler", address, owner="node").ask(
                 ReconcilerStatusRequest(), timeout_s=ASK_TIMEOUT_S
@@ -117,6 +118,11 @@ class Leaving:
                 _log.debug("while leaving: %s", error)
             await asyncio.sleep(POLL_S)
         return False
+
+    async def _raft_status(self) -> RaftStatus:
+        raft = self._system.ref("raft", owner="node")
+        status: RaftStatus = await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)
+        return status
 
     async def _ask(self, actor: str, msg: object) -> dict[str, Any]:
         answer: Json = await self._system.ref(actor, owner="node").ask(msg, timeout_s=STEP_TIMEOUT_S)

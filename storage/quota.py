@@ -8,7 +8,6 @@ applied, the client gets that result, and otherwise no late copy ever is. The ot
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -39,20 +38,12 @@ class Quota:
         """Raise or clear the alarm after the store has changed."""
         was_full, self.is_full = self.is_full, 0 < self.limit <= keys.charged_bytes
         if self.is_full and not was_full:
-            _log.warning("alarm: %s", self._alarm(keys))
+            _log.warning("alarm: %s", self.alarm(keys))
         elif was_full and not self.is_full:
             _log.info("the alarm is over: the store has %s of %s", amount(keys.charged_bytes), amount(self.limit))
 
-    def report(self, keys: Keyspace) -> dict[str, Any]:
-        """The fields for `status`."""
-        return {
-            "store_keys": len(keys.records),
-            "store_bytes": keys.charged_bytes,
-            "store_quota_bytes": self.limit,
-            "store_full": self._alarm(keys) if self.is_full else "",
-        }
-
-    def _alarm(self, keys: Keyspace) -> str:
+    def alarm(self, keys: Keyspace) -> str:
+        """The line that says that the store is full."""
         return (
             f"the store is full, with {amount(keys.charged_bytes)} of {amount(self.limit)}: puts and new leases are "
             "refused until keys are deleted or --quota is raised"

@@ -18,7 +18,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -36,6 +36,7 @@ from actors.raft.core.messages import (
     ViewRequest,
     WhoLeads,
 )
+from actors.raft.status import RaftStatus
 from actors.reconciler.messages import WhoStops
 from actors.reconciler.stop_plan import Roll
 from actors.runtime.actor import Actor, AskError, Context, Ref, Sender, handles
@@ -245,7 +246,7 @@ class FinalActor(Actor):
 
     async def _back_up_in_spare_time(self) -> str:
         """Make a whole backup unless that would endanger the release of the mark; returns why there is none."""
-        size = (await self._applied()).get("store_bytes", 0)
+        size = (await self._applied()).store_bytes
         spare_s = self._ends_at - RELEASE_S - self.context.now()
         if size < spare_s * BACKUP_BYTES_PER_S:
             backup = await self._sealed_backup()
@@ -307,8 +308,8 @@ class FinalActor(Actor):
 
     async def _level(self) -> int:
         until = self.context.now() + LEVEL_WAIT_S
-        status = await self._status_once(lambda raft: raft["level"] >= SEAL_FROM_LEVEL or self.context.now() >= until)
-        return int(status["level"])
+        status = await self._status_once(lambda raft: raft.level >= SEAL_FROM_LEVEL or self.context.now() >= until)
+        return status.level
 
     async def _set(self, seal: Seal) -> None:
         """Have the seal appended.  Raft refuses while another change, or a handover, is under way."""
@@ -322,17 +323,17 @@ class FinalActor(Actor):
 
         A cluster that has not restored its backup yet has taken no write, and must not hide that backup.
         """
-        return not (await self._applied()).get("restoring")
+        return not (await self._applied()).restoring
 
-    async def _applied(self) -> dict[str, Any]:
+    async def _applied(self) -> RaftStatus:
         """Raft's status, once the latest configuration is applied."""
-        return await self._status_once(lambda raft: raft["applied_index"] >= raft["configuration_index"])
+        return await self._status_once(lambda raft: raft.applied_index >= raft.configuration_index)
 
-    async def _status_once(self, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    async def _status_once(self, holds: Callable[[RaftStatus], bool]) -> RaftStatus:
         while True:
-            answer = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
-            if holds(answer.value):
-                return dict(answer.value)
+            status: RaftStatus = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
+            if holds(status):
+                return status
             await asyncio.sleep(STEP_S)
 
     async def _back_up(self, *, final: bool) -> str:

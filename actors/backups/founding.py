@@ -100,7 +100,7 @@ async def restore_latest(
             shown = f"{found.source} at {target}"
             checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
-            level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).value["level"]
+            level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).level
             begin, parts = _upload(found, checked, survey, store, level)
             if why := await _send(raft, me.term, begin, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
                 raise BackupError(f"{shown} cannot be restored ({why}): mend that, or {how_to_skip(backups)}")

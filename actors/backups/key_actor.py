@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from actors.backups.mark import NAME as MARK
 from actors.backups.mark import MarkRefusedError, decode
 from actors.backups.messages import BackupKeys, BackupKeysRequest, KeyNews
 from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
 from storage.backup.catalog import backups_in
 from storage.backup.encrypted_target import EncryptedTarget
@@ -87,7 +88,7 @@ class BackupKeyActor(Actor):
             await asyncio.sleep(LOOK_S)
             try:
                 raft = await self._raft_status()
-                if raft["established"] and not (raft["restoring"] or raft["sealed"]):
+                if raft.established and not (raft.restoring or raft.sealed):
                     self.context.ref("backups").tell(await self._look(own, raft))
             except AskError:
                 pass  # Raft is starting
@@ -97,11 +98,11 @@ class BackupKeyActor(Actor):
                 self._listed_in_term = 0
                 await asyncio.sleep(RETRY_S)
 
-    async def _look(self, own: BackupKey, raft: dict[str, Any]) -> KeyNews:
+    async def _look(self, own: BackupKey, raft: RaftStatus) -> KeyNews:
         keys = self._keys
-        if self._listed_in_term != raft["term"]:
+        if self._listed_in_term != raft.term:
             await self._list()
-            self._listed_in_term = raft["term"]
+            self._listed_in_term = raft.term
         if keys.in_use and keys.in_use not in keys.known:
             return KeyNews([_not_in_use(own, f"to replace key {keys.in_use}, give that one as --old-backup-key")])
         servers = await self._ask_servers(raft)
@@ -121,13 +122,13 @@ class BackupKeyActor(Actor):
             )
         return KeyNews(warnings, outdated)
 
-    async def _decide(self, own: BackupKey, raft: dict[str, Any], servers: Servers) -> None:
+    async def _decide(self, own: BackupKey, raft: RaftStatus, servers: Servers) -> None:
         """Put this server's key into use, or note why not. A record that has gone is written again."""
         keys = self._keys
         async with self._deciding:
             if keys.in_use != own.fingerprint:
-                is_new = raft["restoring"] or not backups_in(Entry(name, 0, 0) for name in keys.names[""])
-                self._why_not = why_not_yet(own.fingerprint, servers, raft["level"], is_new=is_new)
+                is_new = raft.restoring or not backups_in(Entry(name, 0, 0) for name in keys.names[""])
+                self._why_not = why_not_yet(own.fingerprint, servers, raft.level, is_new=is_new)
                 if self._why_not:
                     return
             elif await self._has_record():
@@ -165,20 +166,19 @@ class BackupKeyActor(Actor):
         await self._target.entries()
         await self._folder.entries()
 
-    async def _ask_servers(self, raft: dict[str, Any]) -> Servers:
+    async def _ask_servers(self, raft: RaftStatus) -> Servers:
         async def ask(address: str) -> BackupKeys | None:
             keys: BackupKeys | None = None
             with suppress(AskError):
                 keys = await self.context.ref(self.context.name, address).ask(BackupKeysRequest(), timeout_s=ANSWER_S)
             return keys
 
-        peers = raft["peers"] if raft["level"] >= SHIPS_FROM_LEVEL else ()
-        addresses = [peer["address"] for peer in peers if peer["id"] != self._identity.id]
+        peers = raft.peers if raft.level >= SHIPS_FROM_LEVEL else ()
+        addresses = [peer.address for peer in peers if peer.id != self._identity.id]
         return dict(zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True))
 
-    async def _raft_status(self) -> dict[str, Any]:
-        answer = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
-        status: dict[str, Any] = answer.value
+    async def _raft_status(self) -> RaftStatus:
+        status: RaftStatus = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
         return status
 
 

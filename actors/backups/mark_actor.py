@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from attrs import evolve
 from msgspec.structs import replace
@@ -53,6 +53,7 @@ from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.backups.tenure import Tenure, is_elsewhere, succeeds, why_replaced
 from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError
@@ -191,9 +192,9 @@ class MarkActor(Actor):
         if self._watch.why_not_found(me, found) or self._news.cannot_restore:
             return Outlook(is_refused=True)
         if former and former == self._identity.cluster_id:
-            return Outlook(is_returning=raft["restoring"] and bool(backups))
+            return Outlook(is_returning=raft.restoring and bool(backups))
         version = stored.version if stored and found and not (found.restoring or found.released) else None
-        return Outlook(is_returning=bool(former or backups) and not raft["serves"], owner_version=version)
+        return Outlook(is_returning=bool(former or backups) and not raft.serves, owner_version=version)
 
     @handles(Hold)
     async def on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -285,7 +286,7 @@ class MarkActor(Actor):
             is_led = False
             with suppress(AskError):  # Raft is starting, or the leader is gone
                 raft = await self._raft_status()
-                is_led = raft["established"] or bool(self._leader_address and (raft["quorum"] or not raft["peers"]))
+                is_led = raft.established or bool(self._leader_address and (raft.quorum or not raft.peers))
                 self._tenure.look(self.context.boot_now(), is_led=is_led)
                 self._share_tenure()
                 if self._leader_address and (self._tenure.has_paused or self._news.trouble):
@@ -304,7 +305,7 @@ class MarkActor(Actor):
                 self._identity.replaced = escaped(news.trouble)
             self._share_tenure()
 
-    async def _ask_voters(self, raft: dict[str, Any]) -> None:
+    async def _ask_voters(self, raft: RaftStatus) -> None:
         """A leader's own restart is no pause of its cluster."""
 
         async def ask(address: str) -> None:
@@ -316,9 +317,9 @@ class MarkActor(Actor):
                     self._share_tenure()
 
         # A server of 0.4.0 always seems to be cleared.
-        if not (self._is_cleared or self._tenure.successor or raft["restoring"]) and raft["level"] >= SHIPS_FROM_LEVEL:
-            others = [one for one in raft["peers"] if one["id"] != self._identity.id and one["voter"]]
-            await asyncio.gather(*(ask(one["address"]) for one in others))
+        if not (self._is_cleared or self._tenure.successor or raft.restoring) and raft.level >= SHIPS_FROM_LEVEL:
+            others = [one for one in raft.peers if one.id != self._identity.id and one.voter]
+            await asyncio.gather(*(ask(one.address) for one in others))
 
     def _share_tenure(self) -> None:
         self._identity.cleared_until = self._tenure.cleared_until
@@ -330,7 +331,7 @@ class MarkActor(Actor):
         store = (await self.context.ref("raft").ask(StoreRequest(), timeout_s=RAFT_TIMEOUT_S)).value
         why = why_replaced(successor, me, store["revision"] if store else None, str(self._target))
         self._identity.replaced = self._mark_trouble = why
-        if not (await self._raft_status())["sealed"] and self._tenure.is_replaced:
+        if not (await self._raft_status()).sealed and self._tenure.is_replaced:
             await self._seal(me.term)
 
     async def _seal(self, term: int) -> None:
@@ -341,27 +342,27 @@ class MarkActor(Actor):
 
     # --- while no leader of this cluster holds the mark ---
 
-    def _stand_by(self, raft: dict[str, Any]) -> None:
+    def _stand_by(self, raft: RaftStatus) -> None:
         """Look at the mark, unless a leader takes care of it.  A short election costs no request."""
-        was_led, self._was_led = self._was_led, raft["quorum"] or not self._identity.cluster_id
+        was_led, self._was_led = self._was_led, raft.quorum or not self._identity.cluster_id
         is_stuck = self._is_restore_stuck(raft)
-        if raft["quorum"] and not is_stuck:
+        if raft.quorum and not is_stuck:
             self._identity.stranded = ""
-        is_due = is_stuck or not (was_led or self._was_led) or (raft["established"] and self._mark_trouble)
+        is_due = is_stuck or not (was_led or self._was_led) or (raft.established and self._mark_trouble)
         if is_due and (self._watching is None or self._watching.done()):
             self._watching = self.context.spawn(self._watch_mark(raft), name="watch the mark")
 
-    def _is_restore_stuck(self, raft: dict[str, Any]) -> bool:
+    def _is_restore_stuck(self, raft: RaftStatus) -> bool:
         """Whether the leader cannot restore.  The owner may have returned, and taken the mark back."""
-        return bool(raft["restoring"] and self._news.trouble and self.context.now() < self._news_until)
+        return bool(raft.restoring and self._news.trouble and self.context.now() < self._news_until)
 
-    async def _watch_mark(self, raft: dict[str, Any]) -> None:
-        identity, servers = self._identity, tuple(peer["id"] for peer in raft["peers"])
-        me = self._claimant(identity.cluster_id, raft["term"], servers, is_empty=raft["restoring"] or not servers)
+    async def _watch_mark(self, raft: RaftStatus) -> None:
+        identity, servers = self._identity, tuple(peer.id for peer in raft.peers)
+        me = self._claimant(identity.cluster_id, raft.term, servers, is_empty=raft.restoring or not servers)
         try:
             found, version, is_free = await self._read(me)
             identity.stranded = ""
-            if found and found.ships and identity.id not in servers and raft["is_newcomer"]:
+            if found and found.ships and identity.id not in servers and raft.is_newcomer:
                 me = evolve(me, is_empty=True)  # it was still catching up, and `recover` refuses it
             if not (self._was_led or self._is_cleared):
                 identity.replaced = ""
@@ -372,7 +373,7 @@ class MarkActor(Actor):
             if found is None or self._watch.why_not_found(me, found):
                 return
             is_own = found.cluster_id == me.cluster_id
-            if not me.is_empty and (not raft["established"] if is_own else is_heir(me, found)):
+            if not me.is_empty and (not raft.established if is_own else is_heir(me, found)):
                 await self._show_life(found, version)
             elif not self._was_led or (self._is_restore_stuck(raft) and not (is_free or found.restoring)):
                 identity.stranded = how_stranded(me, found, is_free=is_free)
@@ -410,9 +411,9 @@ class MarkActor(Actor):
                 async with asyncio.timeout(LOOK_S):
                     await self._wake.wait()
 
-    async def _look(self, raft: dict[str, Any]) -> None:
+    async def _look(self, raft: RaftStatus) -> None:
         self._stand_by(raft)
-        if not raft["established"]:
+        if not raft.established:
             if self._restoring is not None:
                 self._restoring.cancel()
             if self._news_until == inf:
@@ -422,12 +423,12 @@ class MarkActor(Actor):
         me = self._as_leader(raft)
         await self._ask_voters(raft)
         if me != self._held or self.context.now() >= self._held_at + self._renew_s or not self._is_cleared:
-            await self._renew(me, is_sealed=bool(raft.get("sealed")))
+            await self._renew(me, is_sealed=raft.sealed)
         if self._tenure.successor:
             await self._yield_to(self._tenure.successor, me)
         if not me.is_empty:
             self._restore_trouble = ""
-        elif self._held and not raft["sealed"] and (self._restoring is None or self._restoring.done()):
+        elif self._held and not raft.sealed and (self._restoring is None or self._restoring.done()):
             self._restoring = self.context.spawn(self._restore(), name="restore")
         self._publish(raft)
 
@@ -496,7 +497,7 @@ class MarkActor(Actor):
             await end_restore(raft, me.term)
             self._restore_trouble = ""
             status = await self._raft_status()
-            self._founders = {peer["id"] for peer in status["peers"]}
+            self._founders = {peer.id for peer in status.peers}
             self._publish(status, done.news)
         except (NotLeaderError, AskError):
             return  # the next look begins again, if this server still leads
@@ -516,7 +517,7 @@ class MarkActor(Actor):
             return found is not None and found.data == data
         return True
 
-    def _publish(self, raft: dict[str, Any], restored: News | None = None) -> None:
+    def _publish(self, raft: RaftStatus, restored: News | None = None) -> None:
         """Note how things stand.  Other servers are told while there is trouble, and for a while after a change."""
         before = self._news
         warning = ""
@@ -532,10 +533,10 @@ class MarkActor(Actor):
         if self._news != before or self._news.trouble or warning:
             self._tells_until = self.context.now() + self._stale_s  # a founder may join late
         if self.context.now() < self._tells_until:
-            for peer in raft["peers"]:
-                if peer["id"] != self._identity.id:
-                    news = self._news if peer["id"] in self._founders else replace(self._news, restored="")
-                    self.context.ref(self.context.name, peer["address"]).tell(news)
+            for peer in raft.peers:
+                if peer.id != self._identity.id:
+                    news = self._news if peer.id in self._founders else replace(self._news, restored="")
+                    self.context.ref(self.context.name, peer.address).tell(news)
 
     def _note(self, news: News) -> None:
         if news.trouble and news.trouble != self._news.trouble:
@@ -548,17 +549,16 @@ class MarkActor(Actor):
 
     # --- Raft and the target ---
 
-    async def _raft_status(self) -> dict[str, Any]:
-        answer = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
-        status: dict[str, Any] = answer.value
+    async def _raft_status(self) -> RaftStatus:
+        status: RaftStatus = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
         return status
 
-    def _as_leader(self, raft: dict[str, Any]) -> Claimant:
-        if not raft["established"]:
+    def _as_leader(self, raft: RaftStatus) -> Claimant:
+        if not raft.established:
             raise NotLeaderError("this server does not lead")
-        servers = tuple(peer["id"] for peer in raft["peers"])
-        me = self._claimant(self._identity.cluster_id, raft["term"], servers, is_empty=raft["restoring"])
-        return evolve(me, ships=me.app == STORE and raft["level"] >= SHIPS_FROM_LEVEL)
+        servers = tuple(peer.id for peer in raft.peers)
+        me = self._claimant(self._identity.cluster_id, raft.term, servers, is_empty=raft.restoring)
+        return evolve(me, ships=me.app == STORE and raft.level >= SHIPS_FROM_LEVEL)
 
     def _claimant(self, cluster_id: str, term: int, servers: tuple[str, ...], *, is_empty: bool) -> Claimant:
         ring = self._keyring.ring

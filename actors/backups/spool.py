@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 from attrs import frozen
 from msgspec.msgpack import encode
@@ -26,6 +26,7 @@ from actors.gateway.data.local_client import Requests
 from actors.gateway.data.requests import READ
 from actors.identity import Identity
 from actors.raft.core.messages import BackupRequest, RaftStatusRequest
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import Context
 from storage.backup.catalog import DIGEST_CHARS
 from storage.backup.file_format import BackupError, BackupPage, BackupReader, BackupWriter, Head, StatePage
@@ -103,11 +104,11 @@ class OwnCopy:
     async def is_held_back(self) -> bool:
         """Whether the cluster is being restored, or is sealed: a scheduled backup would hide the one that counts."""
         status = await self._status()
-        return bool(status.get("restoring") or status.get("sealed"))
+        return status.restoring or status.sealed
 
     async def is_in_doubt(self) -> bool:
         """Whether it may be damaged."""
-        return bool((await self._status())["doubt"])
+        return bool((await self._status()).doubt)
 
     async def catch_up(self, *, final: bool) -> Position:
         """Wait until the copy has every write that was acknowledged before this call.
@@ -119,12 +120,12 @@ class OwnCopy:
         queries = [list_keys(limit=1)] if self._identity.app == STORE else []
         answers, index, _ = await self._requests.send(READ, [queries, STALE if final else LINEARIZABLE], ASK_TIMEOUT_S)
         deadline = time.monotonic() + ASK_TIMEOUT_S
-        while (status := await self._status())["applied_index"] < index:
+        while (status := await self._status()).applied_index < index:
             if time.monotonic() > deadline:
                 raise BackupError("this server stays behind its cluster")
             await asyncio.sleep(0.02)
         page = decode_result(answers[0]) if queries else None
-        return Position(page.revision if isinstance(page, Page) else index, status["doubt"])
+        return Position(page.revision if isinstance(page, Page) else index, status.doubt)
 
     @asynccontextmanager
     async def spooled(self, position: Position, *, final: bool) -> AsyncIterator[Spool]:
@@ -143,7 +144,7 @@ class OwnCopy:
             while page.next:
                 page = await self._page(view, page.next)
                 await in_thread(partial(spool.add, page))
-            if not head.doubt and (await self._status())["doubt"]:
+            if not head.doubt and (await self._status()).doubt:
                 raise BackupError("this server's copy has come into doubt while it was read")
             yield spool
 
@@ -160,14 +161,15 @@ class OwnCopy:
             raise BackupError(f"cannot hold a backup in {self._folder.absolute()}: {error.strerror or error}") from None
 
     async def _await_seal(self) -> None:
-        while (status := await self._status())["sealed"] and status["established"]:
-            if status["applied_index"] >= status["configuration_index"]:
+        while (status := await self._status()).sealed and status.established:
+            if status.applied_index >= status.configuration_index:
                 return
             await asyncio.sleep(0.02)
         raise BackupError("this server does not lead a sealed cluster")
 
-    async def _status(self) -> Any:
-        return (await self._raft.ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)).value
+    async def _status(self) -> RaftStatus:
+        status: RaftStatus = await self._raft.ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
+        return status
 
     async def _page(self, view: int, start: str) -> BackupPage | StatePage:
         of_keys = self._identity.app == STORE

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any
 
+from msgspec.structs import replace
+
 from actors.app import STORE
 from actors.config import NodeConfig
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
@@ -75,7 +77,7 @@ from actors.raft.memory_guard import MemoryGuard
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
-from actors.raft.status import raft_status, raft_view
+from actors.raft.status import RaftStatus, raft_status, raft_view, with_comparison, with_store
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
@@ -493,20 +495,26 @@ class RaftActor(Actor):
         self._is_report_due = True
 
     @handles(RaftStatusRequest)
-    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
-        keys = self._keyspace()
-        status = raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {})
-        status |= self._guard.status() if keys else {}
-        warnings = [*self._guard.warnings(), *self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
-        status["warnings"] = [*status.get("warnings", ()), *warnings, *self._wall_clock.warnings()]
+    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus:
         evidence = [*filter(os.path.exists, self._evidence)]
-        status |= self._comparison.status() | {"evidence": evidence}
-        status["warnings"] += [f"a store that differed is kept in {one}: remove it once examined" for one in evidence]
-        status["warnings"] += [] if self._comparison.needs_operator else self._comparison.lines()
-        status["restoring"] = self._core.state.configuration.restoring
-        status["serves"] = not self._restoring.refuses_clients()
-        status["apply_error"] = self._replays.error(self._applier.applied)
-        return Json(status | {"app": self._identity.app, "has_keys": keys is not None})
+        status = replace(
+            with_comparison(raft_status(self._core, self._applier, self._disk), self._core, self._comparison),
+            warnings=[
+                *self._guard.warnings(),
+                *self._snapshots.warnings(),
+                *self._replays.warnings(self.context.now()),
+                *self._wall_clock.warnings(),
+                *(f"a store that differed is kept in {one}: remove it once examined" for one in evidence),
+                *(() if self._comparison.needs_operator else self._comparison.lines()),
+            ],
+            evidence=evidence,
+            restoring=self._core.state.configuration.restoring,
+            serves=not self._restoring.refuses_clients(),
+            apply_error=self._replays.error(self._applier.applied),
+            app=self._identity.app,
+        )
+        keys = self._keyspace()
+        return status if keys is None else self._guard.report(with_store(status, keys, self._quota))
 
     @handles(BackupRequest)
     def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:

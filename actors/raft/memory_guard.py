@@ -8,11 +8,14 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Final
+
+from msgspec.structs import replace
 
 from actors.config import NodeConfig
 from actors.raft.core.core import RaftCore
 from actors.raft.memory_budget import CLEAR_SHARE, WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
+from actors.raft.status import RaftStatus
 from storage.backup.staging import Abort, Begin, Build, Part, decode_step
 from storage.envelope import RESTORE
 from storage.growth import growth_of, new_index_bytes, size_of, unbuilt_index_bytes
@@ -190,11 +193,14 @@ class MemoryGuard:
 
     # --- what people see ----------------------------------------------------------------------------------------------
 
-    def status(self) -> dict[str, Any]:
-        """The fields for `status`."""
+    def report(self, status: RaftStatus) -> RaftStatus:
+        """The status with the budget's share and alarm."""
         budget = self._budget
-        alarm = {"store_full" if budget.is_full else "store_over_budget": self._alarm()} if budget.is_over else {}
-        return {"store_budget_ratio": round(budget.share, 3), **alarm}
+        status = replace(status, store_budget_ratio=round(budget.share, 3))
+        if not budget.is_over:
+            return status
+        alarm = self._alarm()
+        return replace(status, store_full=alarm) if budget.is_full else replace(status, store_over_budget=alarm)
 
     def warnings(self) -> list[str]:
         """The lines for `health` before the alarm."""

@@ -1,59 +1,183 @@
 """Raft as people and the reconciler see it: the numbers behind ``status`` and ``raft peers``.
 
-The keys of ``raft_status`` are a contract with users.
+The fields of ``RaftStatus`` and ``PeerStatus`` are keys of JSON that scripts read: their names stay.
 """
 
-from typing import Any, Final
+from __future__ import annotations
 
-from msgspec.structs import asdict
+from typing import TYPE_CHECKING, Any, Final
 
-from actors.raft.apply.applier import Applier
-from actors.raft.core.configuration import Server
-from actors.raft.core.core import RaftCore
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
 from actors.raft.core.messages import RaftView, ServerView
-from actors.raft.disk import Disk
+from transport.wire import message
+
+if TYPE_CHECKING:
+    from actors.raft.apply.applier import Applier
+    from actors.raft.apply.comparison import Comparison
+    from actors.raft.core.configuration import Server
+    from actors.raft.core.core import RaftCore
+    from actors.raft.disk import Disk
+    from storage.kv.state.keyspace import Keyspace
+    from storage.quota import Quota
 
 BEHIND_MAX_S: Final = 5.0
 """A server has caught up if it has applied all that was committed this long ago.  Its own commit index cannot tell:
 that ends where its log ends."""
 
 
-def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
-    """This server's view of Raft."""
+class PeerStatus(Struct, frozen=True, kw_only=True):
+    """A server of the configuration.  Only a leader knows how the others stand; elsewhere those fields are None."""
+
+    name: str = ""
+    id: str
+    address: str = ""
+    role: str = "none"
+    voter: bool = False
+    match_index: int | None = None
+    lag: int | None = None
+    heard_s_ago: float | None = None
+    stalled: bool | None = None
+    snapshot: dict[str, int] | None = None
+    """How far a snapshot has come on its way there."""
+
+
+@message("raft.status_reply")
+class RaftStatus(Struct, frozen=True, kw_only=True):
+    """One server's view of Raft and of its state machine.  The defaults stand in for what an older release omits."""
+
+    role: str = "standby"
+    term: int = 0
+    leader: str = ""
+    leader_id: str = ""
+    leader_address: str = ""
+    commit_index: int = 0
+    applied_index: int = 0
+    caught_up: bool = False
+    last_index: int = 0
+    last_term: int = 0
+    durable_index: int = 0
+    snapshot_index: int = 0
+    snapshot_arriving: dict[str, int] | None = None
+    log_entries: int = 0
+    configuration_index: int = 0
+    configuration_committed: bool = False
+    is_newcomer: bool = False
+    elections: int = 0
+    follower_commits: int = 0
+    established: bool = False
+    """Whether this server leads and has committed an entry of its term."""
+    voters: list[str] = []
+    standbys: list[str] = []
+    level: int = 0
+    sealed: bool = False
+    quorum: bool = False
+    storage_error: str = ""
+    disk_stuck_s: float = 0.0
+    divergence: str = ""
+    peers: list[PeerStatus] = []
+
+    # The key-value store, if `has_keys`.  The two texts are alarms.
+    store_keys: int = 0
+    store_bytes: int = 0
+    store_quota_bytes: int = 0
+    store_full: str = ""
+    store_budget_ratio: int | float = 0
+    store_over_budget: str = ""
+
+    warnings: list[str] = []
+
+    # The comparison of replicas (actors/raft/apply/comparison.py).
+    compared_index: int = 0
+    differences: list[str] = []
+    quarantine: str = ""
+    doubt: str = ""
+    """Why this server's copy may be wrong."""
+    sides: list[list[str]] = []
+    has_last_copy: bool = False
+    evidence: list[str] = []
+
+    restoring: bool = False
+    """Whether the latest configuration says that the cluster has yet to restore its backup."""
+    serves: bool = True
+    """False until this server has applied the end of that restore."""
+    apply_error: str = ""
+    app: str = ""
+    has_keys: bool = False
+
+    def to_json(self) -> dict[str, Any]:
+        """The fields that `status` shows.  The peers have a report of their own."""
+        fields = asdict(self)
+        del fields["peers"]
+        if not self.store_over_budget:
+            del fields["store_over_budget"]
+        return {name: value for name, value in fields.items() if self.has_keys or not name.startswith("store_")}
+
+
+def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
+    """The part of the status that consensus knows.  The raft actor adds the rest."""
     state = core.state
     configuration = state.configuration
     leader = configuration.get(state.leader or "")
-    return {
-        "role": core.role,
-        "term": state.engine.term,
-        "leader": leader.name if leader else "",
-        "leader_id": state.leader or "",
-        "leader_address": leader.address if leader else "",
-        "commit_index": state.engine.commit,
-        "applied_index": applier.applied,
-        "caught_up": state.now - core.leader.fresh_at() <= BEHIND_MAX_S,
-        "last_index": state.journal.last_index,
-        "last_term": state.journal.last_term,
-        "durable_index": state.journal.durable_index,
-        "snapshot_index": state.snapshot.index if state.snapshot else 0,
-        "snapshot_arriving": core.receiver.progress,
-        "log_entries": len(state.journal) - 1,
-        "configuration_index": state.configurations.latest_index,
-        "configuration_committed": state.configurations.latest_index <= state.engine.commit,
-        "is_newcomer": state.configurations.is_newcomer(state.self_id, state.engine.commit),
-        "elections": core.election.campaigns,
-        "follower_commits": core.follower_commit.count,
-        "established": core.leader.is_established,
-        "voters": [s.name for s in configuration.servers if s.voter],
-        "standbys": [s.name for s in configuration.servers if not s.voter],
-        "level": configuration.level,
-        "sealed": bool(configuration.seal),
-        "quorum": _has_quorum(core),
-        "storage_error": disk.error or disk.other_error,
-        "disk_stuck_s": round(core.stuck_disk.waited_s, 1) if core.stuck_disk.is_stuck and not disk.error else 0.0,
-        "divergence": state.divergence.why,
-        "peers": [_peer(core, server) for server in configuration.servers],
-    }
+    return RaftStatus(
+        role=core.role,
+        term=state.engine.term,
+        leader=leader.name if leader else "",
+        leader_id=state.leader or "",
+        leader_address=leader.address if leader else "",
+        commit_index=state.engine.commit,
+        applied_index=applier.applied,
+        caught_up=state.now - core.leader.fresh_at() <= BEHIND_MAX_S,
+        last_index=state.journal.last_index,
+        last_term=state.journal.last_term,
+        durable_index=state.journal.durable_index,
+        snapshot_index=state.snapshot.index if state.snapshot else 0,
+        snapshot_arriving=core.receiver.progress,
+        log_entries=len(state.journal) - 1,
+        configuration_index=state.configurations.latest_index,
+        configuration_committed=state.configurations.latest_index <= state.engine.commit,
+        is_newcomer=state.configurations.is_newcomer(state.self_id, state.engine.commit),
+        elections=core.election.campaigns,
+        follower_commits=core.follower_commit.count,
+        established=core.leader.is_established,
+        voters=[s.name for s in configuration.servers if s.voter],
+        standbys=[s.name for s in configuration.servers if not s.voter],
+        level=configuration.level,
+        sealed=bool(configuration.seal),
+        quorum=_has_quorum(core),
+        storage_error=disk.error or disk.other_error,
+        disk_stuck_s=round(core.stuck_disk.waited_s, 1) if core.stuck_disk.is_stuck and not disk.error else 0.0,
+        divergence=state.divergence.why,
+        peers=[_peer(core, server) for server in configuration.servers],
+    )
+
+
+def with_comparison(status: RaftStatus, core: RaftCore, comparison: Comparison) -> RaftStatus:
+    """The status with what the comparisons of replicas have found."""
+    dispute, me = core.state.dispute, core.state.self_id
+    servers = {server.id for server in core.state.configuration.servers}
+    return replace(
+        status,
+        compared_index=comparison.agreed_index,
+        differences=comparison.lines() if comparison.needs_operator else [],
+        quarantine=core.state.quarantine.why,
+        doubt=comparison.doubt,
+        sides=[[party.name for party in side] for side in dispute.sides] if dispute else [],
+        has_last_copy=dispute is not None and dispute.side_of(me) & servers == {me},
+    )
+
+
+def with_store(status: RaftStatus, keys: Keyspace, quota: Quota) -> RaftStatus:
+    """The status with the size of the key-value store."""
+    return replace(
+        status,
+        has_keys=True,
+        store_keys=len(keys.records),
+        store_bytes=keys.charged_bytes,
+        store_quota_bytes=quota.limit,
+        store_full=quota.alarm(keys) if quota.is_full else "",
+    )
 
 
 def _has_quorum(core: RaftCore) -> bool:
@@ -65,21 +189,21 @@ def _has_quorum(core: RaftCore) -> bool:
     return state.is_quorum(core.leader.working_peers()) if state.engine.is_leader else state.hears_leader()
 
 
-def _peer(core: RaftCore, server: Server) -> dict[str, Any]:
+def _peer(core: RaftCore, server: Server) -> PeerStatus:
     match = _match(core, server.id)
     transfer = core.sender.progress_of(server.id)
-    return {
-        "name": server.name,
-        "id": server.id,
-        "address": server.address,
-        "role": _role(core, server),
-        "voter": server.voter,
-        "match_index": match,
-        "lag": None if match is None else max(core.state.engine.commit - match, 0),
-        "heard_s_ago": _heard_s_ago(core, server.id),
-        "stalled": _is_stalled(core, server.id) if core.state.engine.is_leader else None,
-        "snapshot": asdict(transfer) if transfer else None,
-    }
+    return PeerStatus(
+        name=server.name,
+        id=server.id,
+        address=server.address,
+        role=_role(core, server),
+        voter=server.voter,
+        match_index=match,
+        lag=None if match is None else max(core.state.engine.commit - match, 0),
+        heard_s_ago=_heard_s_ago(core, server.id),
+        stalled=_is_stalled(core, server.id) if core.state.engine.is_leader else None,
+        snapshot=asdict(transfer) if transfer else None,
+    )
 
 
 def _role(core: RaftCore, server: Server) -> str:

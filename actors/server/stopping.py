@@ -24,6 +24,7 @@ from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
 from actors.raft.core.configuration import SEAL_FROM_LEVEL
 from actors.raft.core.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
+from actors.raft.status import RaftStatus
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.reconciler.plan import Policy
 from actors.reconciler.stop_plan import NOTICE_S, Ending, Handover, Step, Verdict
@@ -155,7 +156,7 @@ class Stopping:
         view: RaftView = await self._ask("raft", ViewRequest())
         members = (await self._ask("gossip", MembersRequest())).members
         stopping = (await self._ask("reconciler", WhoStops(members))).value
-        if leader := (await self._ask("raft", RaftStatusRequest())).value["leader_address"]:
+        if leader := (await self._raft_status()).leader_address:
             with suppress(AskError):
                 raft = self._system.ref("raft", leader, owner="node")
                 view = await raft.ask(ViewRequest(), timeout_s=self._patience_s)
@@ -191,7 +192,7 @@ class Stopping:
             misses = 0
             while misses <= 1:  # one may fall into a change of leader
                 await asyncio.sleep(ALONE_S)
-                misses = 0 if (await self._ask("raft", RaftStatusRequest())).value["quorum"] else misses + 1
+                misses = 0 if (await self._raft_status()).quorum else misses + 1
             if not self._has_left:
                 await self._ship_alone()
 
@@ -251,8 +252,8 @@ class Stopping:
 
     async def _hand_over(self) -> None:
         """Transfer leadership, if this server still leads and is not alone, and wait until the others know."""
-        while (raft := (await self._ask("raft", RaftStatusRequest())).value)["role"] == "leader":
-            if len(raft["peers"]) == 1:
+        while (raft := await self._raft_status()).role == "leader":
+            if len(raft.peers) == 1:
                 return
             answer = await self._transfer()
             if not answer["ok"] and not answer.get("tried"):
@@ -272,8 +273,8 @@ class Stopping:
 
     async def _transfer(self, name: str = "") -> Any:
         """Try once to transfer leadership, to the fittest voter unless one is named; returns Raft's answer."""
-        peers = (await self._ask("raft", RaftStatusRequest())).value["peers"]
-        self._followers = [peer["address"] for peer in peers if peer["id"] != self._identity.id]
+        peers = (await self._raft_status()).peers
+        self._followers = [peer.address for peer in peers if peer.id != self._identity.id]
         # Raft has a shorter limit of its own.
         return (await self._ask("raft", TransferLeadership(name, is_stopping=True), self._limit_s)).value
 
@@ -295,6 +296,10 @@ class Stopping:
                     await asyncio.sleep(POLL_S)
         except (AskError, TimeoutError) as error:
             _log.debug("while stopping: %s does not say who leads: %s", address, error)
+
+    async def _raft_status(self) -> RaftStatus:
+        status: RaftStatus = await self._ask("raft", RaftStatusRequest())
+        return status
 
     async def _ask(self, actor: str, msg: object, timeout_s: float = ASK_TIMEOUT_S) -> Any:
         return await self._system.ref(actor, owner="node").ask(msg, timeout_s=timeout_s)

@@ -10,14 +10,14 @@ import random
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.gateway.data.requests import PROPOSE, READ
 from actors.raft.apply.replays import StateLostError
 from actors.raft.core.messages import Configure, Expect, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.disk import RETRY_S, Disk
-from actors.raft.status import raft_status
+from actors.raft.status import RaftStatus, raft_status
 from actors.raft.turn import NEWS_S, answer_local, expect_forwarded
 from actors.runtime.actor import Sender
 from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead, SnapshotSave
@@ -412,7 +412,7 @@ class GuardedProcess(Process):
             self.configure(Configure(kind, base, id_, f"name-{id_}", self.simulation.address_of(id_)))
         return self.is_up
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> RaftStatus:
         """What its raft actor reports."""
         return raft_status(self.server.core, self.server.applier, self._disk)
 

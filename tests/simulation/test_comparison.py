@@ -18,7 +18,7 @@ from actors.raft.apply import comparison, differences
 from actors.raft.apply.applier import Applier
 from actors.raft.apply.differences import Compare, Verdict
 from actors.raft.core.messages import Read, TimeoutNow
-from actors.raft.status import raft_view
+from actors.raft.status import RaftStatus, raft_view, with_comparison
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
 from storage.kv.messages.protocol import get, put
@@ -71,7 +71,7 @@ def ranked(simulation: Simulation) -> list[GuardedProcess]:
 def said(process: GuardedProcess) -> dict[str, Any]:
     """What its status says of the replicas."""
     assert process.server.comparison is not None
-    return process.server.comparison.status()
+    return with_comparison(RaftStatus(), process.server.core, process.server.comparison).to_json()
 
 
 def heals(simulation: Simulation, victim: GuardedProcess) -> None:

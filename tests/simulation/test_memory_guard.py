@@ -28,7 +28,7 @@ def container():
 
 async def status(world):
     await asyncio.sleep(3)
-    return (await world.ask("raft", RaftStatusRequest())).value
+    return (await world.ask("raft", RaftStatusRequest())).to_json()
 
 
 async def fill(world, memory):

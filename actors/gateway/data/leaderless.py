@@ -13,6 +13,7 @@ from actors.gossip.member import Status
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.restoring import NOT_RESTORED
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import AskError
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.util.text import counted
@@ -76,42 +77,42 @@ class Leaderless:
             if not self._identity.cluster_id:
                 gossip = await self._context.ref("gossip").ask(GossipStatusRequest(), timeout_s=ASK_TIMEOUT_S)
                 return why_unjoined(self._identity.name, gossip.value)
-            raft = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
+            raft: RaftStatus = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
             return f"{self._identity.name} cannot say why ({error})"
         if replaced := self._identity.replaced:
-            return f"the cluster is sealed: {replaced}" if raft.value["sealed"] else replaced
-        if raft.value["quorum"] and not raft.value.get("serves", True) and raft.value["voters"]:
+            return f"the cluster is sealed: {replaced}" if raft.sealed else replaced
+        if raft.quorum and not raft.serves and raft.voters:
             return f"{NOT_RESTORED}: `health` says how that stands"
         is_cleared = not self._has_target or self._context.boot_now() < self._identity.cleared_until
-        if raft.value["quorum"] and not (is_cleared or raft.value["sealed"]):
+        if raft.quorum and not (is_cleared or raft.sealed):
             return NOT_CLEARED
-        return why_no_quorum(self._identity.name, raft.value, view)
+        return why_no_quorum(self._identity.name, raft, view)
 
 
-def why_no_quorum(name: str, raft: Mapping[str, Any], view: MembersView) -> str:
+def why_no_quorum(name: str, raft: RaftStatus, view: MembersView) -> str:
     """The reason of a server that has joined a cluster, and what to try."""
-    if raft.get("sealed") and raft["quorum"]:
+    if raft.sealed and raft.quorum:
         return SEALED
     members = view.members
     alive = [member for member in members if member.status == Status.ALIVE]
-    if not any(peer["voter"] for peer in raft["peers"]):
+    if not any(peer.voter for peer in raft.peers):
         return _why_empty(name, raft, members)
     statuses = {member.id: str(member.status) for member in members}
-    known = {peer["id"] for peer in raft["peers"]}
+    known = {peer.id for peer in raft.peers}
     newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
-    for peer in raft["peers"]:
-        if statuses.get(peer["id"]) != Status.ALIVE and newcomers & {peer["name"], peer["address"]}:
-            statuses[peer["id"]] = "replaced by a new server, which has no vote"
+    for peer in raft.peers:
+        if statuses.get(peer.id) != Status.ALIVE and newcomers & {peer.name, peer.address}:
+            statuses[peer.id] = "replaced by a new server, which has no vote"
     why = why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else _ADVICE)
-    return f"the cluster is sealed for a final backup, and {why}" if raft.get("sealed") else why
+    return f"the cluster is sealed for a final backup, and {why}" if raft.sealed else why
 
 
-def _why_empty(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:
+def _why_empty(name: str, raft: RaftStatus, members: Sequence[Member]) -> str:
     """A server without a log knows no voters.  Only a leader can add it."""
-    if raft["storage_error"]:
-        return f"{name} has no data yet, and its disk takes no writes ({raft['storage_error']})"
+    if raft.storage_error:
+        return f"{name} has no data yet, and its disk takes no writes ({raft.storage_error})"
     others = [f"{one.name} at {one.address}" for one in members if one.status == Status.ALIVE and one.name != name]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
     return (
@@ -135,14 +136,14 @@ def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
     return f"{name} has not joined a cluster yet ({'; '.join(heard) or 'it knows no peer to ask'})"
 
 
-def why_leaderless(name: str, raft: Mapping[str, Any], statuses: Mapping[str, str], advice: str = _ADVICE) -> str:
+def why_leaderless(name: str, raft: RaftStatus, statuses: Mapping[str, str], advice: str = _ADVICE) -> str:
     """The reason of a member, from Raft's status and each server's status in gossip.  It knows its own disk alone."""
-    disk = f"; the disk of {name} takes no writes ({raft['storage_error']})" if raft["storage_error"] else ""
-    voters = [peer for peer in raft["peers"] if peer["voter"]]
-    missing = [peer for peer in voters if statuses.get(peer["id"]) != "alive"]
+    disk = f"; the disk of {name} takes no writes ({raft.storage_error})" if raft.storage_error else ""
+    voters = [peer for peer in raft.peers if peer.voter]
+    missing = [peer for peer in voters if statuses.get(peer.id) != "alive"]
     quorum = len(voters) // 2 + 1
     there = f"{len(voters) - len(missing)} of {counted(len(voters), 'voter')} can be reached"
-    named = [f"{peer['name']} at {peer['address']} ({statuses.get(peer['id'], 'unknown')})" for peer in missing]
+    named = [f"{peer.name} at {peer.address} ({statuses.get(peer.id, 'unknown')})" for peer in missing]
     gone = f"; missing: {_some(named)}" if named else ""
     if len(voters) - len(missing) < quorum:
         return f"{there} and a quorum takes {quorum}{gone}{disk}; {advice}"

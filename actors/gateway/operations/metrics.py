@@ -17,6 +17,7 @@ from msgspec import Struct
 from actors.backups.messages import BackupStatus
 from actors.gateway.data.histogram import BOUNDS_S, Histogram
 from actors.gateway.data.requests import GatewayCore
+from actors.raft.status import RaftStatus
 
 if TYPE_CHECKING:
     from actors.http.certificates import Certificates
@@ -155,28 +156,37 @@ DEFINITIONS: Final = (
 """In the order of the page; a counter's name gets _total in Prometheus' text."""
 
 
-def raft_samples(raft: Json) -> Samples:
+def raft_samples(raft: RaftStatus) -> Samples:
     """The samples from Raft's status."""
-    names = ("term", "commit_index", "applied_index", "last_index", "durable_index", "snapshot_index", "elections")
-    peers = raft["peers"]
     return {
-        **{f"raft_{name}": _one(raft[name]) for name in (*names, "follower_commits") if name in raft},
-        "raft_role": [([role], int(raft["role"] == role)) for role in ROLES],
-        "raft_leader_known": _one(int(bool(raft["leader_id"]))),
-        "raft_quorum": _one(int(raft["quorum"])),
-        "replicas_compared_index": _one(raft["compared_index"]),
-        "replicas_differ": _one(int(bool(raft["differences"]))),
-        "replica_quarantined": _one(int(bool(raft["quarantine"]))),
-        "replica_evidence": _one(len(raft["evidence"])),
-        "raft_diverged": _one(int(bool(raft["divergence"]))),
-        "raft_voters": _one(len(raft["voters"])),
-        "raft_standbys": _one(len(raft["standbys"])),
-        "raft_peer_lag": _known(peers, "lag"),
-        "raft_peer_heard_seconds": _known(peers, "heard_s_ago"),
-        **{name: _one(raft.get(name, 0)) for name in ("store_keys", "store_bytes", "store_quota_bytes")},
-        "store_budget_ratio": _one(raft.get("store_budget_ratio", 0)),
-        "store_full": _one(int(bool(raft.get("store_full")))),
-        "storage_failing": _one(int(bool(raft["storage_error"] or raft.get("disk_stuck_s")))),
+        "raft_term": _one(raft.term),
+        "raft_commit_index": _one(raft.commit_index),
+        "raft_applied_index": _one(raft.applied_index),
+        "raft_last_index": _one(raft.last_index),
+        "raft_durable_index": _one(raft.durable_index),
+        "raft_snapshot_index": _one(raft.snapshot_index),
+        "raft_elections": _one(raft.elections),
+        "raft_follower_commits": _one(raft.follower_commits),
+        "raft_role": [([role], int(raft.role == role)) for role in ROLES],
+        "raft_leader_known": _one(int(bool(raft.leader_id))),
+        "raft_quorum": _one(int(raft.quorum)),
+        "replicas_compared_index": _one(raft.compared_index),
+        "replicas_differ": _one(int(bool(raft.differences))),
+        "replica_quarantined": _one(int(bool(raft.quarantine))),
+        "replica_evidence": _one(len(raft.evidence)),
+        "raft_diverged": _one(int(bool(raft.divergence))),
+        "raft_voters": _one(len(raft.voters)),
+        "raft_standbys": _one(len(raft.standbys)),
+        "raft_peer_lag": [([peer.id], peer.lag) for peer in raft.peers if peer.lag is not None],
+        "raft_peer_heard_seconds": [
+            ([peer.id], peer.heard_s_ago) for peer in raft.peers if peer.heard_s_ago is not None
+        ],
+        "store_keys": _one(raft.store_keys),
+        "store_bytes": _one(raft.store_bytes),
+        "store_quota_bytes": _one(raft.store_quota_bytes),
+        "store_budget_ratio": _one(raft.store_budget_ratio),
+        "store_full": _one(int(bool(raft.store_full))),
+        "storage_failing": _one(int(bool(raft.storage_error or raft.disk_stuck_s))),
     }
 
 
@@ -256,10 +266,6 @@ def _durations(histogram: Histogram) -> Json:
 
 def _one(value: float) -> list[Sample]:
     return [([], value)]
-
-
-def _known(peers: Iterable[Json], key: str) -> list[Sample]:
-    return [([peer["id"]], peer[key]) for peer in peers if peer.get(key) is not None]
 
 
 def reference() -> str:

@@ -65,6 +65,7 @@ from actors.leaving import LeaveError
 from actors.persistence import PersistenceStatusRequest
 from actors.raft.apply.differences import Keep, Verify
 from actors.raft.core.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
+from actors.raft.status import RaftStatus
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from storage.backup.location import is_url
@@ -286,10 +287,9 @@ class Operations:
 
     # --- questions to actors of this server -------------------------------------------------------------------------
 
-    async def _raft(self) -> dict[str, Any]:
-        answer = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=LOOK_TIMEOUT_S)
-        value: dict[str, Any] = answer.value
-        return value
+    async def _raft(self) -> RaftStatus:
+        status: RaftStatus = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=LOOK_TIMEOUT_S)
+        return status
 
     async def _gossip(self, why: str = "") -> MembersView:
         view: MembersView = await self._context.ref("gossip").ask(MembersRequest(why), timeout_s=LOOK_TIMEOUT_S)
@@ -418,7 +418,7 @@ class Operations:
 
     async def _leave(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         raft = await _or_none(self._raft())
-        if raft and raft.get("has_last_copy"):
+        if raft and raft.has_last_copy:
             raise OperationError(
                 Code.REFUSED,
                 "cannot leave: replicas differ, and no other server has this one's store, which may be the right one; "

@@ -11,11 +11,13 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import asdict
+from msgspec import structs
 
 from actors.gateway.data.histogram import BOUNDS_S
 from actors.gateway.data.leaderless import NOT_CLEARED, SEALED, why_no_quorum, why_unjoined
 from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
+from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
 from storage.levels import LEVEL, NEW_AT
 from transport.system.descriptors import open_descriptors
@@ -57,10 +59,8 @@ SILENT_S: Final = 5.0
 TOLERANT_FROM_SERVERS: Final = 3
 """A smaller cluster cannot survive a failure, and is not warned of it."""
 
-Raft = Mapping[str, Any]
 
-
-def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping[str, Any]) -> Json:
+def status_report(server: Server, raft: RaftStatus, view: MembersView, gossip: Mapping[str, Any]) -> Json:
     """The answer to `status`: this server, its view of the cluster, and the servers that it wants to join."""
     identity = server.identity
     unjoined = why_unjoined(identity.name, gossip)
@@ -71,7 +71,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "node": identity.name,
         "id": identity.id,
         "address": identity.address,
-        **{key: value for key, value in raft.items() if key != "peers"},
+        **raft.to_json(),
         "why_no_quorum": _why_no_quorum(identity, raft, view) if identity.cluster_id else unjoined,
         "members": dict(sorted(counts.items())),
         "join_state": gossip["join_state"],
@@ -98,29 +98,29 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
     }
 
 
-def releases_report(raft: Raft, statuses: Mapping[str, Json]) -> Json:
+def releases_report(raft: RaftStatus, statuses: Mapping[str, Json]) -> Json:
     """The answer to `releases`, made of the `status` of the servers that have answered, by id.
 
     `upgrade` is null at this release's level.  Below it, it says what the level brings and which servers it waits for.
     """
     servers = []
-    for peer in sorted(raft["peers"], key=lambda peer: peer["name"]):
-        row = {"name": peer["name"], "id": peer["id"], "version": None, "known_level": None}
-        if status := statuses.get(peer["id"]):
+    for peer in sorted(raft.peers, key=lambda peer: peer.name):
+        row: Json = {"name": peer.name, "id": peer.id, "version": None, "known_level": None}
+        if status := statuses.get(peer.id):
             # Release 0.1.0 does not say what it knows.  It has shown the cluster's level since it knows level 2.
             known_level = status.get("known_level", 2 if "level" in status else 1)
             row |= {"version": status["version"], "known_level": known_level}
         servers.append(row)
     upgrade = {
         "level": LEVEL,
-        "brings": [news for level in range(raft["level"], LEVEL) for news in NEW_AT[level + 1]],
+        "brings": [news for level in range(raft.level, LEVEL) for news in NEW_AT[level + 1]],
         "waits_for": [row["name"] for row in servers if (row["known_level"] or 0) < LEVEL],
     }
-    return {"servers": servers, "upgrade": upgrade if servers and raft["level"] < LEVEL else None}
+    return {"servers": servers, "upgrade": upgrade if servers and raft.level < LEVEL else None}
 
 
 def info_report(
-    server: Server, raft: Mapping[str, Any], gossip: Mapping[str, Any], view: MembersView, handlers: Mapping[str, Any]
+    server: Server, raft: RaftStatus, gossip: Mapping[str, Any], view: MembersView, handlers: Mapping[str, Any]
 ) -> Json:
     """The answer to `info`: this server in detail, in sections as Serf has them."""
     identity, config = server.identity, server.config
@@ -152,10 +152,10 @@ def info_report(
         },
         "counters": dict(gossip["counters"]),
         "raft": {
-            **_scalars(raft),
-            "peers": len(raft["peers"]),
-            "voters": len(raft["voters"]),
-            "standbys": len(raft["standbys"]),
+            **_scalars(raft.to_json()),
+            "peers": len(raft.peers),
+            "voters": len(raft.voters),
+            "standbys": len(raft.standbys),
         },
         "tags": dict(sorted(own.tags.items())) if own is not None else {},
     }
@@ -180,13 +180,13 @@ def _process() -> Json:
     }
 
 
-def member_rows(view: MembersView, raft: Raft | None, rtts: Mapping[str, float]) -> list[Json]:
+def member_rows(view: MembersView, raft: RaftStatus | None, rtts: Mapping[str, float]) -> list[Json]:
     """The answer to `members`.
 
     `role` is the server's in Raft, "none" outside its configuration, null if unknown; `status_age_s` is for how
     long it has not been alive, null if it is; `rtt_ms` is estimated from this server, null if it has not been measured.
     """
-    roles = {peer["id"]: peer["role"] for peer in raft["peers"]} if raft is not None else {}
+    roles = {peer.id: peer.role for peer in raft.peers} if raft is not None else {}
     rows = []
     for member in sorted(view.members, key=lambda member: (member.name, member.id)):
         role = None if raft is None else _role(roles.get(member.id, "none"), member.status)
@@ -194,18 +194,21 @@ def member_rows(view: MembersView, raft: Raft | None, rtts: Mapping[str, float])
     return rows
 
 
-def peer_rows(raft: Raft, reasons: Mapping[str, str], members: Sequence[Member]) -> list[Json]:
+def peer_rows(raft: RaftStatus, reasons: Mapping[str, str], members: Sequence[Member]) -> list[Json]:
     """The answer to `raft peers`: Raft's configuration, with the reconciler's reason for each server.
 
     `status` is the server's status in gossip, null if it has none.  Members outside the configuration come last, with
     the role "none".
     """
-    inside = {peer["id"] for peer in raft["peers"]}
+    inside = {peer.id for peer in raft.peers}
     statuses = {member.id: str(member.status) for member in members}
     outside = [member for member in members if member.id in reasons and member.id not in inside]
-    rows = [*raft["peers"], *map(_outsider_row, outside)]
-    rows = [{**row, "status": statuses.get(row["id"]), "reason": reasons.get(row["id"], "")} for row in rows]
-    return [{**row, "role": _role(row["role"], row["status"])} for row in rows] if members else rows
+    rows = []
+    for peer in [*raft.peers, *(PeerStatus(name=one.name, id=one.id, address=one.address) for one in outside)]:
+        status = statuses.get(peer.id)
+        role = _role(peer.role, status) if members else peer.role
+        rows.append(structs.asdict(peer) | {"role": role, "status": status, "reason": reasons.get(peer.id, "")})
+    return rows
 
 
 def _role(role: str, status: str | None) -> str:
@@ -223,14 +226,14 @@ def why_report(view: MembersView, rows: Sequence[Json]) -> Json | None:
     return None
 
 
-def force_leave_report(member: Mapping[str, Any], raft: Raft | None) -> Json:
+def force_leave_report(member: Mapping[str, Any], raft: RaftStatus | None) -> Json:
     """The answer to `force_leave`: the member, and whether it keeps its vote, as only a leader can remove it."""
-    peers = raft["peers"] if raft is not None and not raft["quorum"] else ()
-    return {**member, "keeps_vote": any(peer["id"] == member["id"] and peer["voter"] for peer in peers)}
+    peers = raft.peers if raft is not None and not raft.quorum else ()
+    return {**member, "keeps_vote": any(peer.id == member["id"] and peer.voter for peer in peers)}
 
 
 def health_report(
-    server: Server, raft: Raft | None, view: MembersView | None, why_wait: str | None, unjoined: str = ""
+    server: Server, raft: RaftStatus | None, view: MembersView | None, why_wait: str | None, unjoined: str = ""
 ) -> Json:
     """The answer to `health`: all checks and their results.
 
@@ -242,23 +245,23 @@ def health_report(
     why = unjoined or (_why_no_quorum(server.identity, raft, view) if raft and view else "")
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
-    if raft and raft["voters"] and not raft.get("serves", True):
+    if raft and raft.voters and not raft.serves:
         advice = "" if server.config.backup_to else ": give every server --backup-to, or empty data directories"
         ready.append(_check("restored", ok=False, detail=NOT_RESTORED + advice))
-    if raft and raft.get("sealed"):
+    if raft and raft.sealed:
         ready.append(_check("seal", ok=False, detail=SEALED))
     if server.is_starting:
         ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
-    of_raft = [*raft.get("warnings", ()), *_failure_warnings(raft, view)] if raft else []
+    of_raft = [*raft.warnings, *_failure_warnings(raft, view)] if raft else []
     return {
         "node": server.identity.name,
         "healthy": all(check["ok"] for check in healthy),
         "ready": all(check["ok"] for check in (*healthy, *ready)),
         "checks": [*healthy, *ready],
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
-        "alarms": [raft[alarm] for alarm in ("store_full", "store_over_budget") if raft and raft.get(alarm)],
+        "alarms": [*filter(None, (raft.store_full, raft.store_over_budget))] if raft else [],
         # These fail the command `health`, but no probe: a restart would not end them.
-        "differences": [*raft.get("differences", ())] if raft else [],
+        "differences": [*raft.differences] if raft else [],
         "other_clusters": view.other_clusters if view else [],
         # Problems that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.container_warnings(), *server.system.loop_warnings(), *of_raft],
@@ -289,49 +292,45 @@ def with_mark(health: Json, trouble: str, *, is_cleared: bool = True) -> Json:
     return health | {"alarms": [*health["alarms"], trouble]} if is_new else health
 
 
-def failure_tolerance(raft: Raft, view: MembersView) -> int:
+def failure_tolerance(raft: RaftStatus, view: MembersView) -> int:
     """How many more voters may fail before the quorum is lost, as far as this server knows."""
-    voters = len(raft["voters"])
-    return max(0, (voters - 1) // 2 - sum(peer["voter"] for peer in _down(raft, view)))
+    voters = len(raft.voters)
+    return max(0, (voters - 1) // 2 - sum(peer.voter for peer in _down(raft, view)))
 
 
-def _down(raft: Raft, view: MembersView) -> list[Json]:
+def _down(raft: RaftStatus, view: MembersView) -> list[PeerStatus]:
     """The servers of the configuration that are not alive in gossip, or that this leader finds silent or stalled."""
     alive = {member.id for member in view.members if member.status == Status.ALIVE}
-    return [
-        peer
-        for peer in raft["peers"]
-        if peer["id"] not in alive or (peer.get("heard_s_ago") or 0) > SILENT_S or peer.get("stalled")
-    ]
+    return [peer for peer in raft.peers if peer.id not in alive or (peer.heard_s_ago or 0) > SILENT_S or peer.stalled]
 
 
 _KEEP_ITS_DATA: Final = "its store is in dispute and may be the right one: keep its data, and see `replicas diff`"
 
 
-def _failure_warnings(raft: Raft, view: MembersView | None) -> list[str]:
+def _failure_warnings(raft: RaftStatus, view: MembersView | None) -> list[str]:
     """The servers that have failed although they answer, and the failures that the cluster would not survive."""
-    in_dispute = {name for side in raft.get("sides", ()) for name in side}
+    in_dispute = {name for side in raft.sides for name in side}
     stalled = [
-        f"{peer['name']} counts as failed: it answers, but stays {peer['lag']} entries behind; "
-        + (_KEEP_ITS_DATA if peer["name"] in in_dispute else "check its disk")
-        for peer in raft["peers"]
-        if peer.get("stalled") and peer["heard_s_ago"] <= SILENT_S
+        f"{peer.name} counts as failed: it answers, but stays {peer.lag} entries behind; "
+        + (_KEEP_ITS_DATA if peer.name in in_dispute else "check its disk")
+        for peer in raft.peers
+        if peer.stalled and (peer.heard_s_ago or 0) <= SILENT_S
     ]
-    if view is None or not raft["quorum"]:
+    if view is None or not raft.quorum:
         return stalled
     down = _down(raft, view)
-    if sum(peer["voter"] or peer not in down for peer in raft["peers"]) < TOLERANT_FROM_SERVERS:
+    if sum(peer.voter or peer not in down for peer in raft.peers) < TOLERANT_FROM_SERVERS:
         return stalled
     return [*stalled, *_tolerance_warnings(raft, view, down), *_zone_warnings(raft, view, down)]
 
 
-def _zone_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[str]:
+def _zone_warnings(raft: RaftStatus, view: MembersView, down: Sequence[PeerStatus]) -> list[str]:
     members = {member.id: member for member in view.members}
-    zones = {peer["id"]: zone_of(members.get(peer["id"])) for peer in raft["peers"]}
+    zones = {peer.id: zone_of(members.get(peer.id)) for peer in raft.peers}
     if all(zone == UNTAGGED for zone in zones.values()):
         return []
-    up = [zones[peer["id"]] for peer in raft["peers"] if peer["voter"] and peer not in down]
-    voters = len(raft["voters"])
+    up = [zones[peer.id] for peer in raft.peers if peer.voter and peer not in down]
+    voters = len(raft.voters)
     return [
         f"the cluster would not survive the loss of zone {zone!r}, which has {up.count(zone)} of the {voters} votes: "
         "run more servers in other zones, of at least three"
@@ -342,12 +341,12 @@ def _zone_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[
     ]
 
 
-def _tolerance_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[str]:
+def _tolerance_warnings(raft: RaftStatus, view: MembersView, down: Sequence[PeerStatus]) -> list[str]:
     if failure_tolerance(raft, view):
         return []
-    missing = ", ".join(peer["name"] for peer in down if peer["voter"])
+    missing = ", ".join(peer.name for peer in down if peer.voter)
     advice = f"start or replace {missing}" if missing else "`raft peers` says why no more servers vote"
-    if missing and raft.get("sides"):
+    if missing and raft.sides:
         advice = f"start {missing}, and replace no server before the dispute is decided"
     return [f"the cluster would not survive the failure of one more voter: {advice}"]
 
@@ -395,23 +394,11 @@ def _member_row(member: Member, role: str | None, rtt_ms: float | None, *, is_lo
     }
 
 
-def _outsider_row(member: Member) -> Json:
-    unknown = dict.fromkeys(("match_index", "lag", "heard_s_ago", "stalled", "snapshot"))
-    return {
-        "name": member.name,
-        "id": member.id,
-        "address": member.address,
-        "role": "none",
-        "voter": False,
-        **unknown,
-    }
-
-
 def _check(name: str, ok: bool, detail: str) -> Json:
     return {"name": name, "ok": ok, "detail": detail}
 
 
-def _actors_check(actors: Sequence[Raft]) -> Json:
+def _actors_check(actors: Sequence[Mapping[str, Any]]) -> Json:
     down = [f"{row['name']} is {row['state']}" for row in actors if row["state"] != "running"]
     return _check("actors", not down, ", ".join(down) or f"all {len(actors)} run")
 
@@ -420,37 +407,37 @@ def _loop_check(lag_s: float) -> Json:
     return _check("loop", lag_s <= LOOP_LAG_MAX_S, f"the event loop is {lag_s * 1000:.0f} ms late")
 
 
-def _raft_checks(raft: Raft | None, why_none: str) -> list[Json]:
+def _raft_checks(raft: RaftStatus | None, why_none: str) -> list[Json]:
     if raft is None:
         return [_check("raft", ok=False, detail="the raft actor does not answer")]
-    leader = str(raft["leader"] or "")
+    leader = raft.leader
     return [
-        _check("leader", bool(leader), f"{leader} leads in term {raft['term']}" if leader else "no leader is known"),
+        _check("leader", bool(leader), f"{leader} leads in term {raft.term}" if leader else "no leader is known"),
         _quorum_check(raft, why_none),
         _disk_check(raft),
-        _check("history", not raft["divergence"], str(raft["divergence"] or "no leader contradicts what is committed")),
-        *([_check("replica", ok=False, detail=raft["quarantine"])] if raft.get("quarantine") else ()),
-        *([_check("apply", ok=False, detail=raft["apply_error"])] if raft.get("apply_error") else []),
+        _check("history", not raft.divergence, raft.divergence or "no leader contradicts what is committed"),
+        *([_check("replica", ok=False, detail=raft.quarantine)] if raft.quarantine else ()),
+        *([_check("apply", ok=False, detail=raft.apply_error)] if raft.apply_error else []),
     ]
 
 
-def _disk_check(raft: Raft) -> Json:
-    if stuck_s := raft.get("disk_stuck_s"):
+def _disk_check(raft: RaftStatus) -> Json:
+    if stuck_s := raft.disk_stuck_s:
         return _check("disk", ok=False, detail=f"a write to raft.db has not ended for {stuck_s:.0f} s")
-    return _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes"))
+    return _check("disk", not raft.storage_error, raft.storage_error or "raft.db takes writes")
 
 
-def _why_no_quorum(identity: Identity, raft: Raft, view: MembersView) -> str:
+def _why_no_quorum(identity: Identity, raft: RaftStatus, view: MembersView) -> str:
     if not identity.cluster_id:
         return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
-    return "" if raft["quorum"] else identity.replaced or why_no_quorum(identity.name, raft, view)
+    return "" if raft.quorum else identity.replaced or why_no_quorum(identity.name, raft, view)
 
 
-def _quorum_check(raft: Raft, why_none: str) -> Json:
+def _quorum_check(raft: RaftStatus, why_none: str) -> Json:
     because = f": {why_none}" if why_none else ""
-    if not raft["voters"]:
+    if not raft.voters:
         return _check("quorum", ok=False, detail=f"this server is in no Raft configuration{because}")
-    quorum = bool(raft["quorum"])
+    quorum = raft.quorum
     return _check("quorum", quorum, f"{'a' if quorum else 'no'} majority of the voters answers{because}")
 
 
@@ -461,29 +448,28 @@ def _member_check(view: MembersView | None) -> Json:
     return _check("member", status == "alive", f"this server is {status}")
 
 
-def _serving_checks(raft: Raft | None, identity: Identity, why_wait: str | None) -> list[Json]:
+def _serving_checks(raft: RaftStatus | None, identity: Identity, why_wait: str | None) -> list[Json]:
     if raft is None:
         return []
-    role = str(raft["role"])
-    if all(peer["id"] != identity.id for peer in raft["peers"]):
+    if all(peer.id != identity.id for peer in raft.peers):
         outside = "the Raft configuration" if identity.cluster_id else "any: it has not joined a cluster yet"
         return [
             _check("configuration", ok=False, detail=f"this server is not in {outside}"),
             _check("applied", ok=False, detail="this server does not know what is committed"),
         ]
-    behind = max(0, raft["commit_index"] - raft["applied_index"])
+    behind = max(0, raft.commit_index - raft.applied_index)
     detail = f"{behind} committed {'entry is' if behind == 1 else 'entries are'} not applied yet"
-    if not raft["caught_up"]:
+    if not raft.caught_up:
         detail = "this server has not caught up with a leader"
     return [
-        _check("configuration", ok=True, detail=f"this server's role in Raft is {role}"),
-        _check("applied", raft["caught_up"] and behind <= APPLY_LAG_MAX, detail),
+        _check("configuration", ok=True, detail=f"this server's role in Raft is {raft.role}"),
+        _check("applied", raft.caught_up and behind <= APPLY_LAG_MAX, detail),
         _vote_check(raft, why_wait),
     ]
 
 
-def _vote_check(raft: Raft, why_wait: str | None) -> Json:
-    if raft["role"] != "standby" and (why_wait == "" or raft["configuration_committed"]):
+def _vote_check(raft: RaftStatus, why_wait: str | None) -> Json:
+    if raft.role != "standby" and (why_wait == "" or raft.configuration_committed):
         return _check("vote", ok=True, detail="this server votes")
     if why_wait is None:
         return _check("vote", ok=False, detail="the reconciler actor does not answer")

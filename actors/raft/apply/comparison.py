@@ -288,19 +288,6 @@ class Comparison:
 
     # --- what it says ---------------------------------------------------------------------------------------------
 
-    def status(self) -> dict[str, Any]:
-        """The fields for `status`."""
-        dispute, me = self._state.dispute, self._state.self_id
-        servers = {server.id for server in self._state.configuration.servers}
-        return {
-            "compared_index": self.agreed_index,
-            "differences": self.lines() if self.needs_operator else [],
-            "quarantine": self._state.quarantine.why,
-            "doubt": self.doubt,
-            "sides": [[party.name for party in side] for side in dispute.sides] if dispute else [],
-            "has_last_copy": dispute is not None and dispute.side_of(me) & servers == {me},
-        }
-
     @property
     def doubt(self) -> str:
         """Why this server's copy may be wrong; "" if nothing speaks against it. In a dispute every copy may be."""

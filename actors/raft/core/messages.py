@@ -315,7 +315,7 @@ class WhoLeads(Struct, frozen=True):
 
 @message("raft.status", urgent=True)
 class RaftStatusRequest(Struct, frozen=True):
-    """Ask for this server's view of Raft; answered with ``Json``."""
+    """Ask for this server's view of Raft; answered with RaftStatus (actors/raft/status.py)."""
 
 
 @message("raft.view_request", urgent=True)

@@ -9,6 +9,7 @@ from actors.gossip.messages import LeaveRequest
 from actors.identity import Identity
 from actors.leaving import LeaveError, Leaving
 from actors.raft.core.messages import RaftStatusRequest, RaftView, ServerView, ViewRequest
+from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.messages import ReconcilerStatusRequest
 from actors.runtime.actor import Actor, Context, Sender, handles
 from tests.unit.actors.runtime.harness import Stage, linked
@@ -28,10 +29,10 @@ class Raft(Actor):
         self._servers = servers
 
     @handles(RaftStatusRequest)
-    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
-        peers = [{"id": name, "address": address} for name, address in ADDRESSES.items()]
+    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus:
+        peers = [PeerStatus(id=name, address=address) for name, address in ADDRESSES.items()]
         role = "leader" if self._leads else "follower"
-        return Json({"role": role, "leader_address": self._leader, "quorum": bool(self._leader), "peers": peers})
+        return RaftStatus(role=role, leader_address=self._leader, quorum=bool(self._leader), peers=peers)
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:

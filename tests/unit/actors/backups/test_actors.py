@@ -32,6 +32,7 @@ from actors.raft.core.messages import (
     ViewRequest,
     WhoLeads,
 )
+from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.messages import WhoStops
 from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.backup.catalog import Backup, backups_in, name_of
@@ -120,11 +121,18 @@ class Played(Actor):
         self.context.ref(sender.actor).tell(LeaderChanged(1, "me", "", is_me=True, ready=True))
 
     @handles(RaftStatusRequest)
-    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
+    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus:
         server = self._server
-        status = {"established": True, "quorum": True, "term": 1, "level": LEVEL, "peers": [{"id": "me"}], "doubt": ""}
-        indexes = {"applied_index": server.index, "configuration_index": server.configuration_index}
-        return Json(status | indexes | {"restoring": False, "sealed": bool(server.seal)})
+        return RaftStatus(
+            established=True,
+            quorum=True,
+            term=1,
+            level=LEVEL,
+            peers=[PeerStatus(id="me")],
+            applied_index=server.index,
+            configuration_index=server.configuration_index,
+            sealed=bool(server.seal),
+        )
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:

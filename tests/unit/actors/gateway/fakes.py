@@ -37,6 +37,7 @@ from actors.raft.core.messages import (
     TransferLeadership,
     WhoLeads,
 )
+from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.envelope import RAW
@@ -57,44 +58,44 @@ class Raft(Actor):
         super().__init__(context)
         self.server = server
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> RaftStatus:
         """What the real one answers, in short."""
         leader = self.server.leader
-        return {
-            "role": "leader" if leader == self.server.address else "follower",
-            "term": 3,
-            "leader": NAMES.get(leader, ""),
-            "leader_id": NAMES.get(leader, ""),
-            "leader_address": leader,
-            "established": True,
-            "commit_index": 12,
-            "applied_index": 12,
-            "caught_up": True,
-            "voters": ["one", "two"] if self.server.is_in_configuration else [],
-            "standbys": [],
-            "quorum": bool(leader),
-            "storage_error": "",
-            "compared_index": 0,
-            "differences": [],
-            "quarantine": "",
-            "evidence": [],
-            "divergence": self.server.divergence,
-            "peers": [
-                {
-                    "name": name,
-                    "id": name,
-                    "address": address,
-                    "role": "leader" if address == leader else "follower",
-                    "voter": True,
-                }
+        return RaftStatus(
+            role="leader" if leader == self.server.address else "follower",
+            term=3,
+            leader=NAMES.get(leader, ""),
+            leader_id=NAMES.get(leader, ""),
+            leader_address=leader,
+            established=True,
+            commit_index=12,
+            applied_index=12,
+            caught_up=True,
+            voters=["one", "two"] if self.server.is_in_configuration else [],
+            standbys=[],
+            quorum=bool(leader),
+            storage_error="",
+            compared_index=0,
+            differences=[],
+            quarantine="",
+            evidence=[],
+            divergence=self.server.divergence,
+            peers=[
+                PeerStatus(
+                    name=name,
+                    id=name,
+                    address=address,
+                    role="leader" if address == leader else "follower",
+                    voter=True,
+                )
                 for address, name in (NAMES.items() if self.server.is_in_configuration else ())
             ],
-        }
+        )
 
     @handles(RaftStatusRequest)
-    def on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json | None:
+    def on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus | None:
         """Answer, unless it plays dead."""
-        return Json(self.status()) if self.server.answers else None
+        return self.status() if self.server.answers else None
 
     @handles(WhoLeads)
     def on_who_leads(self, msg: WhoLeads, sender: Sender) -> None:

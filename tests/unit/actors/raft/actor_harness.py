@@ -8,11 +8,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec import to_builtins
+
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from storage.disk.data_dir import DataDir
@@ -94,9 +97,8 @@ class House:
 
     async def status(self) -> dict[str, Any]:
         """What `status` is made of."""
-        answer = await self.stage.system.ref("raft").ask(RaftStatusRequest(), timeout_s=5)
-        value: dict[str, Any] = answer.value
-        return value
+        status: RaftStatus = await self.stage.system.ref("raft").ask(RaftStatusRequest(), timeout_s=5)
+        return status.to_json() | {"peers": to_builtins(status.peers)}
 
 
 @asynccontextmanager

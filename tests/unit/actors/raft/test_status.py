@@ -9,13 +9,13 @@ import pytest
 
 from actors.console.views import status_view
 from actors.raft.core.messages import Heartbeat
-from actors.raft.status import BEHIND_MAX_S, raft_status
+from actors.raft.status import BEHIND_MAX_S, RaftStatus, raft_status
 from tests.unit.actors.raft.core_harness import Stage, StageServer
 
 WRITABLE: Any = SimpleNamespace(error="", other_error="")
 
 
-def seen(server: StageServer) -> dict[str, Any]:
+def seen(server: StageServer) -> RaftStatus:
     """Its view, on a disk that is well."""
     return raft_status(server.core, server.applier, WRITABLE)
 
@@ -27,7 +27,7 @@ def test_a_server_in_no_configuration_knows_of_no_quorum() -> None:
     outsider.core.receive(stage.now, "s0", Heartbeat(1, 1, 0))
     assert outsider.core.state.hears_leader()
 
-    assert (seen(outsider)["quorum"], seen(outsider)["voters"]) == (False, [])
+    assert (seen(outsider).quorum, seen(outsider).voters) == (False, [])
 
 
 @pytest.mark.parametrize(
@@ -64,9 +64,9 @@ def test_a_follower_that_gets_only_heartbeats_falls_behind() -> None:
     stage = Stage()
     stage.elect("s0")
     stage.pass_time(1)
-    assert all(seen(stage[one])["caught_up"] for one in ("s0", "s1", "s2"))
+    assert all(seen(stage[one]).caught_up for one in ("s0", "s1", "s2"))
 
     beat = Heartbeat(stage.term("s0"), 99, stage.commit("s0") + 1)
     for later_s, caught_up in ((1, True), (BEHIND_MAX_S + 1, False)):
         stage["s1"].core.receive(stage.now + later_s, "s0", beat)
-        assert seen(stage["s1"])["caught_up"] == caught_up
+        assert seen(stage["s1"]).caught_up == caught_up

@@ -11,6 +11,7 @@ from actors.gossip.member import Member
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
+from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.runtime.actor import Context, Sender, handles
 from actors.server.stopping import Stopping
@@ -31,9 +32,9 @@ class Raft(Player):
         self.role = "leader"
 
     @handles(RaftStatusRequest)
-    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
-        peers = [{"id": "me", "address": ME}, {"id": "other", "address": OTHER}]
-        return Json({"role": self.role, "leader_address": "", "peers": peers})
+    def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus:
+        peers = [PeerStatus(id="me", address=ME), PeerStatus(id="other", address=OTHER)]
+        return RaftStatus(role=self.role, leader_address="", peers=peers)
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
+from msgspec.structs import replace
 
 from actors.gateway.data.leaderless import why_leaderless, why_unjoined
+from actors.raft.status import PeerStatus, RaftStatus
 
 
-def raft(voters: int, standbys: int = 0) -> dict[str, Any]:
+def raft(voters: int, standbys: int = 0) -> RaftStatus:
     """A configuration of voters a, b, c ... and standbys behind them."""
     names = [chr(ord("a") + number) for number in range(voters + standbys)]
-    return {
-        "storage_error": "",
-        "peers": [
-            {"id": name, "name": name, "address": f"{name}:1", "voter": number < voters}
+    return RaftStatus(
+        peers=[
+            PeerStatus(id=name, name=name, address=f"{name}:1", voter=number < voters)
             for number, name in enumerate(names)
-        ],
-    }
+        ]
+    )
 
 
 ADVICE = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
@@ -49,7 +48,7 @@ def test_a_long_list_is_cut() -> None:
 
 def test_a_disk_that_takes_no_writes_is_named() -> None:
     """While every disk is full, all servers can be reached, but none is elected."""
-    full = raft(3) | {"storage_error": "raft.db: database or disk is full"}
+    full = replace(raft(3), storage_error="raft.db: database or disk is full")
 
     assert why_leaderless("a", full, dict.fromkeys("abc", "alive")) == (
         "3 of 3 voters can be reached, which is a quorum; the disk of a takes no writes "

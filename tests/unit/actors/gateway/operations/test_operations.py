@@ -11,6 +11,7 @@ from actors.config import NodeConfig
 from actors.console.views import status_view
 from actors.gateway.operations.reports import peer_rows
 from actors.gossip.member import Member
+from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.actors.gateway.fakes import ONE, TWO, Server
 from tests.unit.actors.runtime.harness import linked
 from tests.unit.actors.runtime.virtual_time import story
@@ -356,7 +357,7 @@ def test_raft_peers_show_who_is_kept_out_and_why() -> None:
     """A member that the reconciler refuses has a row, too, with the reason."""
     newcomer = Member("3", "three", "127.0.0.1:2", "alive", {}, 1, 1)
     rows = peer_rows(
-        {"peers": [{"id": "1", "name": "one", "role": "leader"}]},
+        RaftStatus(peers=[PeerStatus(id="1", name="one", role="leader")]),
         {"1": "voter", "3": "refused: one is there"},
         [newcomer],
     )

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
 from actors.gateway.operations.reports import _failure_warnings, failure_tolerance
 from actors.gossip.messages import MembersView
+from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.actors.reconciler.harness import member
 
 
-def cluster(zones: str, stalled: str = "") -> tuple[dict[str, Any], MembersView]:
+def cluster(zones: str, stalled: str = "") -> tuple[RaftStatus, MembersView]:
     """A leader's view of the voters a, b, c and so on, with a letter for the zone of each, or "-" for no tag."""
     tags = {id_: {} if zone == "-" else {"zone": zone} for id_, zone in zip("abcde", zones, strict=False)}
-    peers = [
-        {"id": id_, "name": id_, "voter": True, "heard_s_ago": 0.1, "lag": 7, "stalled": id_ in stalled} for id_ in tags
-    ]
+    peers = [PeerStatus(id=id_, name=id_, voter=True, heard_s_ago=0.1, lag=7, stalled=id_ in stalled) for id_ in tags]
     members = MembersView([replace(member(id_), tags=tags[id_]) for id_ in tags], "a")
-    return {"peers": peers, "voters": [*tags], "quorum": True}, members
+    return RaftStatus(peers=peers, voters=[*tags], quorum=True), members
 
 
 def test_a_stalled_voter_lowers_the_failure_tolerance() -> None:
@@ -35,7 +32,7 @@ def test_a_stalled_voter_lowers_the_failure_tolerance() -> None:
 def test_health_does_not_advise_to_replace_a_server_in_a_dispute() -> None:
     """The leader may leave it behind on purpose, and it may have the only good store."""
     raft, members = cluster("---", stalled="c")
-    stalled, tolerance = _failure_warnings(raft | {"sides": [["a", "b"], ["c"]]}, members)
+    stalled, tolerance = _failure_warnings(replace(raft, sides=[["a", "b"], ["c"]]), members)
     assert "its store is in dispute and may be the right one" in stalled
     assert tolerance.endswith("start c, and replace no server before the dispute is decided")
 

@@ -81,7 +81,7 @@ def test_a_diverged_server_says_so(caplog: pytest.LogCaptureFixture) -> None:
 
     one = stage["s1"]
     disk: Any = SimpleNamespace(error="", other_error="")
-    status = {**raft_status(one.core, one.applier, disk), "node": "s1", "id": "s1", "cluster_id": "c"}
+    status = {**raft_status(one.core, one.applier, disk).to_json(), "node": "s1", "id": "s1", "cluster_id": "c"}
     line = status["divergence"]
     assert line.startswith(
         "name-s2, which leads term 2, asks to replace committed entry 3: this server's data directory"

@@ -335,25 +335,25 @@ SECTIONS: Final = {
         Limit(
             "calls in one commit",
             _count,
-            "quorate.replicated.calls.lanes BATCH_CALLS_MAX",
+            "quorate.replicated.calls.batchers BATCH_CALLS_MAX",
             "the others go into the next commit",
         ),
         Limit(
             "direct commands, or queries, of an instance in one process",
             _count,
-            "quorate.replicated.calls.lanes DIRECT_CALLS_MAX",
+            "quorate.replicated.calls.batchers DIRECT_CALLS_MAX",
             "calls share batches",
         ),
         Limit(
             "time for which a slow batch of calls holds up the next one",
             _time,
-            "quorate.replicated.calls.lanes LEASE_MAX_S",
+            "quorate.replicated.calls.batchers LEASE_MAX_S",
             "both run at once",
         ),
         Limit(
             "long calls of an instance that an event loop begins at once",
             _count,
-            "quorate.replicated.calls.lanes LONG_CALLS_MAX",
+            "quorate.replicated.calls.batchers LONG_CALLS_MAX",
             "the others wait, for up to half their time",
         ),
         Limit(

@@ -106,7 +106,7 @@ def _listing(cls: object, client: AnyClient | Replicated) -> tuple[Backend, Invo
         raise TypeError(f"list_instances takes a class that derives from Replicated, not {cls!r:.80}")
     backend = _backend_of(cls.on(client), "list_instances")
     prefix = backend.prefix.removesuffix("default/")
-    # Its own lane: a long list must not hold up the calls of an instance.
+    # Its own batcher: a long list must not hold up the calls of an instance.
     return backend_for(backend.client, prefix), Invocation(partial(_names, prefix), "list_instances", True)
 
 

@@ -64,7 +64,7 @@ _BATCH_S: Final = 0.05
 _SLOW_GROWTH: Final = 1.1
 _PAUSE_S: Final = 0.25
 _STILL_LOOKS: Final = 8
-"""A follower takes over after so many pauses in which the bookmark has not moved."""
+"""A waiting caller takes over after so many pauses in which the bookmark has not moved."""
 _ATTEMPTS: Final = 10
 _ONLY_MARKS: Final = ("", "")
 """The range that remains while a change removes the marks of rows that were deleted before it came to them."""

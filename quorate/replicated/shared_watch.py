@@ -148,7 +148,7 @@ class Watcher(ABC):
     async def until_changed(self) -> None:
         """Wait until the last answer may be outdated.  In a forked child it is."""
         if self._answer and self._answer.pid == os.getpid():
-            await self._wait(_follower(self._answer.changed()))
+            await self._wait(_own_future(self._answer.changed()))
 
     async def next_answer(self) -> Answer:
         """An answer that is later than the last one.  After the first, it waits through outages."""
@@ -180,7 +180,7 @@ class Watcher(ABC):
             return found
         if is_own:
             return await self._run_for(shared, found)
-        await self._wait(_follower(found.over))
+        await self._wait(_own_future(found.over))
         current_guard()
         if found.has_met_outage:
             await self._sleep(RETRY_S)
@@ -287,7 +287,7 @@ class ThreadWatcher(Watcher):
         sleep_in_process(seconds)
 
 
-def _follower(shared: Future[None]) -> Future[None]:
+def _own_future(shared: Future[None]) -> Future[None]:
     """A future that ends with a shared one, and can be cancelled alone."""
     own: Future[None] = make_future()
 

@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Client, Replicated, SyncClient, Table, command, query
 from quorate.internals import async_client, has_local_socket, has_own_server
-from quorate.replicated.calls import lanes
+from quorate.replicated.calls import batchers
 from quorate.replicated.following import local_copy
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
@@ -112,7 +112,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def patient(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine does not pass for a silent server, a lost leader or a batch that hangs."""
     cluster.program = PATIENT
-    monkeypatch.setattr(lanes, "LEASE_MAX_S", 20)
+    monkeypatch.setattr(batchers, "LEASE_MAX_S", 20)
     monkeypatch.setattr(own_server, "PATIENCE_S", 20)
     monkeypatch.setattr(quorum_reads, "PATIENCE_S", 20)
 

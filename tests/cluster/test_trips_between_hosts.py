@@ -13,7 +13,7 @@ import pytest
 
 from quorate import Replicated, SyncClient, Table, command, query
 from quorate.internals import has_local_socket
-from quorate.replicated.calls import lanes
+from quorate.replicated.calls import batchers
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.stepped_links import STEPPED_LINKS, Steps
@@ -120,7 +120,7 @@ def test_round_trips_from_one_voter_to_five_and_a_standby(cluster: Cluster, monk
     """The cluster grows by one server at a time. Programs call beside the leader, and beside the newcomer."""
     for module in (own_server, quorum_reads, stale_reads):
         monkeypatch.setattr(module, "PATIENCE_S", 20)
-    monkeypatch.setattr(lanes, "LEASE_MAX_S", 20)
+    monkeypatch.setattr(batchers, "LEASE_MAX_S", 20)
     monkeypatch.setattr(CommitTimes, "tries_follower", lambda _: True)  # Tasks choose their way by the clock.
     steps, cluster.program = Steps(cluster.folder), STEPPED_LINKS
 

@@ -19,9 +19,9 @@ from quorate import Client, NoLeader, OutcomeUnknown
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls import runner
 from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.batchers import LoopBatcher
 from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
-from quorate.replicated.calls.lanes import LoopLane
 from quorate.replicated.calls.links import LoopLink
 from quorate.replicated.workers import claims, failures
 from quorate.sync_client import run_at_once
@@ -41,7 +41,7 @@ LAGS: Final = 0, 3, 12, 3, 6
 IN_BURSTS: Final = range(1, sys.maxsize, 4)
 """The seeds with which each client's tasks call together, and then rest."""
 _EPOCH_MS: Final = 1_800_000_000_000
-_join: Final = LoopLane.join
+_join: Final = LoopBatcher.join
 
 
 async def pause(iterations: int) -> None:
@@ -201,15 +201,15 @@ async def _settle_long(owner: runner.Runner, call: calls.Call, cache: Cache, _: 
     await _in_lockstep(link, Batch(link, cache, [call]).settle_long)
 
 
-async def _join_directly(lane: Any, client: Any, call: calls.Call) -> None:
+async def _join_directly(batcher: Any, client: Any, call: calls.Call) -> None:
     """A task's call goes as that of a thread with a local socket does."""
     if call.followers or not client._own_reads.address or client.rng.random() < 0.2:
-        await _join(lane, client, call)
+        await _join(batcher, client, call)
         return
     call._clock, call._limit = calls.Clock(), call.deadline
     link: Any = _LockstepLink(client, call)
-    caches = vars(lane).setdefault("direct_caches", [])
-    link.is_local, cache = True, caches.pop() if caches else Cache(lane._scope)
+    caches = vars(batcher).setdefault("direct_caches", [])
+    link.is_local, cache = True, caches.pop() if caches else Cache(batcher._scope)
     settle = DirectQuery(link, cache, call).settle if call.is_query else Batch(link, cache, [call]).settle_direct
     await _in_lockstep(link, settle)
     caches.append(cache)
@@ -241,7 +241,7 @@ def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = Fal
                     patch.setattr(module, "monotonic", loop.get_loop().time)
             patch.setattr(runner.Runner, "_settle_long", _settle_long)
             if is_direct:
-                patch.setattr(LoopLane, "join", _join_directly)
+                patch.setattr(LoopBatcher, "join", _join_directly)
             patch.setattr(claims.Keeper, "add", lambda *_: None)
             patch.setattr(failures, "random", Random(seed))
             patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.

@@ -30,7 +30,7 @@ from typing import Any
 from uuid import uuid4
 
 from quorate import Client, OutcomeUnknown, Replicated, SyncClient, Table, command, query
-from quorate.replicated.calls import lanes
+from quorate.replicated.calls import batchers
 from transport.system.greenlets import original
 
 RUNNER = ("/quorate/replicated/",)
@@ -172,11 +172,11 @@ def interrupt_caller(client: SyncClient, line: int, rng: Random, *, is_first: bo
     else:
         has_begun = threading.Event()
 
-        def hold_lane() -> None:
+        def hold_batcher() -> None:
             has_begun.set()
             time.sleep(0.005)
 
-        hooks["first"] = hold_lane
+        hooks["first"] = hold_batcher
         mates += start_mates(trial, ledger, "first")
         has_begun.wait()
         mates += start_mates(trial, ledger, "a", "exits", "b")
@@ -206,7 +206,7 @@ def interrupt_query(client: SyncClient, line: int, rng: Random) -> bool:
 
 
 def interrupt_driver(client: SyncClient, line: int, rng: Random) -> bool:
-    """A signal comes while the lane's own greenlet runs. Its exception is the main greenlet's."""
+    """A signal comes while the batcher's own greenlet runs. Its exception is the main greenlet's."""
     trial, gevent = Trial(line, RUNNER, rng.choice(STRIKES[2:])), sys.modules["gevent"]
     ledger, caught = Ledger.on(client, trial.instance), []
     mates = [gevent.spawn(trial.call, ledger, name) for name in ("first", "a", "exits", "b")]
@@ -273,7 +273,7 @@ def main(kind: str, address: str, seed: int, stride: int) -> None:
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=True), rng, stride)
         if kind == "threads":
             sweep(lambda line: interrupt_query(client, line, rng), rng, stride)
-        lanes.DIRECT_CALLS_MAX = 0  # From here on all calls queue.
+        batchers.DIRECT_CALLS_MAX = 0  # From here on all calls queue.
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=True), rng, stride)
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=False), rng, max(1, stride // 4))
         if kind == "greenlets":

@@ -2,7 +2,7 @@
 
 - runner.py: takes a call from its caller to its outcome
 - call.py: the state of one call
-- lanes.py: gathers the calls of one instance into batches
+- batchers.py: gathers the calls of one instance into batches
 - batch.py: runs and commits one batch
 - direct_query.py: answers a query beside its server, mostly without a batch
 - fetcher.py: where and when a batch fetches rows

@@ -7,7 +7,8 @@ reaches its caller only if it rests on a fresh snapshot alone, or if the commit 
 A call that has a thread to itself waits for each row instead, and is not stopped: a *direct* call, whose server is on
 this host, or a *long* one.
 
-Calls may overtake each other, except for *followers*. Each is committed after the call that it follows, or is dropped.
+Calls may overtake each other, except for chained calls. Each is committed after the call that it follows, or is
+dropped.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ class Batch:
     _meets_others: Callable[[Call], bool] | None = None
 
     def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
-        if any(call.followers for call in calls):
-            calls = [one for call in calls for one in call.with_followers()]
+        if any(call.chained for call in calls):
+            calls = [one for call in calls for one in call.with_chained()]
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
         self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)
         self._must_refresh = False
@@ -127,7 +128,7 @@ class Batch:
         return [call for call in self._calls if not call.is_over]
 
     def _calls_in_time(self) -> list[Call]:
-        """End the calls that are late, and the followers that were left behind."""
+        """End the calls that are late, and the chained calls that were left behind."""
         for call in self._calls:
             if not call.is_over and call.time_to_try <= 0:
                 call.end_as_late()

@@ -63,7 +63,7 @@ class Invocation(Generic[T]):
     habits: Habits = field(default_factory=Habits)
     scope: str = ""
     arguments: tuple[Any, ...] = ()
-    followers: Sequence[tuple[Invocation[Any], Guard]] = ()
+    chained: Sequence[tuple[Invocation[Any], Guard]] = ()
     """Calls that its commit may take along, in this order. Nobody waits for them: its writes show which it took."""
 
     def __call__(self, transaction: Transaction) -> T:
@@ -141,7 +141,7 @@ class Call:
     is_sent: bool = False
     """Whether it is in a commit that may have been applied."""
     is_alone: bool = False
-    """Whether it has left its lane, so that its waiting holds up no other call."""
+    """Whether it has left its batcher, so that its waiting holds up no other call."""
     was_turned_back: bool = False
     """Whether a commit with it has lost, or has met a reservation."""
     label: str = "a transaction"
@@ -166,7 +166,7 @@ class Call:
     span: Span | None = None
     contested: str = ""
     """A key over which it lost, if that is known."""
-    followers: Sequence[tuple[Invocation[Any], Guard]] = ()
+    chained: Sequence[tuple[Invocation[Any], Guard]] = ()
     """The calls that its commit may take along, until a batch takes them."""
     follows: Call | None = None
     """The call after which it has to come, in the same commit."""
@@ -179,7 +179,7 @@ class Call:
         self._run = method = self.method
         if isinstance(method, Invocation):
             self.label, self.is_query = method.label, method.is_query
-            self._run, self.followers = method.run, method.followers
+            self._run, self.chained = method.run, method.chained
         self.began = monotonic()
         self._limit = self._clock.now() + self.timeout_s
 
@@ -210,10 +210,10 @@ class Call:
 
     # --- for its batch ------------------------------------------------------------------------------------------------
 
-    def with_followers(self) -> list[Call]:
-        """The call, and for its first batch also its followers."""
-        calls, followers, self.followers = [self], self.followers, ()
-        for method, guard in followers:
+    def with_chained(self) -> list[Call]:
+        """The call, and for its first batch also the calls chained to it."""
+        calls, chained, self.chained = [self], self.chained, ()
+        for method, guard in chained:
             call = Call(method, guard, self.time_left, self._clock, self.pid)
             call.context, call.follows = self.context, calls[-1]
             calls.append(call)

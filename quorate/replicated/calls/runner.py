@@ -1,8 +1,8 @@
 """`Runner`: takes a call from a thread or a task to its outcome.
 
-A call first goes through its instance's lane (lanes.py), where it shares a batch with others. If it is long, or others
-hold it up, it comes back unanswered and goes on alone. No method runs on a SyncClient's own thread, where it would hold
-up the renewal of leases.
+A call first goes through its instance's batcher (batchers.py), where it shares a batch with others. If it is long, or
+others hold it up, it comes back unanswered and goes on alone. No method runs on a SyncClient's own thread, where it
+would hold up the renewal of leases.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from msgspec import Struct
 
 from quorate.internals import connection_of, timeout_of
 from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.batchers import LoopBatcher, ThreadBatcher
 from quorate.replicated.calls.call import Call, Clock, Guard, Leave, Outcome, is_in_method
 from quorate.replicated.calls.costs import Meter, is_counted
 from quorate.replicated.calls.fetcher import Cache
-from quorate.replicated.calls.lanes import LoopLane, ThreadLane
 from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, blocking_link
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
@@ -38,22 +38,22 @@ T = TypeVar("T")
 CACHED_INSTANCES_MAX: Final = 128
 
 
-class _Lanes:
-    """The lanes of one client, for one connection to its cluster in one process."""
+class _Batchers:
+    """The batchers of one client, for one connection to its cluster in one process."""
 
     def __init__(self, pid: int, connection: object, timeout_s: float) -> None:
         self.pid, self.connection = pid, connection
 
-        def new_lane(kind: type[ThreadLane | LoopLane], scope: str, home: Any) -> Any:
+        def new_batcher(kind: type[ThreadBatcher | LoopBatcher], scope: str, home: Any) -> Any:
             return kind(scope, timeout_s, home)
 
-        # A lane that is dropped finishes its calls all the same.
-        self.of_commands = lru_cache(CACHED_INSTANCES_MAX)(new_lane)
-        self.of_queries = lru_cache(CACHED_INSTANCES_MAX)(new_lane)
-        """Queries have lanes of their own: they need a fetch that commands can do without, and wait for no commit."""
+        # A batcher that is dropped finishes its calls all the same.
+        self.of_commands = lru_cache(CACHED_INSTANCES_MAX)(new_batcher)
+        self.of_queries = lru_cache(CACHED_INSTANCES_MAX)(new_batcher)
+        """Queries have batchers of their own: they need a fetch that commands can do without, and wait for no commit."""
 
 
-_lanes: WeakKeyDictionary[AnyClient, _Lanes] = WeakKeyDictionary()
+_batchers: WeakKeyDictionary[AnyClient, _Batchers] = WeakKeyDictionary()
 
 
 def runner_of(client: AnyClient) -> Runner:
@@ -62,29 +62,29 @@ def runner_of(client: AnyClient) -> Runner:
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
     pid, connection = os.getpid(), connection_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
-        return Runner(client, _Lanes(pid, connection, timeout_of(client)))
-    lanes = _lanes.get(client)
-    if lanes is None or lanes.pid != pid or lanes.connection != connection:
-        lanes = _lanes[client] = _Lanes(pid, connection, timeout_of(client))
-    return Runner(client, lanes)
+        return Runner(client, _Batchers(pid, connection, timeout_of(client)))
+    batchers = _batchers.get(client)
+    if batchers is None or batchers.pid != pid or batchers.connection != connection:
+        batchers = _batchers[client] = _Batchers(pid, connection, timeout_of(client))
+    return Runner(client, batchers)
 
 
 class Runner(Struct):
     """Runs methods as transactions. scope: the prefix of the instance's keys."""
 
     _client: AnyClient
-    _lanes: _Lanes
+    _batchers: _Batchers
 
     def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
         client = self._client
         assert isinstance(client, SyncClient), "the backend has refused a Client"
-        call, hub = Call(method, guard, timeout_of(client), Clock(), self._lanes.pid), hub_of_caller()
-        lane_of = self._lanes.of_queries if call.is_query else self._lanes.of_commands
-        lane: ThreadLane = lane_of(ThreadLane, scope, hub)
+        call, hub = Call(method, guard, timeout_of(client), Clock(), self._batchers.pid), hub_of_caller()
+        batcher_of = self._batchers.of_queries if call.is_query else self._batchers.of_commands
+        batcher: ThreadBatcher = batcher_of(ThreadBatcher, scope, hub)
         with Meter(call) as meter:
             try:
-                lane.settle(client, call)
+                batcher.settle(client, call)
                 while type(way := call.ending) is Leave:
                     meter.call = call = call.again()
                     calls = [call]
@@ -101,22 +101,22 @@ class Runner(Struct):
     ) -> Outcome[T]:
         """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
         client = self._client
-        lane_of = self._lanes.of_queries if getattr(method, "is_query", False) else self._lanes.of_commands
-        lane: LoopLane = lane_of(LoopLane, scope, asyncio.get_running_loop())
-        call = first = Call(method, guard, timeout_of(client), lane.clock, self._lanes.pid)
+        batcher_of = self._batchers.of_queries if getattr(method, "is_query", False) else self._batchers.of_commands
+        batcher: LoopBatcher = batcher_of(LoopBatcher, scope, asyncio.get_running_loop())
+        call = first = Call(method, guard, timeout_of(client), batcher.clock, self._batchers.pid)
         with Meter(call) as meter:
             try:
-                await lane.join(client, call)
+                await batcher.join(client, call)
                 while type(way := call.ending) is Leave:
                     meter.call = call = call.again()
                     calls = [call]
                     if way is Leave.LONG:
-                        await self._settle_long(call, Cache(scope), lane.long_calls)
+                        await self._settle_long(call, Cache(scope), batcher.long_calls)
                     else:
                         await Batch(LoopLink(client, calls), Cache(scope), calls).settle()
             finally:
                 call.is_over = True
-                lane.open_calls.pop(first, None)
+                batcher.open_calls.pop(first, None)
             return call.outcome()
 
     async def _settle_long(self, call: Call, cache: Cache, threads: asyncio.Semaphore) -> None:

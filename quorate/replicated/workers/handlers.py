@@ -285,7 +285,7 @@ class Handler:
             return replace(invocation, run=partial(run, job, invocation))
 
         call, backend, context = call_for(jobs[0]), parts_of(command)[0], jobs[0].new_context()
-        call.followers = [(call_for(job), job.guard) for job in jobs[1:]]
+        call.chained = [(call_for(job), job.guard) for job in jobs[1:]]
         while True:
             if isinstance(self._client, SyncClient):
                 outcome, error = await workers.on_thread(jobs[0], context, partial(backend.run, call))

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from quorate import OutcomeUnknown
-from quorate.replicated.calls import batch, lanes, links
+from quorate.replicated.calls import batch, batchers, links
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls.fetcher import Fetcher, OwnServerNotes
 from quorate.replicated.transactions.snapshot import Snapshot
@@ -31,7 +31,7 @@ from tests.serializability.venue import ROWS, DeclinedError, Operation, Venue, b
 def without_real_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The order of tasks follows from the seed alone."""
     monkeypatch.setattr(links.LoopLink, "sleep", lambda *_: pause(3))
-    for module in (batch, calls, lanes):
+    for module in (batch, calls, batchers):
         monkeypatch.setattr(module, "monotonic", lambda: 1e12)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from quorate import NoLeader, Replicated, SyncClient, Table, command, query
 from quorate.internals import has_local_socket
-from quorate.replicated.calls import batch, lanes
+from quorate.replicated.calls import batch, batchers
 from quorate.replicated.calls.links import LocalLink
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.testing import Servers, count_requests
@@ -35,7 +35,7 @@ def client():
     """A client for which a busy machine does not pass for a silent server."""
     with pytest.MonkeyPatch.context() as patch, Servers() as servers:
         patch.setattr(own_server, "PATIENCE_S", TIMEOUT_S)
-        patch.setattr(lanes, "LEASE_MAX_S", TIMEOUT_S)
+        patch.setattr(batchers, "LEASE_MAX_S", TIMEOUT_S)
         with SyncClient(servers.addresses[0], timeout_s=TIMEOUT_S) as client:
             wait_until("it has a local socket", lambda: has_local_socket(client))
             yield client
@@ -123,27 +123,27 @@ def test_threads_with_rows_of_their_own_do_not_wait_for_each_other(shop):
 @pytest.mark.parametrize("cause", ["a conflict", "a crowd"])
 def test_threads_share_a_commit_after(cause, shop, monkeypatch):
     """Three calls queue behind a fourth, and take one commit."""
-    monkeypatch.setattr(lanes, "SHARING_S", 1_000)
+    monkeypatch.setattr(batchers, "SHARING_S", 1_000)
     queued, commits, is_inside = [], [], threading.Event()
-    start_driver, encode_commit = lanes.ThreadLane._start_driver, batch.encode_commit
+    start_driver, encode_commit = batchers.ThreadBatcher._start_driver, batch.encode_commit
     with ThreadPoolExecutor(4) as pool:
         [*pool.map(threading.Barrier(4).wait, [TIMEOUT_S] * 4)]
         with monkeypatch.context() as patch:
             if cause == "a crowd":
-                patch.setattr(lanes, "DIRECT_CALLS_MAX", 1)
+                patch.setattr(batchers, "DIRECT_CALLS_MAX", 1)
             rivals = [bump if cause == "a conflict" else walk]
             shop.change(lambda self: (bump(self), rivals and pool.submit(shop.change, rivals.pop()).result()))
         before = shop.read(lambda self: self.total)
 
-        def note_queue(lane, client):
-            queued.append(len(lane._waiting))
-            start_driver(lane, client)
+        def note_queue(batcher, client):
+            queued.append(len(batcher._waiting))
+            start_driver(batcher, client)
 
         def note_commit(runs, *rest):
             commits.append(len(runs))
             return encode_commit(runs, *rest)
 
-        monkeypatch.setattr(lanes.ThreadLane, "_start_driver", note_queue)
+        monkeypatch.setattr(batchers.ThreadBatcher, "_start_driver", note_queue)
         monkeypatch.setattr(batch, "encode_commit", note_commit)
         first = pool.submit(shop.change, lambda _: (is_inside.set(), wait_until("all queue", lambda: 3 in queued)))
         is_inside.wait(TIMEOUT_S)
@@ -155,7 +155,7 @@ def test_threads_share_a_commit_after(cause, shop, monkeypatch):
 def test_a_thread_queues_if_another_is_committing_its_row(shop, monkeypatch):
     """It sends no commit that could only lose."""
     is_sent, has_queued, sent = threading.Event(), threading.Event(), []
-    propose, share = LocalLink.propose, lanes.ThreadLane._share
+    propose, share = LocalLink.propose, batchers.ThreadBatcher._share
 
     def hold_first(link, commit):
         sent.append(commit)
@@ -164,7 +164,9 @@ def test_a_thread_queues_if_another_is_committing_its_row(shop, monkeypatch):
         return propose(link, commit)
 
     monkeypatch.setattr(LocalLink, "propose", hold_first)
-    monkeypatch.setattr(lanes.ThreadLane, "_share", lambda *call: (has_queued.set(), first.result(), share(*call)))
+    monkeypatch.setattr(
+        batchers.ThreadBatcher, "_share", lambda *call: (has_queued.set(), first.result(), share(*call))
+    )
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(shop.change, bump)
         is_sent.wait(TIMEOUT_S)

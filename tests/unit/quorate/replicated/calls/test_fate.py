@@ -16,9 +16,9 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, Conflict, NoLeader, OutcomeUnknown, SyncClient
+from quorate.replicated.calls import batchers, links
 from quorate.replicated.calls import call as calls
-from quorate.replicated.calls import lanes, links
-from quorate.replicated.calls.lanes import ThreadLane
+from quorate.replicated.calls.batchers import ThreadBatcher
 from quorate.replicated.calls.runner import runner_of
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.testing import Servers
@@ -203,7 +203,7 @@ def test_a_caller_runs_no_method_but_its_own(client: SyncClient) -> None:
 
 @pytest.mark.usefixtures("by_port")
 def test_a_method_that_hangs_holds_up_no_other_call_for_good(client: SyncClient) -> None:
-    """The next call takes over the lane."""
+    """The next call takes over the batcher."""
     has_begun, may_end = threading.Event(), threading.Event()
     with ThreadPoolExecutor(1) as pool:
         stuck = pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
@@ -221,7 +221,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
     key, now = uuid4().hex, [1e12]
     has_begun, may_start, may_end = threading.Event(), threading.Event(), threading.Event()
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
-    monkeypatch.setattr(lanes, "_SLEEP_MAX_S", 0.1)
+    monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1)
 
     def hang(_: Transaction) -> None:
         if not may_end.is_set():
@@ -232,7 +232,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_start.wait()))
             has_begun.wait()
-            waiting = runner_of(client)._lanes.of_commands(ThreadLane, "", None)._waiting
+            waiting = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)._waiting
             quick = pool.submit(run, client, lambda tx: tx.add(key, 1))
             stuck = pool.submit(run, client, hang)
             while len(waiting) < 2:
@@ -257,7 +257,7 @@ async def test_the_timeout_bounds_the_sum_of_waits(monkeypatch: pytest.MonkeyPat
 
 async def test_a_large_gather_may_take_longer_than_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its queue keeps moving, and no call waits for anything but the program's own work."""
-    client, count = Slow(monkeypatch, request_s=0.2), 8 * lanes.BATCH_CALLS_MAX
+    client, count = Slow(monkeypatch, request_s=0.2), 8 * batchers.BATCH_CALLS_MAX
     began = client.now
     await asyncio.gather(*(client.run(lambda tx: tx.add("n", 1)) for _ in range(count)))
     assert client.now - began > 1
@@ -330,7 +330,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
     def refuse(*_: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    monkeypatch.setattr(lanes, "_thread", SimpleNamespace(start_new_thread=refuse))
+    monkeypatch.setattr(batchers, "_thread", SimpleNamespace(start_new_thread=refuse))
     monkeypatch.setattr(calls, "monotonic", lambda: 1e12)
     has_begun, may_end = threading.Event(), threading.Event()
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(2) as pool:
@@ -338,7 +338,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
             has_begun.wait()
             second = pool.submit(run, client, lambda _: "done")
-            waiting = runner_of(client)._lanes.of_commands(ThreadLane, "", None)._waiting
+            waiting = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)._waiting
             while not waiting:
                 may_end.wait(0.001)
             may_end.set()
@@ -374,13 +374,13 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
     monkeypatch.setattr(links.Link, "propose", propose_later)
     monkeypatch.setattr(calls.Call, "review", note_review)
-    monkeypatch.setattr(lanes, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
+    monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
     with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:
-        lane = runner_of(client)._lanes.of_commands(ThreadLane, "", None)
-        lane._lease_s = 600
+        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
+        batcher._lease_s = 600
         try:
             answers = pool.map(run, [client] * threads, [lambda tx: tx.add(key, 1)] * threads)
-            while len(lane._waiting) < threads - 1:
+            while len(batcher._waiting) < threads - 1:
                 has_leader.wait(0.001)
             now[0] += waited_s
             while len(reviewed) < (threads - 1 if waited_s else 3):
@@ -396,9 +396,9 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
 @pytest.mark.usefixtures("by_port")
 def test_the_next_in_line_takes_over_from_each_batch_that_hangs(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has gone to sleep for half its time, since it was not the first when it came."""
-    monkeypatch.setattr(lanes, "BATCH_CALLS_MAX", 1)
-    monkeypatch.setattr(lanes, "LEASE_MAX_S", 0.1)
-    monkeypatch.setattr(lanes, "_SLEEP_MAX_S", 600)
+    monkeypatch.setattr(batchers, "BATCH_CALLS_MAX", 1)
+    monkeypatch.setattr(batchers, "LEASE_MAX_S", 0.1)
+    monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 600)
     all_run = threading.Barrier(4, timeout=30)
     with SyncClient(address, timeout_s=100) as client, ThreadPoolExecutor(4) as pool:
         run(client, lambda tx: tx.add(uuid4().hex, 1))

@@ -1,13 +1,13 @@
-"""Lanes: the calls of one instance wait in a lane while a batch is under way, and then form the next batch.
+"""Batchers: the calls of one instance wait in a batcher while a batch is under way, and then form the next batch.
 
-A batch of several calls is driven by a thread, greenlet or task of the lane's own. A caller runs no method but its own,
-so an exception that is aimed at a caller can end only that caller's call.
+A batch of several calls is driven by a thread, greenlet or task of the batcher's own. A caller runs no method but its
+own, so an exception that is aimed at a caller can end only that caller's call.
 
 With a local socket, a thread's call is *direct*: it waits for no other call, and is a batch of its own. Threads queue
 only while sharing pays, because they are many or change the same rows.
 
-An exception can still skip any line here. So a lane has no lock, and nobody relies on being woken. The right to drive
-is a lease, which the next call takes over once it has run out, and waiting calls are reviewed by the clock. Two
+An exception can still skip any line here. So a batcher has no lock, and nobody relies on being woken. The right to
+drive is a lease, which the next call takes over once it has run out, and waiting calls are reviewed by the clock. Two
 batches at once are safe: each has a cache of its own, and the store validates both.
 
 Only the first thread in line looks at the lease at every tick. The others sleep until their review is due: a crowd that
@@ -45,14 +45,14 @@ LEASE_MAX_S: Final = 1.0
 LONG_CALLS_MAX: Final = 16
 """The long calls of an event loop that get a thread at once."""
 DIRECT_CALLS_MAX: Final = 8
-"""With more calls at once in a lane, batches get more done."""
+"""With more calls at once in a batcher, batches get more done."""
 SHARING_S: Final = 0.25
 """For so long after a crowd or a conflict, calls queue although they could be direct."""
 _TICK_S: Final = 0.1
 _SLEEP_MAX_S: Final = 10.0
 
 
-class _Lane:
+class _Batcher:
     """The waiting calls, and the cache. To have the cache is to have the lease."""
 
     def __init__(self, scope: str, timeout_s: float) -> None:
@@ -101,8 +101,8 @@ class _Lane:
                 self._waiting.appendleft(call)
 
 
-class ThreadLane(_Lane):
-    """The lane of threads, or of the greenlets of one hub. A call that finds it free runs in its caller's thread."""
+class ThreadBatcher(_Batcher):
+    """The batcher of threads, or of the greenlets of one hub. A call that finds it free runs in its caller's thread."""
 
     def __init__(self, scope: str, timeout_s: float, hub: Any) -> None:
         super().__init__(scope, timeout_s)
@@ -137,7 +137,7 @@ class ThreadLane(_Lane):
             # An interrupt may have left a call here.
             self._under_way.difference_update([one for one in self._under_way.copy() if one.is_over])
         is_contested = call.began < self._contested_until.get(call.label, 0.0)
-        return is_contested or call.began < self._crowded_until or bool(call.followers)
+        return is_contested or call.began < self._crowded_until or bool(call.chained)
 
     def _settle_direct(self, client: SyncClient, call: Call) -> None:
         try:
@@ -243,8 +243,8 @@ class ThreadLane(_Lane):
             self._start_driver(client)
 
 
-class LoopLane(_Lane):
-    """The lane of the tasks of one event loop. They share its clock: while a method runs, none of them can go on."""
+class LoopBatcher(_Batcher):
+    """The batcher of the tasks of one event loop. They share its clock: while a method runs, none of them can go on."""
 
     def __init__(self, scope: str, timeout_s: float, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(scope, timeout_s)
@@ -282,7 +282,7 @@ class LoopLane(_Lane):
                 calls.clear()  # Each call is then freed as its task makes the next, and the garbage collector rests.
                 await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
                 if is_busy and self._cache is cache:
-                    # The lane works at full speed. A large `gather` must not fail for its own length.
+                    # The batcher works at full speed. A large `gather` must not fail for its own length.
                     self.clock.set_back(began)
             self._give_back(cache, is_whole=True)
         except GeneratorExit:

@@ -482,7 +482,7 @@ class Index(Container, Generic[K, V]):
         after: the last key of the previous page.  Its row may be gone.
         """
         index = self._index
-        span = self._foreseen(self._span_of_value, (value,), reverse, limit, after=after)
+        span = self._predicted_span(self._span_of_value, (value,), reverse, limit, after=after)
         if limit is None and after is None and not reverse and not index.layout.is_scanned:
             self._rows.note_lookup(value, index.stored.table, index.layout)
             if few := index.find_few(span, value):
@@ -506,7 +506,7 @@ class Index(Container, Generic[K, V]):
         after: the value and the key of the previous page's last row.  That row may be gone.
         reverse: begin with the highest value.
         """
-        span = self._foreseen(self._span, (start, stop, prefix), reverse, limit, after=after)
+        span = self._predicted_span(self._span, (start, stop, prefix), reverse, limit, after=after)
         return self._items(span, reverse, limit)
 
     def count(
@@ -521,14 +521,14 @@ class Index(Container, Generic[K, V]):
     ) -> int:
         """How many rows `find` would yield for a value, or else `range` for these bounds.  It fetches none of them."""
         if value is ...:
-            span = self._foreseen(self._span, (start, stop, prefix), False, limit, is_count=True)
+            span = self._predicted_span(self._span, (start, stop, prefix), False, limit, is_count=True)
         elif start is None and stop is None and prefix is None:
-            span = self._foreseen(self._span_of_value, (value,), False, limit, is_count=True)
+            span = self._predicted_span(self._span_of_value, (value,), False, limit, is_count=True)
         else:
             raise TypeError(f"{self._index.layout.label}.count takes a value or a range; name a range's start=")
         return self._index.count(span, limit, sys._getframe(1)) if span[0] < span[1] else 0
 
-    def _foreseen(
+    def _predicted_span(
         self,
         span_of: Callable[..., Range],
         bounds: Bounds,

@@ -252,12 +252,12 @@ class Batch:
         chained: Question | None = None
         calls = iter(waiting)
         # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
-        may_foresee = len(self._calls) > 1
+        may_prefetch = len(self._calls) > 1
         for call in calls:
             if (ahead := call.follows) and not (ahead in stopped or (ahead in done and ahead.transaction.writes)):
                 call.end(error=Leave.ALONE)
                 continue
-            if may_foresee and call.foresee(self._snapshot, pending):
+            if may_prefetch and call.prefetch(self._snapshot, pending):
                 stopped[call] = None
                 continue
             if not call.is_over and self._run(call, pending) and not self._fetch_error:

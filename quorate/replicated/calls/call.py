@@ -173,7 +173,7 @@ class Call:
     batch_clock: Clock | None = None
     """In a batch of threads: stands still while any of its methods runs."""
     _may_mend: bool = True
-    _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
+    _prefetched: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
     def __post_init__(self) -> None:
         self._run = method = self.method
@@ -219,10 +219,10 @@ class Call:
             calls.append(call)
         return calls
 
-    def foresee(self, snapshot: Snapshot, pending: Pending) -> bool:
+    def prefetch(self, snapshot: Snapshot, pending: Pending) -> bool:
         """Ask for the row that the method usually reads first, without running it; returns whether it has asked."""
         method = self.method
-        if self.runs or self._foreseen or not isinstance(method, Invocation):
+        if self.runs or self._prefetched or not isinstance(method, Invocation):
             return False
         opening = method.habits.opening
         # A run that reads several rows of the table has to show which.
@@ -235,13 +235,13 @@ class Call:
                 return False
             snapshot.indexes[found[0].key] = found[0]
             snapshot.missed.append(found[1])
-            self._foreseen = opening, found[1]
+            self._prefetched = opening, found[1]
             return True
         key = opening.key(method.scope, method.arguments)
         if key is None or snapshot.knows(key) or key in pending.writes:
             return False
         snapshot.missed.append(key)
-        self._foreseen = opening, key
+        self._prefetched = opening, key
         return True
 
     def run(self, snapshot: Snapshot, pending: Pending) -> bool:
@@ -284,8 +284,8 @@ class Call:
             self.running_s += perf_counter() - began
         if len(snapshot.missed) != misses:
             return self.trail.stop(transaction)
-        if self._foreseen and not (self._has_read_foreseen(snapshot) or transaction.saw_pending):
-            self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
+        if self._prefetched and not (self._has_read_prefetched(snapshot) or transaction.saw_pending):
+            self._prefetched[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
 
     def should_compare_runs(self) -> bool:
@@ -316,9 +316,9 @@ class Call:
         elif not transaction.count(guard.key, guard.key + "\0"):
             raise LeaseLost(CLAIM_LOST)
 
-    def _has_read_foreseen(self, snapshot: Snapshot) -> bool:
-        assert self._foreseen
-        question = self._foreseen[1]
+    def _has_read_prefetched(self, snapshot: Snapshot) -> bool:
+        assert self._prefetched
+        question = self._prefetched[1]
         if isinstance(question, str):
             return question in self.transaction.read
         return question in snapshot.used or bool(snapshot.unready)

@@ -32,7 +32,7 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
     """Return once the calls that are still open can try again."""
     index = snapshot.indexes[answer.key]
     users = [call for call in calls if call.runs and index.key in call.transaction.indexes]
-    is_only_foreseen = not users and index.key not in snapshot.unready
+    is_only_prefetched = not users and index.key not in snapshot.unready
     snapshot.unready[index.key] = 0
     for call in calls:
         call.losses = call.conflicts = 0  # A commit that needed the index has lost to no rival.
@@ -42,7 +42,7 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
             return
         for call in users:
             call.end(error=Leave.ALONE)
-    elif answer.state == "missing" and is_only_foreseen:
+    elif answer.state == "missing" and is_only_prefetched:
         return  # The runs will show which call needs the index, and may wait to check it.
     elif not await _provide(link, calls, index, answer):
         snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run

@@ -4,8 +4,8 @@
 - index_reads.py: its lookups in an index
 - index_checks.py: looks for duplicates and missed rows in a new index
 - snapshot.py: cached rows of one revision
-- prefetch.py: foresees the keys and ranges that a run reads next
-- loops.py: foresees the arguments of a lookup, a range or a count in a loop
+- prefetch.py: predicts the keys and ranges that a run reads next
+- loops.py: predicts the arguments of a lookup, a range or a count in a loop
 - guesses.py: takes made-up keys to be absent, and confirms that
 - store_source.py: transactions on a store in this process
 """

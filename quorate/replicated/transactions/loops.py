@@ -1,4 +1,4 @@
-"""`Loop`: foresees the arguments of a lookup, a range or a count that one place in a method makes again and again.
+"""`Loop`: predicts the arguments of a lookup, a range or a count that one place in a method makes again and again.
 
 The arguments are taken apart. A part that has not varied stays. The others go on along the columns that have them
 (prefetch.py), or by equal steps, as numbers and days do.
@@ -33,7 +33,7 @@ class Loop:
         self._first = self._previous = self._latest = bounds
         self._passes = 0
         self.failures = 0
-        """At how many misses in a row nothing was foreseen."""
+        """At how many misses in a row nothing was predicted."""
 
     def note(self, bounds: Bounds) -> None:
         """Count a further pass."""

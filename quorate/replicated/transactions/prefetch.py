@@ -1,4 +1,4 @@
-"""Foresees the keys and ranges that a run reads next, so that one fetch brings them all.
+"""Predicts the keys and ranges that a run reads next, so that one fetch brings them all.
 
 A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over an index.
 So the values at hand are sorted into *columns*, one for each list and for each field of the records in a list. A key

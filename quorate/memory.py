@@ -173,7 +173,7 @@ class AsyncMemoryClient(Client):
         self._up.set()
         self._memory.listeners.add(self._hear)
 
-    def _mend(self) -> None:
+    def _repair(self) -> None:
         """No request is ever half sent."""
 
     def _begin(self, call: Call) -> None:

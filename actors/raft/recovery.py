@@ -225,7 +225,7 @@ def _life(evidence: Evidence) -> str:
     others = {f"{one.node} at {one.address}": one for one in evidence.answers.values()}
     for who, other in others.items():
         if other.cluster_id == own.cluster_id and other.quorum:
-            return f"{who} has a quorum, and {other.leader} leads it: mend the network between them"
+            return f"{who} has a quorum, and {other.leader} leads it: repair the network between them"
     for who, other in others.items():
         if other.recovering or (other.cluster_id != own.cluster_id and other.id in ids and other.was_recovered):
             return f"{who} is recovered instead: join it with an empty --data-dir"
@@ -266,7 +266,7 @@ def _unfitness(evidence: Evidence) -> str:
     if own.quarantine:
         return f"its store differed from the majority's ({own.quarantine}): recover another server"
     if own.storage_error or own.disk_stuck_s:
-        return "its disk takes no writes: mend that, or save its data with `backup --consistency stale`"
+        return "its disk takes no writes: fix that, or save its data with `backup --consistency stale`"
     return ""
 
 

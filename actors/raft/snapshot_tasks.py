@@ -400,7 +400,7 @@ def _next_chunk(view: Iterator[bytes]) -> tuple[bytes | None, str]:
 
 
 def _log_machine_error(error: Exception) -> str:
-    """Log a mistake in a program's own state machine. The server lives on, and its log grows until that is mended."""
+    """Log a mistake in a program's own state machine. The server lives on, and its log grows until that is fixed."""
     _log.error("the state machine cannot make a snapshot", exc_info=error)
     return machine_error_text(error)
 

@@ -141,7 +141,7 @@ class Observations:
     """Since when a change of the votes waits for disks to store something."""
     stalled_voters: set[str] = field(factory=set)
     stalls: Counter[tuple[str, int]] = field(factory=Counter)
-    """How often a server has lost its vote to a stall, by id and incarnation: a restart may have mended it."""
+    """How often a server has lost its vote to a stall, by id and incarnation: a restart may have fixed it."""
 
 
 @frozen

@@ -450,7 +450,7 @@ class Node:
         if not self._is_open:
             raise Unreachable("this node does not run: await start() first")
         if self._gave_up:
-            raise Unreachable(f"this node gave up: {self._gave_up}; mend that, then stop() it and start() it again")
+            raise Unreachable(f"this node gave up: {self._gave_up}; fix that, then stop() it and start() it again")
         if self._restarting.locked():
             raise Unreachable("this node is starting again for a recovery: try again in a moment")
         return self.system.ref("gateway", owner="node")

@@ -62,7 +62,7 @@ _LEFT: Final = (0, 74)
 _CLEAN_ENDS: Final = (0, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """uvicorn, like any program without a handler, ends by the signal that has asked it to stop."""
 _FINAL_ENDS: Final = (*_CLEAN_ENDS, 128 + signal.SIGHUP, EXIT_CANNOT_RUN, EXIT_NOT_FOUND)
-"""The ends of an application that no restore mends."""
+"""The ends of an application that no restore fixes."""
 _PAUSES_S: Final = (0, 1, 2, 4, 8)
 """The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
 _STABLE_S: Final = 10.0

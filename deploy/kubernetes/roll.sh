@@ -69,7 +69,7 @@ while :; do
     [ "$why" = "$said" ] || echo "$why"
     said=$why
     if [ $(($(date +%s) - since)) -ge "$patience" ]; then
-        echo "gave up after $patience s ($why): see \`kubectl describe pods\`, mend that, and run this again" >&2
+        echo "gave up after $patience s ($why): see \`kubectl describe pods\`, fix that, and run this again" >&2
         exit 1
     fi
     sleep 1

@@ -183,10 +183,10 @@ class MemoryBackend(_Backend):
             try:
                 return self._commit(call, transaction)
             except TooLarge:
-                if not transaction.has_mended:
+                if not transaction.has_repaired:
                     raise
             transaction = Transaction(self.source)
-            transaction.may_mend = False
+            transaction.may_repair = False
             return self._commit(call, transaction)
 
     def _commit(self, call: Callable[[Transaction], R], transaction: Transaction) -> Outcome[R]:

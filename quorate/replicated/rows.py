@@ -31,8 +31,8 @@ ABSENT: Final[Any] = object()
 
 _QUERY_ROWS_KEPT = 10_000
 """A query keeps rows only to report a change in place, which is not worth the memory of a whole table."""
-_MENDED_ROWS_MAX = 500
-_MENDED_BYTES_MAX = 200_000
+_REPAIRED_ROWS_MAX = 500
+_REPAIRED_BYTES_MAX = 200_000
 """A command that only reads many old rows must not become too large for a commit."""
 
 
@@ -72,7 +72,7 @@ class Rows:
     has_missed_rows = False
     """Whether the run has read a row that an index misses. Its lookups then check the value of each row."""
     _loops: dict[tuple[CodeType, int, str], Loop] | None = None
-    _mended_bytes = 0
+    _repaired_bytes = 0
 
     def __init__(
         self, transaction: Transaction, scope: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
@@ -357,7 +357,7 @@ class Rows:
                 if row.varies and not (to_json(value) != known and row.means_saved(again)):
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.
                     row.saved = None
-                elif known != raw and self._mends(codec, raw, known):
+                elif known != raw and self._repairs(codec, raw, known):
                     row.saved = None
         if known != raw and codec.indexes and (missed := missed_rows(codec)) and missed.report(raw, value, known):
             self.has_missed_rows = True
@@ -382,16 +382,16 @@ class Rows:
             return None
         return zip(decoded, values, strict=True)
 
-    def _mends(self, codec: ValueCodec, raw: bytes, known: bytes) -> bool:
+    def _repairs(self, codec: ValueCodec, raw: bytes, known: bytes) -> bool:
         """Whether to save a row because an index misses it, as when `__post_init__` has filled a new field."""
         for index in codec.indexes:
             if index.definition.entries(raw) != index.definition.entries(known):
-                self._mended_bytes += max(len(raw), len(known), _MENDED_BYTES_MAX // _MENDED_ROWS_MAX)
-                may_mend = self._transaction.may_mend and self._mended_bytes <= _MENDED_BYTES_MAX
+                self._repaired_bytes += max(len(raw), len(known), _REPAIRED_BYTES_MAX // _REPAIRED_ROWS_MAX)
+                may_repair = self._transaction.may_repair and self._repaired_bytes <= _REPAIRED_BYTES_MAX
                 # These indexes refuse a row that they cannot take.
                 strict = (one for one in codec.indexes if one.is_unique or one.has_list)
-                if may_mend and all(one.definition.entries(known) is not None for one in strict):
-                    self._transaction.has_mended = True
+                if may_repair and all(one.definition.entries(known) is not None for one in strict):
+                    self._transaction.has_repaired = True
                     return True
                 index.warn_of_missed_rows()
         return False

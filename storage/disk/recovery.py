@@ -100,7 +100,7 @@ class Recovered:
             shutil.rmtree(self.copy)
         except OSError as error:
             raise StorageError(
-                f"cannot put back what is in {self.copy}: {error.strerror or error}; do it again when that is mended"
+                f"cannot put back what is in {self.copy}: {error.strerror or error}; do it again when that is fixed"
             ) from error
 
 

@@ -39,7 +39,7 @@ TRANSFER_TIMEOUT_S = 2.0
 
 
 @define(order=False)
-class _Mend:
+class _Repair:
     due: float
     what: str
     act: Callable[[], None]
@@ -58,7 +58,7 @@ class Nemesis:
         self._cluster = cluster
         self._rng = rng
         self._clock = clock
-        self._mends: list[_Mend] = []
+        self._repairs: list[_Repair] = []
         self._killed: set[Server] = set()
         self._paused: set[Server] = set()
         self._kinds: dict[Callable[[], None], int] = {
@@ -78,26 +78,26 @@ class Nemesis:
         while self._clock() < until:
             strike = min(self._clock() + self._rng.uniform(*CALM_S), until)
             while (now := self._clock()) < strike:
-                due = min([mend.due for mend in self._mends], default=strike)
+                due = min([repair.due for repair in self._repairs], default=strike)
                 # What is waited for here is the schedule's time itself.
                 time.sleep(max(0.0, min(strike, due) - now))
                 self.late_s = max(self.late_s, self._clock() - max(now, min(strike, due)))
-                self._mend(until_s=self._clock())
+                self._repair(until_s=self._clock())
             self._see_who_ended()
             (kind,) = self._rng.choices(list(self._kinds), list(self._kinds.values()))
             kind()
 
     def end(self) -> None:
         """Undo everything that is not undone yet."""
-        self._mend(until_s=inf)
+        self._repair(until_s=inf)
         self._see_who_ended()
         for server in self._cluster.servers:
             # What was started a moment ago does not listen yet.
-            wait_until(f"{server} mends its links", partial(self._mended, server))
+            wait_until(f"{server} repairs its links", partial(self._repaired, server))
         self._note("all healed")
 
     @staticmethod
-    def _mended(server: Server) -> bool:
+    def _repaired(server: Server) -> bool:
         server.ask("fault.heal")
         return True
 
@@ -190,14 +190,14 @@ class Nemesis:
     # --- the schedule -----------------------------------------------------------------------------------------------
 
     def _later(self, after_s: tuple[float, float], what: str, act: Callable[[], None]) -> None:
-        self._mends.append(_Mend(self._clock() + self._rng.uniform(*after_s), what, act))
+        self._repairs.append(_Repair(self._clock() + self._rng.uniform(*after_s), what, act))
 
-    def _mend(self, until_s: float) -> None:
-        due = sorted((mend for mend in self._mends if mend.due <= until_s), key=lambda mend: mend.due)
-        self._mends = [mend for mend in self._mends if mend.due > until_s]
-        for mend in due:
-            self._note(mend.what)
-            mend.act()
+    def _repair(self, until_s: float) -> None:
+        due = sorted((repair for repair in self._repairs if repair.due <= until_s), key=lambda repair: repair.due)
+        self._repairs = [repair for repair in self._repairs if repair.due > until_s]
+        for repair in due:
+            self._note(repair.what)
+            repair.act()
 
     def _see_who_ended(self) -> None:
         ended = [server for server in self._alive() if not server.is_running]

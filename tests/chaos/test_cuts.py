@@ -1,4 +1,4 @@
-"""Links that lose everything, both ways or one way, and are mended again, under load."""
+"""Links that lose everything, both ways or one way, and are repaired again, under load."""
 
 from __future__ import annotations
 

@@ -259,11 +259,11 @@ _LONG = (damaged_mark, backup_gone, other_key, in_doubt, damaged_backup)
 def test_a_target_in_trouble_is_not_empty_and_the_way_out_works(cluster, target, spoil):
     """The running server goes on by itself once the operator has done what it says."""
     leave_behind(target, 1, [("seat", b"ann")])
-    why, mend = spoil(target)
+    why, repair = spoil(target)
     (server,) = founders(cluster, target, 1)
     wait_alarm(server, why)
     check_serves_nobody(server)
-    mend()
+    repair()
     wait_ready(server)
     assert server.get("seat") == b"ann"
 
@@ -273,13 +273,13 @@ def test_a_target_in_trouble_is_not_empty_and_the_way_out_works(cluster, target,
 def test_ctrl_c_ends_a_founder_that_has_not_restored_and_its_next_start_does(cluster, target, spoil):
     """It has founded no cluster, or one that serves nobody.  It neither writes a backup nor speaks of a final one."""
     leave_behind(target, 1, [("seat", b"ann")])
-    why, mend = spoil(target)
+    why, repair = spoil(target)
     (server,) = founders(cluster, target, 1)
     wait_alarm(server, why)
     server.signal(signal.SIGINT)
     assert server.wait_exit() == 0
     assert "final backup is stored" not in server.log_text()
-    mend()
+    repair()
     assert len([*target.glob("*.backup")]) == 1
     server.start()
     wait_ready(server)

@@ -126,7 +126,7 @@ async def test_code_that_blocks_the_loop_is_named(
 def test_a_command_that_stops_the_process_is_named(
     cluster: Cluster, cause: Path, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A mended class gets past it."""
+    """A repaired class gets past it."""
     monkeypatch.chdir(ROOT)
     server = cluster.add("--app", "tests.cluster.fakes:Fragile")
     server.start()

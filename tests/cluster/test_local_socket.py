@@ -213,12 +213,12 @@ def test_a_command_is_applied_once_whatever_becomes_of_the_hosts_server(cluster,
         (lambda: cluster.isolate(own), cluster.heal),
     ]
     with connected(own) as client:
-        for fail, mend in faults:
+        for fail, repair in faults:
             revision = write(client, "a")
             ready(client)
             fail()
             assert write(client, "a") == revision + 1
-            mend()
+            repair()
             ready(client)
             assert write(client, "a") == revision + 2
 

@@ -250,7 +250,7 @@ def test_calls_do_without_a_server_that_is_cut_off_paused_or_dead(cluster: Clust
     own = next(server for server in cluster.servers if server.address == reads.address)
     with SyncClient(cluster.leader().address, key=cluster.key, timeout_s=80) as other:
         faults = (lambda: cluster.isolate(own), cluster.heal), (own.pause, own.resume), (own.kill, own.start)
-        for number, (fail, mend) in enumerate(faults):
+        for number, (fail, repair) in enumerate(faults):
             shop.book(f"free {number}")
             applied_everywhere(cluster)
             fail()
@@ -264,7 +264,7 @@ def test_calls_do_without_a_server_that_is_cut_off_paused_or_dead(cluster: Clust
             assert shop.transfer("ann", "bob") == 2 * number + 2
             assert shop.owner(f"taken {number}") == "ann"
 
-            mend()
+            repair()
             wait_used(client, own.address)
 
 

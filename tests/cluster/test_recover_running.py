@@ -114,7 +114,7 @@ def test_a_living_majority_forbids_it(cluster: Cluster) -> None:
     server, *others = cluster.form(3).servers
     refusal(server, "its cluster has a quorum")
     cluster.isolate(server)
-    refusal(server, "mend the network between them")
+    refusal(server, "repair the network between them")
     for other in others:
         other.pause()
     refusal(server, "does not answer")

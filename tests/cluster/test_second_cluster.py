@@ -51,7 +51,7 @@ def test_an_empty_founder_joins_the_members_that_call_it(
 
 
 def test_two_clusters_that_meet_say_so_until_the_wrong_one_is_emptied(cluster: Cluster) -> None:
-    """The living members stood still while the founders listened. Probes pass: a restart would mend nothing."""
+    """The living members stood still while the founders listened. Probes pass: a restart would repair nothing."""
     named, others = wipe_the_named(cluster)
     for server in others:
         server.pause()

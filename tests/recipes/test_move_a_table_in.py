@@ -78,7 +78,7 @@ def test_a_table_moves_in_from_postgres_also_twice(server, terminal, database_ur
     assert_moved(server)
 
 
-def test_a_spreadsheet_moves_in_once_its_bad_cell_is_mended(server, terminal):
+def test_a_spreadsheet_moves_in_once_its_bad_cell_is_repaired(server, terminal):
     lines = ["ID;SKU;Price;Added;Note", *(f"{n};{n};19.90;2026-03-01 14:05:00Z;" for n in range(1_100)), ";;;;"]
     text = "\r\n".join([*lines, f'{LAST_ID};007;0.12345678901234567890;2026-10-25 01:30:00Z;"thé\n;"'])
     file, (line,) = terminal.folder / "products.csv", commands(PAGE, "From CSV")

@@ -173,7 +173,7 @@ class Fleet:
         return replicas
 
     def reunite(self, replicas):
-        """Mend the network and the name service."""
+        """Repair the network and the name service."""
         for one in replicas:
             one.host.sh("ip neighbour flush dev eth0 nud permanent")
             one.inside("umount", "--no-mtab", "--lazy", "/etc/hosts")

@@ -125,7 +125,7 @@ class BadMemory:
     def _decide_for(self, good: GuardedProcess) -> None:
         """Act as an operator does, until all stores are right."""
 
-        def is_mended() -> bool:
+        def is_repaired() -> bool:
             leader = self._leader()
             # In a dispute it gets no snapshot, so it cannot lead. docs/reference/recovery.md says what to do.
             self._is_given_up |= (
@@ -147,7 +147,7 @@ class BadMemory:
             is_doubted = any(one.is_up and one.server.core.state.dispute for one in self._group)
             return not is_doubted and all(balance_of(one) == GOOD for one in self._group)
 
-        self._await("the decision has not mended all stores", is_mended)
+        self._await("the decision has not repaired all stores", is_repaired)
 
     def _leader(self) -> GuardedProcess:
         self._await("nobody leads", lambda: any(one.leads for one in self._group))

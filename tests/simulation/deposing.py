@@ -83,7 +83,7 @@ class DeposingRun(Simulation):
         if len(self.leaders()) > 1:
             self.count("leader deposed without its knowledge")
         for links in cuts:
-            self.network.mend(links)
+            self.network.repair(links)
 
     def _cut_off(self, *some: Process) -> set[tuple[str, str]]:
         ids = {one.id for one in some}

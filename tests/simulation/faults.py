@@ -142,10 +142,10 @@ class Faults:
     def _cut_for_a_while(self, links: set[tuple[str, str]], strike: Strike) -> None:
         self._simulation.network.cut(links)
         self._simulation.prudence.trouble(id_ for link in links for id_ in link)
-        self._simulation.clock.later(strike.pick_span(0.2, 0.8, 2.0), partial(self._mend, links))
+        self._simulation.clock.later(strike.pick_span(0.2, 0.8, 2.0), partial(self._repair, links))
 
-    def _mend(self, links: set[tuple[str, str]]) -> None:
-        self._simulation.network.mend(links)
+    def _repair(self, links: set[tuple[str, str]]) -> None:
+        self._simulation.network.repair(links)
         self._simulation.prudence.trouble(id_ for link in links for id_ in link)
 
     def _others(self, id_: str) -> list[str]:

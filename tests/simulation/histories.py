@@ -300,13 +300,13 @@ class History(World):
     async def _hand_over(self):
         await (await self._leader()).call(lambda node: _ask(node, "raft", TransferLeadership("")))
 
-    async def _without_leader(self, fault, mend, seconds):
+    async def _without_leader(self, fault, repair, seconds):
         leader = await self._leader()
         with self._unwatched.since(time.time()):  # Its successor learns late of its last commits.
             fault(leader)
             await self._leader()
         await asyncio.sleep(seconds)
-        mend(leader)
+        repair(leader)
 
     async def _kill_leader(self):
         await self._without_leader(lambda one: one.kill(), lambda one: one.host.start(), 1.0)

@@ -75,7 +75,7 @@ class Network:
         """From now on nothing passes from the first to the second of each pair."""
         self.cuts |= links
 
-    def mend(self, links: set[tuple[str, str]]) -> None:
+    def repair(self, links: set[tuple[str, str]]) -> None:
         """Whatever cut them, everything passes again."""
         self.cuts -= links
 

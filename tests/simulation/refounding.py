@@ -83,7 +83,7 @@ class RefoundingRun(PlatformRun):
         for process in empty:
             process.start()
         self._await(Invariant.READINESS, partial(self._why_not_founded, empty))
-        self.network.mend(links)
+        self.network.repair(links)
         self._await(Invariant.ONE_CLUSTER, partial(self._why_unreported, [*empty, *others]))
         for process in empty:
             self.crash(process, 0, is_torn=False)

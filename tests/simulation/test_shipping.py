@@ -180,7 +180,7 @@ async def test_compactions_and_a_small_history_need_no_base(world):
 
 
 @story
-async def test_an_outage_that_outgrows_the_backlog_is_mended_by_a_base_even_if_the_leader_changes(world):
+async def test_an_outage_that_outgrows_the_backlog_is_repaired_by_a_base_even_if_the_leader_changes(world):
     world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
     await world.found()
     await asyncio.sleep(2)
@@ -359,7 +359,7 @@ async def test_an_emptied_target_is_filled_again(world):
 
 
 @story
-async def test_a_new_leader_mends_a_log_whose_last_segment_is_damaged(world):
+async def test_a_new_leader_repairs_a_log_whose_last_segment_is_damaged(world):
     await world.found()
     await asyncio.sleep(2)
     await world.write("in the last segment")

@@ -169,7 +169,7 @@ class Cluster:
                 self.cut(server, other)
 
     def heal(self) -> None:
-        """Mend every cut link."""
+        """Repair every cut link."""
         for server in self.running:
             server.ask("fault.heal")
 

@@ -156,7 +156,7 @@ class ClientThread(Generic[C]):
             has_begun = True
             return answer.wait()
         except BaseException:
-            # An interrupted beginning needs mending even if the answer has come meanwhile.
+            # An interrupted beginning needs repairing even if the answer has come meanwhile.
             if not (has_begun and answer.done()):
                 self.later(self._give_up, answer)
             raise
@@ -170,7 +170,7 @@ class ClientThread(Generic[C]):
         """Abandon a call whose thread was interrupted by an exception from a signal handler."""
         if not answer.done():
             answer.drop()
-        self.client._mend()
+        self.client._repair()
 
     def has_local_socket(self) -> bool:
         """Whether calls can go by the local socket now.  If not, it is prepared for later ones."""
@@ -210,7 +210,7 @@ class ClientThread(Generic[C]):
             if promise.answer is None:
                 call.promise.set_exception(error)
                 # An interrupt may have come in the middle of the session's counting.
-                self.later(call.finish if isinstance(error, RequestFailed) else client._mend)
+                self.later(call.finish if isinstance(error, RequestFailed) else client._repair)
             elif not promise.done():
                 self.later(self._give_up, promise.answer)
             raise

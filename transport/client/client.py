@@ -351,14 +351,14 @@ class Client:
         """Send a command to the server that it names; False if it has to queue."""
         return bool(self._calls.number(call)) and self._calls.send_to(self._loop.time(), call.via, [call])
 
-    def _mend(self) -> None:
+    def _repair(self) -> None:
         """Resume sending after an exception has interrupted `_begin` at an unknown point."""
         if self.is_open:
             # A number of the session may be lost, and with it the session's room.
             self._calls.session = None
             self._is_opening = self._pump_due = False
             for link in self._links.values():
-                link.mend()
+                link.repair()
             if self._next_tick is not None:
                 self._next_tick.cancel()
             self._tick()

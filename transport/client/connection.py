@@ -171,7 +171,7 @@ class ClientLink:
         self._monitor.close(0)
         self._socket.close(0)
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Resume reading after an exception has interrupted `send` at an unknown point."""
         self._due = False
         self.look()

@@ -6,7 +6,7 @@ The leader asks for the clocks in its heartbeats, and tells the cluster's time t
    middle one.
 2. Without such a majority the time runs on by the monotonic clock, also from one leader to the next.
 3. A leader that has never heard the time, and finds no majority, takes the middle one of the clocks that are not behind
-   the log. Of two it takes the earlier: what ends late can still be mended.
+   the log. Of two it takes the earlier: what ends late can still be repaired.
 4. A leader is in doubt when its clock jumps, or when it takes over with a clock that the last leader's time does not
    confirm. The doubt lasts until a quorum has answered. Rule 3 waits an election timeout for the other voters too.
 5. Below level 5 the time is the leader's clock.

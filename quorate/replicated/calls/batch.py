@@ -152,7 +152,7 @@ class Batch:
         for call in self._calls:
             if call.ending is None:
                 call.is_sent = False
-        if len(self._calls) == len(calls) == 1 and (calls[0].trail.give_up_guessing() or calls[0].give_up_mending()):
+        if len(self._calls) == len(calls) == 1 and (calls[0].trail.give_up_guessing() or calls[0].give_up_repairing()):
             await self.settle()
         elif len(self._calls) == len(calls) == 1:
             calls[0].end(error=error)

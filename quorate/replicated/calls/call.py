@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
-_MENDING_LOSSES_MAX: Final = 2
+_REPAIRING_LOSSES_MAX: Final = 2
 """After more losses a call saves no old rows unasked: without those it may need no commit."""
 
 LOCK_LOST: Final = "the lock of this call is not held any more; nothing was written"
@@ -172,7 +172,7 @@ class Call:
     """The call after which it has to come, in the same commit."""
     batch_clock: Clock | None = None
     """In a batch of threads: stands still while any of its methods runs."""
-    _may_mend: bool = True
+    _may_repair: bool = True
     _prefetched: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
     def __post_init__(self) -> None:
@@ -252,8 +252,8 @@ class Call:
             return self.trail.confirm(*held)
         misses = len(snapshot.missed)
         self.transaction = transaction = self.trail.begin(snapshot, pending)
-        if not self._may_mend or self.losses > _MENDING_LOSSES_MAX:
-            transaction.may_mend = False
+        if not self._may_repair or self.losses > _REPAIRING_LOSSES_MAX:
+            transaction.may_repair = False
         self.error = None
         self.runs += 1
         context = self.context.copy()
@@ -299,11 +299,11 @@ class Call:
         method.habits.was_compared = 2 * [*self.transaction.read.values()].count(None) >= self.fetches
         return method.habits.was_compared
 
-    def give_up_mending(self) -> bool:
+    def give_up_repairing(self) -> bool:
         """Have the call save no old rows unasked; returns whether its last run did. A refusal may be due to those."""
-        has_mended = self._may_mend and self.runs > 0 and self.transaction.has_mended
-        self._may_mend = False
-        return has_mended
+        has_repaired = self._may_repair and self.runs > 0 and self.transaction.has_repaired
+        self._may_repair = False
+        return has_repaired
 
     def _check_guard(self, guard: Guard, snapshot: Snapshot) -> None:
         transaction = self.transaction

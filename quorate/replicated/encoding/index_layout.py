@@ -261,14 +261,14 @@ class IndexLayout:
                 taken.update(entry for entry in entries if not has_none(entry))
 
     def warn_of_missed_rows(self) -> None:
-        """Log that lookups miss rows, and how to repair that."""
+        """Log that lookups miss rows, and how to fix that."""
         self.warn(
             "misses rows that are read with another value than they are stored with; "
             f"save them again with quorate.change_rows(instance, {self._table}, name=None)"
         )
 
     def warn_of_duplicates(self) -> None:
-        """Log that rows share a unique value, and how to repair that."""
+        """Log that rows share a unique value, and how to fix that."""
         self.warn("is unique, but has duplicates; change or delete all but one row of each group in its duplicates()")
 
     def warn(self, trouble: str) -> None:

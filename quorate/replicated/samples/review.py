@@ -137,14 +137,14 @@ class Review:
         """Note how a sample reads now.  Yields what can be read of it, with its old meaning and with its new one."""
         row, meant = sample
         if refusal(self._codec, row):
-            row, refused = self._mended(row)
+            row, refused = self._repaired(row)
             paths = {place: self._path(place) for place in refused}
             if any(path.startswith(told + ".") for path in paths.values() for told in self._told):
                 return
             for place, path in paths.items():
                 if not self._is_told(path):
                     reason = self._reasons.setdefault(path, " ".join(refused[place].split())[:120])
-                    advice = f"the class says {reason!r}, so first mend such rows with change_rows"
+                    advice = f"the class says {reason!r}, so first repair such rows with change_rows"
                     self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(sample.row, place))} is refused")
             if () in refused:
                 return
@@ -183,23 +183,23 @@ class Review:
     def _fresh_traits(self) -> list[set[object]]:
         return [*map(_traits, self._fresh)]
 
-    def _mended(self, row: Any) -> tuple[Any, dict[Place, str]]:
+    def _repaired(self, row: Any) -> tuple[Any, dict[Place, str]]:
         """The nearest row that can be read, and the places that are refused, with the reasons.
 
         The other values of the row stay samples: real rows of its version may pass the new rule.
         """
         own = _traits(row)
         distances = [(len(own - other), len(other)) for other in self._fresh_traits]
-        mended = self._fresh[distances.index(min(distances))] if distances else ABSENT
-        left, refused = diff(mended, row, splits_arrays=True), dict[Place, str]()
+        repaired = self._fresh[distances.index(min(distances))] if distances else ABSENT
+        left, refused = diff(repaired, row, splits_arrays=True), dict[Place, str]()
         while True:  # A value may be refused only until another one is in place.
             for place, value in left.items():
-                if why := refusal(self._codec, changed := put(mended, place, value)):
+                if why := refusal(self._codec, changed := put(repaired, place, value)):
                     refused[place] = why.reasons[0]
                 else:
-                    mended = changed
+                    repaired = changed
             if len(refused) == len(left):
-                return mended, refused
+                return repaired, refused
             left, refused = {place: left[place] for place in refused}, {}
 
     def _differences(self, old: Any, new: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:

@@ -208,8 +208,8 @@ class Transaction:
     """The prefixes of the instances that its method has called, apart from its own."""
     expiries: dict[str, int] = _NO_ITEMS
     """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
-    may_mend = True
-    has_mended = False
+    may_repair = True
+    has_repaired = False
     """Whether it saves old rows unasked, since an index misses them. If it is refused, the call runs without that."""
     held = ""
     """The key of a consumer's claim that it takes to exist. The commit only counts it, so renewals do no harm."""

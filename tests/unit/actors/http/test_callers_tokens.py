@@ -191,7 +191,7 @@ def test_no_token_makes_its_file_too_large_to_be_read(tmp_path: Path) -> None:
 async def test_a_file_that_breaks_changes_nothing(
     broken: bytes | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Not while it is read by a server; that says so once, and takes the file up again when it has been mended."""
+    """Not while it is read by a server; that says so once, and takes the file up again when it has been repaired."""
     file = tmp_path / "tokens.toml"
     first = typed("tokens", "generate", str(file), "--name", "first").out.strip()
     sound = file.read_bytes()

@@ -175,7 +175,7 @@ def standing(name: str, **fields: Any) -> Standing:
             "b at b:1 is recovered instead: join it",
         ),
         ([standing("new", cluster_id="other", quorum=True, term=1_000_002)], "which a recovery has made"),
-        ([standing("new", cluster_id="other", quorum=True), standing("b", quorum=True)], "mend the network"),
+        ([standing("new", cluster_id="other", quorum=True), standing("b", quorum=True)], "repair the network"),
     ],
 )
 def test_a_running_survivor_weighs_what_the_others_answer(others: list[Standing], words: str) -> None:

@@ -87,7 +87,7 @@ async def test_a_crash_between_the_two_starts_starts_nobody_early() -> None:
 
 
 @story
-async def test_a_second_start_that_fails_while_a_crash_is_mended() -> None:
+async def test_a_second_start_that_fails_while_a_crash_is_repaired() -> None:
     """Its error is the caller's, and nobody else hears of it."""
     async with Stage() as stage:
 
@@ -107,7 +107,7 @@ async def test_a_second_start_that_fails_while_a_crash_is_mended() -> None:
 
 
 @story
-async def test_a_second_start_in_the_moment_a_crash_is_mended() -> None:
+async def test_a_second_start_in_the_moment_a_crash_is_repaired() -> None:
     """A start that comes between the end of the restarts and what follows from it is not forgotten."""
     async with Stage() as stage:
         later: list[asyncio.Task[None]] = []
@@ -115,12 +115,12 @@ async def test_a_second_start_in_the_moment_a_crash_is_mended() -> None:
         class Watched(Player):
             async def on_start(self) -> None:
                 if self.context.incarnation == 2:
-                    later.append(asyncio.ensure_future(start_when_mended()))
+                    later.append(asyncio.ensure_future(start_when_repaired()))
 
-        async def start_when_mended() -> None:
-            (mending,) = (task for task in asyncio.all_tasks() if task.get_name() == f"supervisor {supervisor.name}")
+        async def start_when_repaired() -> None:
+            (repairing,) = (task for task in asyncio.all_tasks() if task.get_name() == f"supervisor {supervisor.name}")
             # Not told by a callback: that would come after the supervisor's own.
-            while not mending.done():  # noqa: ASYNC110
+            while not repairing.done():  # noqa: ASYNC110
                 await asyncio.sleep(0)
             await supervisor.start()
 

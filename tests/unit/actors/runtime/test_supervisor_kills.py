@@ -157,7 +157,7 @@ class GoneError(QuorateError):
 
 
 @story
-async def test_what_no_restart_mends_escalates_at_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_what_no_restart_repairs_escalates_at_once(caplog: pytest.LogCaptureFixture) -> None:
     """One line, and not four incarnations with a traceback each: the error was made for people, and says it all."""
     async with Stage() as stage:
 

@@ -247,7 +247,7 @@ def read_all(state):
 
 
 @pytest.mark.parametrize(("row", "name"), [(Folded, "folded"), (Converted, "email"), (Validated, "email")])
-def test_old_rows_that_an_index_misses_are_named_and_a_command_mends_them(row, name):
+def test_old_rows_that_an_index_misses_are_named_and_a_command_repairs_them(row, name):
     with MemoryClient() as client:
         old, site = site_of(Old).on(client), site_of(row, unique=[name]).on(client)
         old.change(fill, {1: Old("Ann", "first"), 2: Old("ANN"), 3: Old("Bob")})

@@ -217,7 +217,7 @@ def test_rows_keep_their_deadlines_and_indexes_follow(client, club):
         (TooLarge, lambda club, user: club.pages.update({0: "x" * 2**21})),
     ],
 )
-def test_a_bad_row_is_named_and_the_mended_function_goes_on(club, error, spoil):
+def test_a_bad_row_is_named_and_the_repaired_function_goes_on(club, error, spoil):
     def change(club, number, user):
         club.reward(number, user)
         if number == 150:

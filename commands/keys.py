@@ -107,9 +107,9 @@ def list_keys(remote: Remote) -> None:
     """
     rows = remote.ask("keys.list")
     remote.show(rows, keys_view)
-    trouble = differences(rows)
-    if trouble:
-        raise QuorateError(trouble)
+    mismatch = differences(rows)
+    if mismatch:
+        raise QuorateError(mismatch)
 
 
 @keys.command()
@@ -174,8 +174,8 @@ def _drive(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation
                 time.sleep(action.wait_s)
         except _TRANSIENT as error:
             rotation.failed(time.monotonic(), str(error))
-    if action.trouble:
-        raise QuorateError(f"the rotation to key {new.fingerprint} has stopped: {action.trouble}")
+    if action.error:
+        raise QuorateError(f"the rotation to key {new.fingerprint} has stopped: {action.error}")
     return action.off
 
 

@@ -153,20 +153,20 @@ def _live(follower: Follower, before: Look) -> None:
     from rich.console import Console
     from rich.live import Live
 
-    after, trouble = before, ""
+    after, last_error = before, ""
     with single_keys(), Live(console=Console(), screen=True, auto_refresh=False) as live:
         while True:
-            live.update(_screen(before, after, trouble, live.console.width), refresh=True)
+            live.update(_screen(before, after, last_error, live.console.width), refresh=True)
             if _is_quit(PERIOD_S):
                 return
             try:
-                before, after, trouble = after, _look(follower), ""
+                before, after, last_error = after, _look(follower), ""
             except QuorateError as error:
                 # The server may be restarting: keep the last picture, and show the error.
-                trouble = escaped(str(error))
+                last_error = escaped(str(error))
 
 
-def _screen(before: Look, after: Look, trouble: str, width: int) -> Group:
+def _screen(before: Look, after: Look, last_error: str, width: int) -> Group:
     from rich.cells import cell_len
     from rich.console import Group
     from rich.table import Table
@@ -186,7 +186,7 @@ def _screen(before: Look, after: Look, trouble: str, width: int) -> Group:
     return Group(
         Text(_wrapped(headline(after), width), style=style),
         Text(_wrapped(throughput(rates(before, after), after), width)),
-        Text(trouble, style="bold red"),
+        Text(last_error, style="bold red"),
         shown,
         Text("\nq quits", style="dim"),
     )

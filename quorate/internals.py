@@ -143,7 +143,7 @@ async def find_server(destination: Destination, timeout_s: float) -> str:
         cluster_id = (await client.status())["cluster_id"]
         own = {address: one for address, one in client._found.items() if one["cluster_id"] == cluster_id}
         if not own:
-            raise Unreachable(client._trouble())
+            raise Unreachable(client._why_unreachable())
         return max(own, key=lambda address: (own[address]["role"] == "leader", own[address]["applied_index"]))
 
 
@@ -220,8 +220,8 @@ class HostedClient(Client):
         super().__init__(address, **options)
         self._own_server = server
 
-    def _trouble(self) -> str:
-        return "; ".join(filter(None, (self._own_server.failure, super()._trouble())))
+    def _why_unreachable(self) -> str:
+        return "; ".join(filter(None, (self._own_server.failure, super()._why_unreachable())))
 
     def _successor(self, cluster_id: str) -> str:
         return self._own_server.recovered_as(cluster_id)

@@ -103,7 +103,7 @@ class Route:
 
     tried: addresses that have failed, which are chosen only if no other one answers. Routes to one name may share
         them.
-    on_trouble(text): is told why no address of a name answers.
+    on_error(text): is told why no address of a name answers.
     on_moved(): if set, is called when the name has ceased to stand for the connected address. A stale answer of DNS may
         have led to another server, and nothing else would end that connection.
     """
@@ -115,12 +115,12 @@ class Route:
         loop: asyncio.AbstractEventLoop,
         *,
         tried: set[Address] | None = None,
-        on_trouble: Callable[[str], None] = lambda text: None,
+        on_error: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.socket = socket
         self._address = address
         self.loop = loop
-        self._on_trouble = on_trouble
+        self._on_error = on_error
         self.on_moved: Callable[[], None] | None = None
         self._at: Address | None = None
         """What ZeroMQ connects to."""
@@ -203,7 +203,7 @@ class Route:
         try:
             self.socket.connect(at.endpoint)
         except zmq.ZMQError as error:  # the zone of an IPv6 address may be any text
-            self._on_trouble(error.strerror)
+            self._on_error(error.strerror)
         else:
             self._at = at
 
@@ -215,7 +215,7 @@ class Route:
         if number != self._looks:
             return
         if isinstance(answer, NoAnswer):
-            self._on_trouble(answer.why)
+            self._on_error(answer.why)
             self._timer = self.loop.call_later(self._pause_s, self._look)
             self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
             return

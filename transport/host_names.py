@@ -90,8 +90,8 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
                 refused += 1
             else:
                 why = socket_error_text(error)
-    except OSError as trouble:
-        return NoAnswer(trouble.strerror or str(trouble))
+    except OSError as error:
+        return NoAnswer(error.strerror or str(error))
     if refused == len(targets):
         return NoAnswer(CONNECTION_REFUSED, is_refused=True)
     return second or NoAnswer(why)

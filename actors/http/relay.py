@@ -56,7 +56,7 @@ class RemoteGateway:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._is_up.wait(), _CONNECT_S)
         if not self._link.is_up or not self._link.send(encode_request(request, grant=self._grant)):
-            raise ApiError(503, "unreachable", self._link.trouble)
+            raise ApiError(503, "unreachable", self._link.last_error)
         self._waiting[request.id] = asyncio.get_running_loop().create_future()
         try:
             answer = await asyncio.wait_for(self._waiting[request.id], timeout_s)
@@ -66,7 +66,7 @@ class RemoteGateway:
         finally:
             del self._waiting[request.id]
         if answer is None:
-            raise ApiError(503, "unreachable", self._link.trouble)
+            raise ApiError(503, "unreachable", self._link.last_error)
         return answer
 
     def close(self) -> None:

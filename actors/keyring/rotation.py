@@ -55,9 +55,9 @@ class Wait(Struct, frozen=True):
 
 
 class Done(Struct, frozen=True):
-    """The end.  trouble: why the goal was not reached, "" if it was.  off: members that were passed over."""
+    """The end.  error: why the goal was not reached, "" if it was.  off: members that were passed over."""
 
-    trouble: str
+    error: str
     off: tuple[str, ...] = ()
 
 
@@ -77,12 +77,12 @@ class Rotation:
         self._wait_until = now
         self._is_looking = True
         self._end: Done | None = None
-        self._trouble = ""
+        self._error = ""
 
     def next(self, now: float) -> Action:
         """What to do now."""
         if self._end is None and now >= self._deadline:
-            self._end = Done(f"{self._trouble or 'nothing has moved'} for {PATIENCE_S:g} s", self._off())
+            self._end = Done(f"{self._error or 'nothing has moved'} for {PATIENCE_S:g} s", self._off())
         if self._end is not None:
             return self._end
         if now < self._wait_until:
@@ -111,7 +111,7 @@ class Rotation:
 
     def failed(self, now: float, why: str) -> None:
         """Report that there was no answer: a server is down, or was restarted meanwhile."""
-        self._trouble = why
+        self._error = why
         self._look_at(now + RETRY_S)
 
     def _act(self, now: float) -> Action:
@@ -124,7 +124,7 @@ class Rotation:
                 return self._tell(now, behind, STEPS[step - 1])
             unsettled = [row["name"] for row in live if not row["applied"]]
             if unsettled:
-                self._trouble = f"the sockets of {', '.join(unsettled)} do not go by it yet"
+                self._error = f"the sockets of {', '.join(unsettled)} do not go by it yet"
                 self._look_at(now + RETRY_S)
                 return Wait(RETRY_S)
         if self._end is None:
@@ -134,7 +134,7 @@ class Rotation:
     def _tell(self, now: float, behind: Sequence[Row], stage: Stage) -> Action:
         silent = [f"{row['name']} ({row['error']})" for row in behind if row["error"]]
         if silent:
-            self._trouble = f"no answer from {', '.join(silent)}"
+            self._error = f"no answer from {', '.join(silent)}"
             self._look_at(now + RETRY_S)
             return Wait(RETRY_S)
         return Tell(behind[0]["id"], behind[0]["name"], stage)

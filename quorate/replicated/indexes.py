@@ -403,8 +403,8 @@ class RunIndex:
         self._warn_of_form(f"takes duplicates in a large table {why}")
         return True
 
-    def _warn_of_form(self, trouble: str) -> None:
-        self.layout.warn(f"{trouble}; index a plain field that holds a copy")
+    def _warn_of_form(self, problem: str) -> None:
+        self.layout.warn(f"{problem}; index a plain field that holds a copy")
 
     def _note(self, key: str) -> None:
         """Move one of the run's rows to the place in the index that its present value has."""

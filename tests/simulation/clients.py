@@ -228,7 +228,7 @@ class SimClient:
             self._simulation.count("client: session opened")
             self._calls.use_session(ClientSession(session_id))
         elif isinstance(error, ClientError):
-            self._calls.session_trouble = error
+            self._calls.session_error = error
 
     def _tick(self) -> None:
         self._is_ticking = False

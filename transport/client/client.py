@@ -24,7 +24,7 @@ from tenacity.wait import wait_random_exponential
 from transport.address import DEFAULT_PORT, Address, parse_address, parse_addresses
 from transport.address_choice import servers_of
 from transport.client.connection import ClientLink, asks_for_keys
-from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_trouble, make_context
+from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_error, make_context
 from transport.client.errors import (
     ClientError,
     ClusterReplaced,
@@ -181,7 +181,7 @@ class Client:
             async with asyncio.timeout(self._timeout_s):
                 await self._up.wait()
         except TimeoutError:
-            raise Unreachable(self._trouble()) from None
+            raise Unreachable(self._why_unreachable()) from None
 
     def _open_here(self) -> None:
         tell_forks(self)
@@ -303,7 +303,7 @@ class Client:
             result: bytes = await promise
         finally:
             call.finish()
-            if by_follower and (call.may_be_applied or call.trouble or promise.cancelled()):
+            if by_follower and (call.may_be_applied or call.last_error or promise.cancelled()):
                 local.leave_out()
         local.commit_times.note(self._loop.time() - began, by_follower=by_follower)
         return result
@@ -397,7 +397,7 @@ class Client:
             else:
                 self._calls.no_session(RequestFailed("the server opened a session without giving its id"))
         elif isinstance(error, _TRANSIENT):
-            self._calls.session_trouble = error
+            self._calls.session_error = error
         elif isinstance(error, ClientError):
             self._calls.no_session(error)
         self._pump_soon()
@@ -478,7 +478,7 @@ class Client:
         for link in list(self._links.values()):
             if self._calls.should_speak(now, link.address):
                 link.give_up_silent()
-        if self._preferred in self._calls.expire(now, self._trouble()):
+        if self._preferred in self._calls.expire(now, self._why_unreachable()):
             # A server that stands still keeps its connections.
             self._prefer_another_server()
         if any(map(self._is_stalled, self._links)):
@@ -526,7 +526,7 @@ class Client:
         """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
         self._stale_reads.hand_over()
         self._calls.end(ClusterReplaced(RECOVERED))
-        self._calls.origin, self._calls.session, self._calls.session_trouble = of_cluster(successor), None, None
+        self._calls.origin, self._calls.session, self._calls.session_error = of_cluster(successor), None, None
         self._leader, self._followers, self._preferred = "", [], ""
         self._own_reads.end()
         self._local.choose(None)
@@ -575,13 +575,13 @@ class Client:
         # A server asked for keys twice, and a handshake failed in between. So no proxy hung up in a server's absence.
         if asked_before and link.asks_for_keys and not self._up.is_set() and not self._has_untried_key():
             # Most likely the key was retired. A watch, or a wait for a lock, has no deadline that would tell.
-            self._calls.end(TurnedAway(key_trouble(link.where, self._key)))
+            self._calls.end(TurnedAway(key_error(link.where, self._key)))
 
-    def _trouble(self) -> str:
+    def _why_unreachable(self) -> str:
         if self._meant is not None and self._found and self._calls.origin is CLIENT:
             return self._meant.why_none(self._found)
-        troubles = [link.trouble for link in self._links.values() if not link.is_up]
-        return "; ".join(troubles[:3]) or "no server took the request in time"
+        errors = [link.last_error for link in self._links.values() if not link.is_up]
+        return "; ".join(errors[:3]) or "no server took the request in time"
 
     # --- the choice of a server ---------------------------------------------------------------------------------------
 
@@ -636,7 +636,7 @@ class Client:
         up = [link for link in self._links.values() if link.is_up]
         # A server that stands still would only use up the time.
         lively = [link for link in up if not self._is_stalled(link.address)] or up
-        # The preferred server comes last of its cluster: it may be the one in trouble, and not know.
+        # The preferred server comes last of its cluster: it may be the one that is failing, and not know.
         for link in sorted(lively, key=lambda link: (bool(link.other_cluster), link.address == self._preferred)):
             if await self._learn_from(link.address):
                 return link.address

@@ -19,7 +19,7 @@ from transport.client.dealer import (
     RECONNECT_MAX_MS,
     RECONNECT_MS,
     SILENCE_MS,
-    handshake_trouble,
+    handshake_error,
     make_client_socket,
     read_news,
     use_key,
@@ -108,7 +108,7 @@ class ClientLink:
     ) -> None:
         self.address = str(address)
         self.is_up = False
-        self.trouble = f"no server answers at {address}"
+        self.last_error = f"no server answers at {address}"
         self.refusals = 0
         """How many handshakes in a row the other end has broken off since the client last checked its key."""
         self.asks_for_keys = False
@@ -135,7 +135,7 @@ class ClientLink:
         self._socket_send = super(zmq.Socket, self._socket).send
         self._readable = [(self._socket, int(zmq.POLLIN))]
         self._fds = (self._socket.fileno(), self._monitor.fileno())
-        self._route = Route(self._socket, address, loop, on_trouble=self._note_trouble)
+        self._route = Route(self._socket, address, loop, on_error=self._note_error)
         self._route.connect()
         add_reader(loop, self._fds[0], self._read)
         add_reader(loop, self._fds[1], self.look)
@@ -208,7 +208,7 @@ class ClientLink:
             try:
                 response = decode_answer(frame)
             except WireError as error:
-                self.trouble = f"{self.address} is no Quorate server of this release: {error}"
+                self.last_error = f"{self.address} is no Quorate server of this release: {error}"
                 continue
             if response.payload == OF_OTHER_CLUSTER and response.code == Code.NO_LEADER:
                 self.other_cluster = response.message
@@ -232,7 +232,7 @@ class ClientLink:
                 continue
             is_lost = bool(event & DISCONNECTED)
             if is_lost and not self.is_up:
-                self.trouble = handshake_trouble(self.where, self.key)
+                self.last_error = handshake_error(self.where, self.key)
                 self._is_key_refused = True
                 has_hung_up = self._loop.time() - self._opened_at < HUNG_UP_WITHIN_S
                 self.refusals = self.refusals + 1 if has_hung_up else 0
@@ -257,8 +257,8 @@ class ClientLink:
             self._is_key_refused = False
             self._route.connect()
 
-    def _note_trouble(self, text: str) -> None:
-        self.trouble = f"cannot reach {self.address}: {text}"
+    def _note_error(self, text: str) -> None:
+        self.last_error = f"cannot reach {self.address}: {text}"
 
     def _set_up(self, *, is_up: bool) -> None:
         if self.is_up != is_up:
@@ -269,5 +269,5 @@ class ClientLink:
                 self.refusals = 0
                 self.asks_for_keys = False
                 self._pause_ms = RECONNECT_MS
-                self.trouble = f"the connection to {self.address} was lost"
+                self.last_error = f"the connection to {self.address} was lost"
             self._on_change(self)

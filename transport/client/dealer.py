@@ -151,7 +151,7 @@ def read_news(monitor: zmq.SyncSocket) -> tuple[int, int]:
 _GIVE_A_KEY: Final = "give a key file of the cluster, as key=FILE in a program or --key FILE to a command"
 
 
-def key_trouble(address: Address, key: ClusterKey | None) -> str:
+def key_error(address: Address, key: ClusterKey | None) -> str:
     """The error of a client whose key a server has certainly refused."""
     if key is None:
         return f"{address} refuses clients without a key: {_GIVE_A_KEY}"
@@ -161,7 +161,7 @@ def key_trouble(address: Address, key: ClusterKey | None) -> str:
     )
 
 
-def handshake_trouble(address: Address, key: ClusterKey | None) -> str:
+def handshake_error(address: Address, key: ClusterKey | None) -> str:
     """The error of a client whose connections are accepted, but whose handshakes fail."""
     if key is None:
         return (

@@ -22,7 +22,7 @@ from transport.client.dealer import (
     HANDSHAKE_FAILED,
     HANDSHAKE_REFUSED,
     MONITORED,
-    handshake_trouble,
+    handshake_error,
     make_client_socket,
     make_context,
     read_event,
@@ -195,7 +195,7 @@ class OneServerClient:
                     f"{self._address} accepts connections, but says nothing within {self._timeout_s:g} s: "
                     "the server is paused or very busy, or it is not a Quorate server"
                 )
-        raise TurnedAway(handshake_trouble(self._address, self._key))
+        raise TurnedAway(handshake_error(self._address, self._key))
 
     def _try_tcp(self, deadline: float, tried: Collection[Address] = ()) -> Answer:
         """Connect by plain TCP, which says why a server cannot be reached; ZeroMQ only says that it cannot."""

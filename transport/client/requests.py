@@ -208,7 +208,7 @@ class Call(msgspec.Struct, eq=False):
     sequence: the command's number in `session`, from its first attempt on.
     may_be_applied: whether an attempt may have been carried out without an answer.
     silences: how many attempts had no answer in time.
-    trouble: why the latest attempt was certainly not carried out.
+    last_error: why the latest attempt was certainly not carried out.
     via: the server for the first attempt of a command, if that is not to be the leader.
     """
 
@@ -221,7 +221,7 @@ class Call(msgspec.Struct, eq=False):
     sequence: int = 0
     may_be_applied: bool = False
     silences: int = 0
-    trouble: ClientError | None = None
+    last_error: ClientError | None = None
     traces: tracing.Parents = ()
     via: str = ""
 
@@ -370,7 +370,7 @@ class Calls:
     grant: Grant | None = field(default=None, init=False)
     """What a client with a limited key file may do."""
     session: ClientSession | None = field(default=None, init=False)
-    session_trouble: ClientError | None = field(default=None, init=False)
+    session_error: ClientError | None = field(default=None, init=False)
     """Why there is no session yet."""
     pace_s: float = field(default=0.0, init=False)
     """The latency estimate: a decaying maximum of recent response times."""
@@ -458,7 +458,7 @@ class Calls:
     def use_session(self, session: ClientSession) -> None:
         """Send the commands that have no session yet in this one."""
         self.session = session
-        self.session_trouble = None
+        self.session_error = None
 
     def no_session(self, error: ClientError) -> None:
         """End the commands that wait for a session: none will be opened."""
@@ -698,8 +698,8 @@ class Calls:
         """
         self._retry_sent(address, lambda sent: now - (sent.started if sent.to_leader else sent.due) > STALL_S)
 
-    def expire(self, now: float, trouble: str) -> set[str]:
-        """End the calls whose deadline is over; `trouble` says why nothing could be sent, as far as is known.
+    def expire(self, now: float, why_unsent: str) -> set[str]:
+        """End the calls whose deadline is over; `why_unsent` says why nothing could be sent, as far as is known.
 
         Returns the servers that let a deadline or an attempt pass.
         """
@@ -711,8 +711,8 @@ class Calls:
                 queue.clear()
                 queue.extend(kept)
                 for call in over:
-                    known = call.trouble or (self.session_trouble if call.op == SESSION_COMMANDS else None)
-                    call.refuse(_copy(known) if known else Unreachable(trouble))
+                    known = call.last_error or (self.session_error if call.op == SESSION_COMMANDS else None)
+                    call.refuse(_copy(known) if known else Unreachable(why_unsent))
         for number, sent in list(self._sent.items()):
             over = [call for call in sent.calls if call.deadline <= now]
             for call in over:
@@ -766,7 +766,7 @@ class Calls:
                 # Another attempt could only make an uncertain end of a certain one.
                 call.refuse(error())
             else:
-                call.trouble = error()
+                call.last_error = error()
         self._queue_first(calls)
 
     def _queue_first(self, calls: Sequence[Call]) -> None:

@@ -271,11 +271,11 @@ class IndexLayout:
         """Log that rows share a unique value, and how to fix that."""
         self.warn("is unique, but has duplicates; change or delete all but one row of each group in its duplicates()")
 
-    def warn(self, trouble: str) -> None:
+    def warn(self, problem: str) -> None:
         """Log a warning about this index, once."""
-        if trouble not in self._warnings:
-            self._warnings.add(trouble)
-            logger("quorate.calls").warning("%s %s", self.label, trouble)
+        if problem not in self._warnings:
+            self._warnings.add(problem)
+            logger("quorate.calls").warning("%s %s", self.label, problem)
 
     def bound(self, value: Any) -> str:
         """The text of a range's start or stop, which may be the first parts of a tuple."""

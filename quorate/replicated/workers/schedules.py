@@ -152,18 +152,18 @@ class _InCluster:
             following.cancel()
 
     async def _follow(self) -> None:
-        trouble: type[ClientError] | None = None
+        last_error: type[ClientError] | None = None
         # The clients of `hosted` share a loop, which outlives the close of one.
         while self._queue.backend.is_open:
             try:
                 await self._catch_up()
-                trouble = None
+                last_error = None
                 await self._wait()
             except ClientError as error:
                 kind = Unreachable if is_transient(error) else type(error)
-                if kind is not trouble and self._client.is_open:
+                if kind is not last_error and self._client.is_open:
                     _log.warning("a schedule of %s waits, and keeps trying: %s", self._queue.prefix, error)
-                trouble = kind
+                last_error = kind
                 await asyncio.sleep(_RETRY_S)
 
     async def _wait(self) -> None:

@@ -173,7 +173,7 @@ def test_the_old_key_is_not_forgotten_while_a_member_may_need_it() -> None:
     world.off.add("c")
     done = world.run(Stage.SETTLED)
     assert done is not None
-    assert "c may have the old key only" in done.trouble
+    assert "c may have the old key only" in done.error
     assert world.rings["a"] == USING
 
     assert world.run(Stage.SETTLED, force=True) == Done("", ("c",))
@@ -188,7 +188,7 @@ def test_a_silent_member_stops_the_rotation_after_its_patience() -> None:
     world.silent.add("b")
     done = world.run()
     assert done is not None
-    assert "no answer from b (it does not answer)" in done.trouble
+    assert "no answer from b (it does not answer)" in done.error
     assert PATIENCE_S <= world.now < PATIENCE_S + 2
     assert {ring.stage for ring in world.rings.values()} <= {Stage.SETTLED, Stage.INSTALLED}
 

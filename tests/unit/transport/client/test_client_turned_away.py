@@ -36,7 +36,7 @@ async def test_a_client_goes_on_when_its_server_has_its_key_again(key: ClusterKe
             server.close()
             link = client._links[server.address]
             with OtherProgram(port, says=NO_KEY):
-                await until(lambda: "turned the connection away" in link.trouble)
+                await until(lambda: "turned the connection away" in link.last_error)
             with FakeServer(script, port, key):
                 assert await client.kv.put("a", "1") == 1
 

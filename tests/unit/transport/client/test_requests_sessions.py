@@ -110,7 +110,7 @@ def test_without_a_session_nothing_was_applied() -> None:
     """The reason is the one that the cluster gave for not opening one, and every caller has an exception of his own."""
     bench = Bench()
     first, second = bench.put(b"a", 5.0), bench.put(b"b", 5.0)
-    bench.calls.session_trouble = NoLeader("no leader")
+    bench.calls.session_error = NoLeader("no leader")
     bench.calls.expire(5.0, "no server")
 
     errors = [error_of(first), error_of(second)]
@@ -177,7 +177,7 @@ def test_a_command_without_a_result_fails_or_is_sent_again() -> None:
 
     assert isinstance(error_of(failed), RequestFailed)
     assert isinstance(error_of(strange), OutcomeUnknown)
-    assert isinstance(later.trouble, Overloaded)
+    assert isinstance(later.last_error, Overloaded)
     assert bench.flush(now=1.0) == [[b"s", 1, 2, [b"b"]]]
 
 

@@ -12,7 +12,8 @@ The rules:
    cut off or restarts.  It is left out only while the mark is free, at a target that lets one cluster take it.
 3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
    and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster if
-   its own peers or its target's mark vouch for that (kinship.py).  It ignores a neighbour, and waits while in doubt.
+   its own peers or its target's mark vouch for that (same_deployment.py).  It ignores a neighbour, and waits while in
+   doubt.
 4. It founds when every member of the set says that it is ready for the very same set.  With a backup target it also
    needs the target's permission for this very cluster (`MayFound`), which one cluster at a time gets.
 5. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
@@ -43,9 +44,9 @@ from msgspec import Struct
 
 from actors.gossip.cluster_name import differ, is_sound, present
 from actors.gossip.context import INFO, WARNING
-from actors.gossip.kinship import Kin, Kinship
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, claim_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadMark
+from actors.gossip.same_deployment import DeploymentCheck, PeerMatch
 from storage.levels import LEVEL
 from transport.util.text import escaped, shortened
 
@@ -104,7 +105,7 @@ class Bootstrap:
         self._joiner = joiner
         self._calls = calls
         self._names = names
-        self._kinship = Kinship(shared, wanted, names)
+        self._deployment = DeploymentCheck(shared, wanted, names)
         self._is_gated = wanted.is_gated
         self._expect = wanted.expect
         self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
@@ -231,8 +232,8 @@ class Bootstrap:
         return now - place.answered_at < self._config.founder_silence_s
 
     def _knows(self, now: float, place: _Place) -> bool:
-        is_kin = not self._has_other_peers(self._heard.get(place.member_id))
-        return bool(place.peer) or (is_kin and self._answers(now, place))
+        shares_peers = not self._has_other_peers(self._heard.get(place.member_id))
+        return bool(place.peer) or (shares_peers and self._answers(now, place))
 
     def _has_other_peers(self, status: BootstrapStatus | None) -> bool:
         """Whether a founder may be a neighbour's, met at a reused address."""
@@ -280,7 +281,7 @@ class Bootstrap:
         self._calls_heard.pop(source.address, None)
         if join.is_replaced:
             return
-        self._calls_heard[source.address] = _Call(join, now, self._kinship.leads_to(source.address))
+        self._calls_heard[source.address] = _Call(join, now, self._deployment.leads_to(source.address))
         if len(self._calls_heard) > CALLERS_MAX:
             del self._calls_heard[next(iter(self._calls_heard))]
         self._consider(now)
@@ -320,19 +321,19 @@ class Bootstrap:
 
     def _is_meant(self, join: Join) -> bool | None:
         """Whether the caller's cluster is the one for this server; None if the evidence does not tell."""
-        kin = self._kinship.of(join)
-        if kin is Kin.SAME_LIST:
+        match = self._deployment.match(join)
+        if match is PeerMatch.SAME_LIST:
             return True
         if not self._is_gated:
-            return None if kin is Kin.UNSURE else kin >= Kin.LIKELY
+            return None if match is PeerMatch.UNSURE else match >= PeerMatch.LIKELY
         if self._owner is None:
             # The target is slow or down.  Nothing is founded without it, so there is no harm in waiting.
-            return (kin is Kin.SAME_NAME and self._joiner.begins_at == -inf) or None
+            return (match is PeerMatch.SAME_NAME and self._joiner.begins_at == -inf) or None
         if join.cluster_id in self._owner or join.claim.id in self._owner:
             # The target alone may have been copied along with the key.
-            return kin is not Kin.NONE or not self._kinship.has_other_peers(join)
+            return match is not PeerMatch.NONE or not self._deployment.has_other_peers(join)
         # The cluster may be moving to a new target.
-        return None if kin is Kin.SAME_NAME else False
+        return None if match is PeerMatch.SAME_NAME else False
 
     def _hear(self, now: float, status: BootstrapStatus) -> None:
         claim = status.claim
@@ -358,8 +359,8 @@ class Bootstrap:
         if any(place.member_id == claim.id for place in self._places.values()):
             self._heard[claim.id] = status
         # Founders with other peers belong together only if each leads to the other.
-        is_kin = not self._has_other_peers(status) or (not status.is_answer and claim.id in self._heard)
-        if self._goes_by_name and status.addresses is not None and is_kin:
+        shares_peers = not self._has_other_peers(status) or (not status.is_answer and claim.id in self._heard)
+        if self._goes_by_name and status.addresses is not None and shares_peers:
             for address in (claim.address, *status.addresses):
                 self._name(now, address)
         if status.expect != self._expect:

@@ -19,12 +19,12 @@ from actors.gossip.dissemination import CLAIMS_PER_PART, Gossiper, StateExchange
 from actors.gossip.events import DispatchError, UserMessages
 from actors.gossip.failure_detector import Prober, Relays
 from actors.gossip.join import Joiner, JoinHandshake
-from actors.gossip.kinship import Kinship
 from actors.gossip.leave import LeaveAnnouncement, to_force
 from actors.gossip.member import PROCESS_GONE, Claim, Intent, Status
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
 from actors.gossip.peer_names import PeerNames
 from actors.gossip.report import Report
+from actors.gossip.same_deployment import DeploymentCheck
 from actors.gossip.second_cluster import FounderCalls, OtherClusters
 from actors.gossip.state import LocalMember, MemberStates
 from actors.gossip.tags import CLUSTER_TAG, tags_error
@@ -80,7 +80,7 @@ class Swim:
         shared.is_empty = beginning.wanted.is_empty
         self._joiner = Joiner(shared, self._calls)
         self._bootstrap = Bootstrap(shared, beginning.wanted, self._joiner, self._calls, self._names)
-        others = OtherClusters(shared, Kinship(shared, beginning.wanted, self._names))
+        others = OtherClusters(shared, DeploymentCheck(shared, beginning.wanted, self._names))
         self._user_messages = UserMessages(shared, beginning)
         self._exchange = StateExchange(shared, self._states)
         self._gossiper = Gossiper(shared, self._exchange, self._user_messages)

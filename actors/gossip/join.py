@@ -489,7 +489,7 @@ class JoinHandshake:
             return None
         theirs, ours = (f"{claim.name} at {claim.address}" for claim in (join.claim, self._roster.own))
         if join.cluster_id:
-            return NEIGHBOUR if self._other_clusters.kinship.is_stranger(source, join) else OTHER_CLUSTER, (
+            return NEIGHBOUR if self._other_clusters.deployment.is_stranger(source, join) else OTHER_CLUSTER, (
                 f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}: two clusters never "
                 "merge. To move a server, start it with an empty --data-dir"
             )

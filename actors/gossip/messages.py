@@ -292,8 +292,8 @@ class NoticeAck(Struct, frozen=True):
 # --- between servers: joining ---
 
 
-class Leads(Struct, frozen=True):
-    """Where a member would look for servers of its cluster (kinship.py).
+class SeedAddresses(Struct, frozen=True):
+    """Where a member would look for servers of its cluster (same_deployment.py).
 
     peers: its own and those of the founders, each with the addresses that it gives there.
     used: addresses that members have or may have had, each with the seconds since; 0 while the member lives.
@@ -322,7 +322,7 @@ class Join(Struct, frozen=True):
     app: str = ""
     has_met: bool = False
     founders: dict[str, int] | None = None
-    leads: Leads | None = None
+    leads: SeedAddresses | None = None
     cluster_name: str = ""
     expects: tuple[str, ...] = ()
     is_asked: bool = False

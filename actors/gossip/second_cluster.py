@@ -15,7 +15,7 @@ from msgspec import Struct
 from actors.gossip.cluster_name import dispute
 from actors.gossip.context import ERROR
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Intent, Status
-from actors.gossip.messages import Join, Leads, LookElsewhere
+from actors.gossip.messages import Join, LookElsewhere, SeedAddresses
 from actors.origin import have_one_origin
 from transport.util.text import escaped
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from actors.gossip.context import Shared, Source, Wanted
-    from actors.gossip.kinship import Kinship
     from actors.gossip.messages import JoinRefused
     from actors.gossip.peer_names import PeerNames
+    from actors.gossip.same_deployment import DeploymentCheck
 
 ADDRESSES_MAX: Final = 128
 SERVERS_MAX = 16
@@ -160,7 +160,7 @@ class FounderCalls:
             self._config.app,
             shared.has_met,
             self.known(now),
-            self._leads(now) if shared.cluster_id else None,
+            self._seed_addresses(now) if shared.cluster_id else None,
             shared.cluster_name.written,
             expects,
             is_asked,
@@ -168,7 +168,7 @@ class FounderCalls:
             shared.is_empty(),
         )
 
-    def _leads(self, now: float) -> Leads:
+    def _seed_addresses(self, now: float) -> SeedAddresses:
         roster, peers, used = self._roster, {}, {}
         holders = roster.last_holders()
         for peer in islice(dict.fromkeys((*self._peers, *self._addresses)), ADDRESSES_MAX):
@@ -184,7 +184,7 @@ class FounderCalls:
             # This server knows of no founders, so any failed member may have been one.
             failed = (claim for claim in holders.values() if claim.status is Status.FAILED)
             used = {one.address: int(roster.age_s(one.id, now)) for one in islice(failed, SERVERS_MAX)} | used
-        return Leads(peers, used)
+        return SeedAddresses(peers, used)
 
 
 class OtherClusters:
@@ -194,8 +194,8 @@ class OtherClusters:
     which serves nobody.
     """
 
-    def __init__(self, shared: Shared, kinship: Kinship) -> None:
-        self.kinship = kinship
+    def __init__(self, shared: Shared, deployment: DeploymentCheck) -> None:
+        self.deployment = deployment
         self._shared = shared
         self._met: dict[str, dict[str, tuple[float, str]]] = {}
         """By cluster id and server id: until when it is reported, and the line for people.  The latest are last."""
@@ -203,7 +203,7 @@ class OtherClusters:
     def refused_by(self, now: float, source: Source, refusal: JoinRefused) -> None:
         """Record a server that has answered OTHER_CLUSTER.  If its release knows no neighbours, this one judges."""
         holder = self._shared.roster.last_holders().get(source.address)
-        is_reused = holder is not None and holder.id != source.id and not self.kinship.leads_to(source.address)
+        is_reused = holder is not None and holder.id != source.id and not self.deployment.leads_to(source.address)
         if refusal.knows_neighbours or not is_reused:
             self.met(now, source, refusal)
 

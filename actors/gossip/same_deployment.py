@@ -2,7 +2,7 @@
 
 A key proves trust, not identity.  A call proves nothing either: members look for a dead one at its address for days,
 and a platform gives that address to anybody.  Nor does the text of a DNS name, which namespaces share.  So a caller
-says which addresses its peers give (`Leads`), and this server compares them with those that its own peers give.
+says which addresses its peers give (`SeedAddresses`), and this server compares them with those that its own peers give.
 
 Founders go by the outcome, together with their target's mark (bootstrap.py).  Members go by it to tell a second
 cluster, which needs a person, from a neighbour (second_cluster.py).
@@ -17,11 +17,11 @@ from actors.gossip.cluster_name import differ
 
 if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source, Wanted
-    from actors.gossip.messages import Join, Leads
+    from actors.gossip.messages import Join, SeedAddresses
     from actors.gossip.peer_names import PeerNames
 
 
-class Kin(IntEnum):
+class PeerMatch(IntEnum):
     """What the peers of two servers have in common, the weakest evidence first."""
 
     NONE = 0
@@ -35,7 +35,7 @@ class Kin(IntEnum):
     """The caller's peers include this server's whole list."""
 
 
-class Kinship:
+class DeploymentCheck:
     """One server's comparisons."""
 
     def __init__(self, shared: Shared, wanted: Wanted, names: PeerNames) -> None:
@@ -55,38 +55,40 @@ class Kinship:
         theirs = join.leads.peers if join.leads else join.founders
         return bool(self._peers and theirs and not any(peer in theirs for peer in self._peers))
 
-    def of(self, join: Join) -> Kin:
+    def match(self, join: Join) -> PeerMatch:
         if join.leads is not None:
             return max(self._by_list(join.leads), self._by_name(join.leads))
         # Release 0.4.0 says only the texts of its peers, and earlier ones nothing.
         if join.founders is None:
-            return Kin.LIKELY
+            return PeerMatch.LIKELY
         if not any(peer in join.founders for peer in self._peers):
-            return Kin.NONE
-        return Kin.LIKELY if self._is_list else Kin.UNSURE
+            return PeerMatch.NONE
+        return PeerMatch.LIKELY if self._is_list else PeerMatch.UNSURE
 
     def is_stranger(self, source: Source, join: Join) -> bool:
         """Whether a member of another cluster has reached this one only because an address was reused."""
-        roster, leads = self._shared.roster, join.leads
+        roster, seeds = self._shared.roster, join.leads
         if differ(join.cluster_name, self._shared.cluster_name.written):
             return True
         if roster.get(source.id) is not None or roster.own_id in join.expects:
             return False  # a recovery has parted the two
-        if leads is None:
+        if seeds is None:
             can_tell = bool(join.founders and self._peers)
-            return can_tell and self.of(join) < Kin.LIKELY and not self.leads_to(source.address)
-        is_named = any(peer == self._address or given == (self._address,) for peer, given in leads.peers.items())
+            return can_tell and self.match(join) < PeerMatch.LIKELY and not self.leads_to(source.address)
+        is_named = any(peer == self._address or given == (self._address,) for peer, given in seeds.peers.items())
         # A first server that has lost its disk has no peers, and founds anew at the address that the others name.
-        is_meant = join.is_asked or (is_named and (self._address not in leads.used or not self._peers))
-        kin = self.of(join)
-        return not (is_meant or kin is Kin.SAME_LIST or (kin is Kin.SAME_NAME and self._resolves_alike(leads)))
+        is_meant = join.is_asked or (is_named and (self._address not in seeds.used or not self._peers))
+        match = self.match(join)
+        return not (
+            is_meant or match is PeerMatch.SAME_LIST or (match is PeerMatch.SAME_NAME and self._resolves_alike(seeds))
+        )
 
-    def _resolves_alike(self, leads: Leads) -> bool:
+    def _resolves_alike(self, seeds: SeedAddresses) -> bool:
         """Whether a name gives both mostly the same addresses, and not because neighbours have just swapped them."""
         lag_s = self._shared.config.dns_lag_s
-        if leads.used.get(self._address, lag_s) < lag_s:
+        if seeds.used.get(self._address, lag_s) < lag_s:
             return False
-        answers = (({*self._names.get(peer).addresses}, {*leads.peers.get(peer, ())}) for peer in self._peers)
+        answers = (({*self._names.get(peer).addresses}, {*seeds.peers.get(peer, ())}) for peer in self._peers)
         return any(
             self._address not in ours - theirs and 2 * len(ours & theirs) > len(ours | theirs)
             for ours, theirs in answers
@@ -95,26 +97,30 @@ class Kinship:
     def _given(self, peer: str) -> set[str]:
         return {peer, *self._names.get(peer).addresses}
 
-    def _by_list(self, leads: Leads) -> Kin:
+    def _by_list(self, seeds: SeedAddresses) -> PeerMatch:
         answers = [set(self._names.get(peer).addresses) for peer in self._peers]
         others = [answer for answer in answers if self._address not in answer]
         if not (self._is_list and others):
-            return Kin.NONE
-        theirs = {address for given in leads.peers.values() for address in given}
+            return PeerMatch.NONE
+        theirs = {address for given in seeds.peers.values() for address in given}
         if all(answer & theirs for answer in others):
-            return Kin.SAME_LIST
+            return PeerMatch.SAME_LIST
         # Without a key, clusters on one machine take each other's ports all the time.
-        has_lost_all = self._has_key and all(self._given(peer) & leads.used.keys() for peer in self._peers)
-        return Kin.LIKELY if has_lost_all or any(answer & leads.peers.keys() for answer in others) else Kin.NONE
+        has_lost_all = self._has_key and all(self._given(peer) & seeds.used.keys() for peer in self._peers)
+        return (
+            PeerMatch.LIKELY
+            if has_lost_all or any(answer & seeds.peers.keys() for answer in others)
+            else PeerMatch.NONE
+        )
 
-    def _by_name(self, leads: Leads) -> Kin:
-        lag_s, kin = self._shared.config.dns_lag_s, Kin.NONE
+    def _by_name(self, seeds: SeedAddresses) -> PeerMatch:
+        lag_s, match = self._shared.config.dns_lag_s, PeerMatch.NONE
         own = {self._address}.union(*(self._names.get(peer).addresses for peer in self._peers))
-        for name, given in leads.peers.items():
+        for name, given in seeds.peers.items():
             common = own.intersection(given) - {name}
-            is_fresh = any(leads.used.get(address, lag_s) >= lag_s for address in common)
+            is_fresh = any(seeds.used.get(address, lag_s) >= lag_s for address in common)
             if name in self._peers and is_fresh:
-                return Kin.SAME_NAME
+                return PeerMatch.SAME_NAME
             if is_fresh or (name in self._peers and (common or not given)):
-                kin = Kin.UNSURE
-        return kin
+                match = PeerMatch.UNSURE
+        return match

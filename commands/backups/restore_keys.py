@@ -125,7 +125,7 @@ def check_level(survey: Survey, level: int) -> None:
 def check_cluster(of_backup: str, of_store: str, keys: int, owner: str) -> None:
     """Raise BackupError if --replace would delete the keys of another cluster than the backup's.
 
-    owner: the cluster that holds the backup's target. It has another id once it has come back from zero.
+    owner: the cluster that holds the backup's target. It has another id after disaster recovery.
     """
     if keys and of_store not in (of_backup, owner):
         raise BackupError(

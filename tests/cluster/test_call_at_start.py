@@ -1,4 +1,4 @@
-"""An application that fails for want of its data does not keep its cluster from coming back from zero."""
+"""An application that fails for want of its data does not keep its cluster from restoring its backup."""
 
 import fcntl
 import shutil

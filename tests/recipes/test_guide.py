@@ -123,10 +123,10 @@ def test_two_of_three_replicas_go_on(tmp_path):
         wait_until("its mail", lambda: "Dear bob" in replicas.log)
 
 
-def test_the_replicas_come_back_from_zero(tmp_path):
+def test_the_replicas_recover_from_a_disaster(tmp_path):
     """The final backup has the booking, with its id."""
     replicas = Replicas(tmp_path / "laptop")
-    ((remove, _),) = replicas.lines("Come back from zero")
+    ((remove, _),) = replicas.lines("Recover from a disaster")
     with replicas.all_running():
         booking = replicas.book_at(0, "A7", "ann")
 

@@ -132,7 +132,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
         ]
     },
-    "docs/how-to/back-from-zero.md": {"Come back after losing all disks": [SHIPPING]},
+    "docs/how-to/disaster-recovery.md": {"Recover after losing all disks": [SHIPPING]},
     "docs/how-to/deploy-release.md": {"Deploy a release, and roll it back": [SHIPPING]},
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
     "docs/how-to/staging.md": {"Set up staging": [SHIPPING], "Copy production's data": [SHIPPING]},
@@ -159,7 +159,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
         "Serve it": [ONE_HOST] * 2,
         "Run three replicas": [GUIDE + "test_two_of_three_replicas_go_on"] * 3,
-        "Come back from zero": [GUIDE + "test_the_replicas_come_back_from_zero"],
+        "Recover from a disaster": [GUIDE + "test_the_replicas_recover_from_a_disaster"],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
     "docs/tutorial/install.md": {"Installing": [INSTALL]},

@@ -236,7 +236,7 @@ SCHEMAS: Final[Json] = {
             "revision": _REVISION,
             "left_s": _SECONDS | {"description": "Seconds until it expires, or its delay or claim ends."},
             "failures": _COUNT | {"description": "How often an item's handler has failed."},
-            "error": _STRING_OR_NULL | {"description": "Why an item was set aside."},
+            "error": _STRING_OR_NULL | {"description": "Why an item was dead-lettered."},
         },
         is_open=True,
     ),

@@ -308,8 +308,8 @@ class Cell:
     """The place of one actor in the system: its state, its mail, and its present incarnation.
 
     A message whose handler crashed goes to the next incarnation, before all others; after a second crash it is poison
-    and set aside.  An ask is not retried, since its sender learns of the crash and decides, and neither is a message
-    registered with `retry=False`.
+    and dead-lettered.  An ask is not retried, since its sender learns of the crash and decides, and neither is a
+    message registered with `retry=False`.
 
     `on_crash(cell, error)` tells the supervisor of a crash of the running actor.
     """
@@ -568,7 +568,7 @@ class Cell:
     def _crash_at(self, error: BaseException, delivery: _Delivery) -> None:
         kind = delivery.kind
         if delivery.frame is self.inbox.retried:
-            log.error("%s: %s is poison, it crashed its handler twice and is set aside", self.label, kind)
+            log.error("%s: %s is poison, it crashed its handler twice and is dead-lettered", self.label, kind)
             self._bury(delivery, "poison: it crashed its handler twice", describe_error(error))
         elif delivery.sender.ask or not is_retried(kind):
             self._bury(delivery, "it crashed its handler", describe_error(error))

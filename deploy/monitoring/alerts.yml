@@ -191,7 +191,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Items have been set aside in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
+          summary: "Items have been dead-lettered in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
           description: >-
             The status page shows them with their errors. Resend or drop them.
             See docs/reference/queues.md#failed-items.

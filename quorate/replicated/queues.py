@@ -30,7 +30,7 @@ _numbers: Final = count()
 
 @dataclass(frozen=True)
 class FailedItem(Generic[V]):
-    """An item that consumers have set aside.
+    """An item that consumers have dead-lettered.
 
     id: names it for the queue's `resend` and `drop`.
     item: None if it does not fit the queue's type.
@@ -47,8 +47,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     """Items in the order of their commits.  All processes can append without conflicts.
 
     Declare it as `outbox: Queue[Mail]`.  `peek`, `popleft`, `len` and loops see only the items that are ready: none
-    that is delayed, claimed by `consume`, or set aside.  Outside of a method, `site.outbox` serves only for `consume`
-    and `schedule`.
+    that is delayed, claimed by `consume`, or dead-lettered.  Outside of a method, `site.outbox` serves only for
+    `consume` and `schedule`.
     """
 
     __slots__ = ()
@@ -83,7 +83,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         raise IndexError(f"{self._codec.label} is empty")
 
     def failed(self) -> Iterator[FailedItem[V]]:
-        """The items that consumers have set aside, in the order of that.  The result is false if there are none."""
+        """The items that consumers have dead-lettered, the earliest first.  The result is false if there are none."""
         return results(self._failed())
 
     def _failed(self) -> Iterator[FailedItem[V]]:

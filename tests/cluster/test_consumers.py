@@ -35,7 +35,7 @@ def test_a_paused_consumer_loses_its_item_and_cannot_commit(server):
 
 
 @pytest.mark.long
-def test_an_item_that_kills_its_process_is_set_aside(server):
+def test_an_item_that_kills_its_process_is_dead_lettered(server):
     """Each death is one attempt."""
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         tally = Tally.on(client)
@@ -43,7 +43,7 @@ def test_an_item_that_kills_its_process_is_set_aside(server):
             tally.add(13)
             assert [first.wait(DEADLINE_S), second.wait(DEADLINE_S)] == [-signal.SIGKILL] * 2
         with consumer(server.address, "3") as third:
-            (failed,) = wait_until("it is set aside", tally.failed)
+            (failed,) = wait_until("it is dead-lettered", tally.failed)
             assert (failed.item, failed.attempts, "died" in failed.error, third.poll()) == (13, 2, True, None)
 
 

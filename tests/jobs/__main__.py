@@ -157,7 +157,7 @@ def play(stage, folder, sizes):
         fleet = Fleet(folder, stack)
         seen = STAGES[stage](fleet, **sizes)
     took_s = time.monotonic() - began
-    click.echo(f"{stage}: {len(fleet.jobs)} jobs in {took_s:.0f} s, {len(fleet.aside)} set aside; {seen}")
+    click.echo(f"{stage}: {len(fleet.jobs)} jobs in {took_s:.0f} s, {len(fleet.aside)} dead-lettered; {seen}")
     if fleet.problems:
         raise SystemExit("\n".join(f"{stage} FAILED: {problem}" for problem in fleet.problems))
 

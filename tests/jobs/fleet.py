@@ -178,7 +178,7 @@ class Fleet:
         return [job for job in self.jobs if job not in self.aside and "done" not in self.story(job)]
 
     def settle(self):
-        """Let all jobs end, and judge what holds in every stage: the bad ones are set aside, and the others done."""
+        """Let all jobs end, and judge what holds in every stage: the bad ones are dead-lettered, and the others done."""
         self.supply = iter(())
 
         def is_settled():
@@ -190,9 +190,9 @@ class Fleet:
         self.expect_none("never ended", self._open_jobs())
         bad = {job.id for job in self.jobs.values() if job.kind in BAD}
         good = self.jobs.keys() - bad
-        self.expect_none("were set aside without a fault", good & self.aside.keys())
+        self.expect_none("were dead-lettered without a fault", good & self.aside.keys())
         self.expect_none("took no effect", [job for job in good if not self.effects[job]])
-        self.expect_none("were bad and not set aside", bad - self.aside.keys())
+        self.expect_none("were bad and not dead-lettered", bad - self.aside.keys())
         self.expect_none("were bad and took effect", [job for job in bad if self.effects[job]])
 
     def expect(self, holds, problem):

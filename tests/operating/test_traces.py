@@ -90,10 +90,10 @@ with SyncClient(*sys.argv[1:], timeout_s=60) as client:
         wait_until("it is done", tally.counted)
     tally.add(2)
     with consume(tally.jobs, fail, attempts=2, retry_s=0):
-        wait_until("it is set aside", tally.failed)
+        wait_until("it is dead-lettered", tally.failed)
     tally.add(3)
     with consume(tally.jobs, lambda job: threading.Event().wait(), attempts=1, time_limit_s=0.05):
-        wait_until("it is set aside", lambda: len(tally.failed()) == 2)
+        wait_until("it is dead-lettered", lambda: len(tally.failed()) == 2)
 """
 
 

@@ -81,7 +81,7 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
     handler: a function or a coroutine function, which gets each item at least once.  Or a `@command` of an object on
     the same client, which commits together with the item's removal, and so takes effect exactly once.
     concurrency: how many items this consumer handles at a time.
-    attempts: an item that has failed so often is set aside, where the queue's `failed` shows it.
+    attempts: an item that has failed so often is dead-lettered, where the queue's `failed` shows it.
     retry_s: the pause after an item's first failure.  Each further one is twice as long, up to an hour.
     ttl_s: if this process dies or stands still, its items count as failed after this time.
     stop_s: how long a stop waits for running jobs.  By default that is the rest of the grace under a `quorate run` that
@@ -519,7 +519,7 @@ class _Consumer:
         if not await self._claims.still_has(job):
             job.ending = Ending(job.claim, "give_back")
         elif error := self._decode(job):
-            log.error("%s does not fit its type, and is set aside", self._claims.label(job))
+            log.error("%s does not fit its type, and is dead-lettered", self._claims.label(job))
             job.ending = Ending(job.claim, "set_aside", error=error)
         return job.ending is None
 

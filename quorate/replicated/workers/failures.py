@@ -4,7 +4,7 @@ A full store, an outage and a stop cost nothing. The end of a recycled worker co
 every worker would begin again without end.
 
 A claim that ran out does not say which job has killed the process. So the first such loss is a plain failure, and an
-item that is lost again is a *suspect*: it runs alone in its process. A loss sets an item aside only if a mark in the
+item that is lost again is a *suspect*: it runs alone in its process. A loss dead-letters an item only if a mark in the
 store (claims.py) proves that it was alone.
 """
 
@@ -69,7 +69,7 @@ class Retries:
         what = f"{self._claims.label(job)} has failed attempt {failures} of {self._attempts}"
         cause = "" if error else f": {text}{job.hung_at}"
         if failures >= self._attempts:
-            log.error("%s, and is set aside%s", what, cause, exc_info=error)
+            log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
             return Ending(job.claim, "set_aside", error=text)
         pause_s = self.pause_s(job)
         log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
@@ -85,7 +85,7 @@ class Retries:
         return job.item_name.failures > 0 or self._attempts <= 2
 
     def is_last(self, job: Job) -> bool:
-        """Whether one more failure sets the item aside."""
+        """Whether one more failure dead-letters the item."""
         return job.item_name.failures + 1 >= self._attempts
 
 

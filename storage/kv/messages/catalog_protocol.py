@@ -32,7 +32,7 @@ class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
 
 
 class Row(Struct, array_like=True, frozen=True):
-    """A key with the beginning of its value. deadline_ms: 0 for none. failure: of an item that was set aside."""
+    """A key with the beginning of its value. deadline_ms: 0 for none. failure: of an item that was dead-lettered."""
 
     key: str
     value: bytes

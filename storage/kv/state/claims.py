@@ -5,7 +5,7 @@ This is a stored format. An item's value is the same plain JSON in every state, 
     …/outbox/NAME                          ready
     …/~queue/outbox/delayed/TOKEN/NAME     has a deadline, at which it becomes ready
     …/~queue/outbox/claimed/TOKEN/NAME     has a deadline that its consumer renews; `TOKEN/NAME` names the claim
-    …/~queue/outbox/failed/ID              set aside
+    …/~queue/outbox/failed/ID              dead-lettered
     …/~queue/outbox/errors/ID              why, as `Failure`
 
 NAME is the item's place in the queue, followed by `~failures=N` once it has failed, and by `~lost` if its last claim
@@ -95,7 +95,7 @@ class Name(NamedTuple):
 
 
 class Failure(Struct, frozen=True):
-    """Why an item was set aside."""
+    """Why an item was dead-lettered."""
 
     error: str = ""
     attempts: int = 0

@@ -193,7 +193,7 @@ def _row(
 
 
 def _failure(view: _View, key: bytes) -> tuple[str, int] | None:
-    """The error and the attempts of an item that was set aside, if the rights cover them."""
+    """The error and the attempts of an item that was dead-lettered, if the rights cover them."""
     parts = key.split(b"/", 6)
     if len(parts) < 7 or parts[3] != _SIDE or parts[5] != b"failed":
         return None

@@ -113,7 +113,9 @@ def test_a_day_of_timers_passes_in_order(client: MemoryClient) -> None:
 
 
 @pytest.mark.parametrize("is_async_client", [False, True])
-async def test_a_coroutine_is_retried_until_its_item_is_set_aside(client: MemoryClient, is_async_client: bool) -> None:
+async def test_a_coroutine_is_retried_until_its_item_is_dead_lettered(
+    client: MemoryClient, is_async_client: bool
+) -> None:
     """With either client."""
     tried = []
 
@@ -132,7 +134,7 @@ async def test_a_coroutine_is_retried_until_its_item_is_set_aside(client: Memory
 
 
 def test_threads_and_consumers_lose_nothing_while_the_clock_jumps(client: MemoryClient) -> None:
-    """One failed attempt would set an item aside."""
+    """One failed attempt would dead-letter an item."""
     site, handled = Site.on(client), list[int]()
 
     def add(job: int) -> None:

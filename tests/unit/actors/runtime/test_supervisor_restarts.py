@@ -1,4 +1,4 @@
-"""Crashes and restarts of one actor: what survives, what is tried again, and what is set aside."""
+"""Crashes and restarts of one actor: what survives, what is tried again, and what is dead-lettered."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_mail_told_while_an_actor_is_down_waits() -> None:
 
 
 @story
-async def test_poison_is_set_aside(caplog: pytest.LogCaptureFixture) -> None:
+async def test_poison_is_dead_lettered(caplog: pytest.LogCaptureFixture) -> None:
     """A message that crashes its handler twice never crash-loops an actor: it is reported, what follows is served."""
     async with Stage() as stage:
         await stage.play(("a", stage.cast(Player)), limits=UNLIMITED)

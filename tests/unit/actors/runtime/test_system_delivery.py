@@ -190,7 +190,7 @@ async def test_a_full_mailbox_takes_what_is_owed() -> None:
 
 @story
 async def test_a_message_to_nobody_is_a_dead_letter() -> None:
-    """No such actor, no handler, no decodable body: refused or set aside, counted, and no crash."""
+    """No such actor, no handler, no decodable body: refused or dead-lettered, counted, and no crash."""
     async with Stage() as stage:
         await stage.play(("a", stage.cast(Player)))
 

@@ -454,7 +454,7 @@ def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: Mem
     assert work.state() == ([99, *range(20)], 0)
 
 
-def test_a_failing_item_comes_after_growing_pauses_and_is_then_set_aside(memory: MemoryClient) -> None:
+def test_a_failing_item_comes_after_growing_pauses_and_is_then_dead_lettered(memory: MemoryClient) -> None:
     def waits(failures: int) -> bool:
         return any(key.endswith(f"={failures}") for key in keys(memory, "default", "delayed"))
 
@@ -466,7 +466,7 @@ def test_a_failing_item_comes_after_growing_pauses_and_is_then_set_aside(memory:
             memory.advance(pause_s - 0.001)
             assert waits(failures)
             memory.advance(pause_s / 2 + 0.002)
-        wait_until("it is set aside", work.failed)
+        wait_until("it is dead-lettered", work.failed)
     (failed,) = work.failed()
     assert (failed.item, failed.error, failed.attempts) == (-1, "ValueError: -1 is negative", 4)
     assert work.state() == ([], 5)
@@ -512,7 +512,7 @@ def test_the_manuals_timer_frees_unpaid_seats(memory: MemoryClient) -> None:
     consumer.stop()
 
 
-def test_an_item_that_does_not_decode_is_set_aside_and_blocks_nothing(memory: MemoryClient) -> None:
+def test_an_item_that_does_not_decode_is_dead_lettered_and_blocks_nothing(memory: MemoryClient) -> None:
     work = Work.on(memory)
     memory.kv.put("replicated/work/default/jobs/!" + "x" * 2_000, b"\xff")
     work.add(3)

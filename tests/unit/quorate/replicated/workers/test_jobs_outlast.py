@@ -279,7 +279,7 @@ def test_suspects_run_alone_in_their_process_and_pay_only_at_their_turn(memory, 
     assert not memory.kv.list("replicated/tally/default/").items
 
 
-def test_items_that_were_lost_once_run_together_and_a_killer_is_set_aside(memory):
+def test_items_that_were_lost_once_run_together_and_a_killer_is_dead_lettered(memory):
     tally, together = Tally.on(memory), threading.Barrier(3, timeout=DEADLINE_S)
     for job in range(3):
         put(memory, job, "~lost")
@@ -377,7 +377,7 @@ def test_a_job_beyond_its_time_limit_fails_is_fenced_and_frees_its_place(client,
     tally.add(1, 2)
     handler = {"function": wait, "coroutine": hang, "command": tally.wait}[kind]
     with consume(tally.jobs, handler, attempts=1, time_limit_s=0.05):
-        wait_until("both are set aside", lambda: len(tally.failed()) == 2)
+        wait_until("both are dead-lettered", lambda: len(tally.failed()) == 2)
         release.set()
         wait_until("they are refused", lambda: kind != "function" or len(refused) == 2)
     assert {one.error for one in tally.failed()} == {"TimeoutError: it ran for longer than time_limit_s=0.05"}

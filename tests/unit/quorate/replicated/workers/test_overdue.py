@@ -117,12 +117,12 @@ def test_the_same_key_in_another_store_is_another_job(partner):
             wait_until("it runs", lambda: len(partner.calls) == count)  # noqa: B023 - it is called at once
 
 
-def test_jobs_that_hang_for_ever_run_twice_are_set_aside_and_do_not_stop_the_queue(memory, partner, monkeypatch):
+def test_jobs_that_hang_for_ever_run_twice_are_dead_lettered_and_do_not_stop_the_queue(memory, partner, monkeypatch):
     monkeypatch.setattr(overdue, "HUNG_LIMITS", 3)
     tally = Tally.on(memory)
     tally.add(1, 2, 3)
     with consume(tally.jobs, partner.call, attempts=5, **LIMIT):
-        wait_until("all are set aside", lambda: len(tally.failed()) == 3 and len(partner.calls) >= 6)
+        wait_until("all are dead-lettered", lambda: len(tally.failed()) == 3 and len(partner.calls) >= 6)
     assert sorted(partner.calls) == [1, 1, 2, 2, 3, 3]
     assert {(one.error, one.attempts) for one in tally.failed()} == {(overdue.STILL_HUNG, 5)}
 

@@ -22,8 +22,8 @@ SESSION: Final = b"\x01"
 
 OPEN: Final = b"\x02"
 """The command to open a session. As a result: its id."""
-MARK_BYTES: Final = 3
-"""From level 3 on, the mark of a limited key file may follow the nonce. The session's id then begins with it."""
+OWNER_BYTES: Final = 3
+"""From level 3 on, the owner tag of a limited key file may follow the nonce. The session's id then begins with it."""
 
 EXPIRED: Final = b"\x03"
 """A result: the session has expired, and nothing was applied."""

@@ -27,7 +27,7 @@ from attrs import frozen
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.digests import compared_outcome, compared_state_of
-from storage.envelope import EXPIRED, MALFORMED, MANY, MARK_BYTES, OPEN, RAW, SESSION, unwrap_queries
+from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, OWNER_BYTES, RAW, SESSION, unwrap_queries
 from storage.errors import BadSnapshotError
 from storage.kv.messages.protocol import asks_much, is_long
 from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
@@ -201,7 +201,7 @@ class SessionMachine(StateMachine):
         self._size = 0
         """The size of all sessions."""
         self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
-        """The share of each limited key file, by its mark."""
+        """The share of each limited key file, by its owner tag."""
 
     def _use(self, inner: StateMachine) -> None:
         self._inner = inner
@@ -421,18 +421,18 @@ class SessionMachine(StateMachine):
         if self.on_use is not None:
             self.on_use()
 
-    def _open(self, nonce: bytes, mark: bytes) -> bytes:
+    def _open(self, nonce: bytes, owner: bytes) -> bytes:
         self._last_number += 1
-        name = mark + self._last_number.to_bytes(_NUMBER_BYTES - len(mark), "big") + nonce
+        name = owner + self._last_number.to_bytes(_NUMBER_BYTES - len(owner), "big") + nonce
         self._sessions[name] = _Session()
         self._add_to_share(name)
         self._expire()
         return name
 
     def _add_to_share(self, name: bytes) -> None:
-        if any(mark := name[:MARK_BYTES]):
+        if any(owner := name[:OWNER_BYTES]):
             session = self._sessions[name]
-            session.share = self._shares[mark]
+            session.share = self._shares[owner]
             session.share.names[name] = None
             session.share.size += session.size
 
@@ -449,9 +449,13 @@ class SessionMachine(StateMachine):
                 if not self._is_outcome(error):
                     raise
                 raise CommandError(machine_error_text(error)) from error
-        nonce, mark = command[1 : 1 + NONCE_BYTES], command[1 + NONCE_BYTES :]
-        if kind == OPEN and len(nonce) == NONCE_BYTES and (not mark or (len(mark) == MARK_BYTES and self._level >= 3)):
-            return OPEN + self._open(nonce, mark)
+        nonce, owner = command[1 : 1 + NONCE_BYTES], command[1 + NONCE_BYTES :]
+        if (
+            kind == OPEN
+            and len(nonce) == NONCE_BYTES
+            and (not owner or (len(owner) == OWNER_BYTES and self._level >= 3))
+        ):
+            return OPEN + self._open(nonce, owner)
         return MALFORMED + frozen_texts.NO_ENVELOPE
 
     def _apply_together(self, session: _Session, batch: SessionCommands) -> list[bytes] | None:
@@ -512,7 +516,7 @@ class SessionMachine(StateMachine):
                 del session.share.names[oldest]
                 session.share.size -= session.size
                 if not session.share.names:
-                    del self._shares[oldest[:MARK_BYTES]]
+                    del self._shares[oldest[:OWNER_BYTES]]
 
     def _first_to_expire(self) -> Iterable[bytes]:
         """The eviction candidates: the sessions of a key file with over half of the exhausted limit, else all."""

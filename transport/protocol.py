@@ -76,7 +76,7 @@ OF_OTHER_CLUSTER: Final = b"\xc2"
 
 OVER_RATE: Final = b"\xc3"
 """The payload of "overloaded" if this client is over its rate limit, while the server has room."""
-LEASE_UPKEEP: Final = array_prefix("renew", 1), array_prefix("revoke", 1)
+RENEW_OR_REVOKE: Final = array_prefix("renew", 1), array_prefix("revoke", 1)
 """The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits.
 
 Their structs are in a higher layer (storage/kv/messages/protocol.py), so a test holds the two together.

@@ -22,7 +22,7 @@ from actors.etcd.pipeline import Pipeline
 from actors.etcd.store_client import PAGE_BYTES_MAX, Reserving, answer_bytes
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.gateway.admission.permissions import EVERY_KEY
-from storage.kv.lease_rights import RANDOM_BITS, mark_of
+from storage.kv.lease_rights import RANDOM_BITS, owner_prefix_of
 from storage.kv.messages import etcd_protocol as kv
 from storage.kv.messages.protocol import TXN_OPS_MAX
 
@@ -119,15 +119,15 @@ class Leases:
 
     async def grant(self, request: kv.LeaseGrantRequest, caller: Caller) -> Any:
         """Begin a lease.  A token for some prefixes cannot choose the id."""
-        mark = _mark_of(caller)
-        if mark is None:
+        owner = _owner_prefix_of(caller)
+        if owner is None:
             return await self._store.call(request, caller.lease_rights())
         if request.ID:
             raise EtcdError(*errors.DENIED)
         while True:
             try:
                 return await self._store.call(
-                    replace(request, ID=mark << RANDOM_BITS | secrets.randbits(RANDOM_BITS)), caller.lease_rights()
+                    replace(request, ID=owner << RANDOM_BITS | secrets.randbits(RANDOM_BITS)), caller.lease_rights()
                 )
             except EtcdError as error:
                 if (error.code, error.message) != kv.LEASE_EXISTS:
@@ -165,13 +165,13 @@ class Leases:
             caller.check(role, *map(kv.RangeRequest, await self._store.lease_keys(lease_id)))
 
 
-def _mark_of(caller: Caller) -> int | None:
+def _owner_prefix_of(caller: Caller) -> int | None:
     """The upper bits of the ids of its leases; None if it may use every lease."""
     grant = caller.grant()
     if grant is None or EVERY_KEY in grant.prefixes:
         return None
-    return mark_of(grant.prefixes)
+    return owner_prefix_of(grant.prefixes)
 
 
 def _owns(caller: Caller, lease_id: int) -> bool:
-    return _mark_of(caller) in (None, lease_id >> RANDOM_BITS)
+    return _owner_prefix_of(caller) in (None, lease_id >> RANDOM_BITS)

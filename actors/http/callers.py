@@ -37,8 +37,10 @@ def admit(request: web.Request, caller: Caller) -> None:
     route = resource.canonical if resource is not None else ""
     if not _is_open(route, caller.admission):
         caller.require(*_needs(request, route))
-    is_upkeep = request.method in ("PUT", "DELETE")
-    if route.startswith(("/v1/kv", "/v1/txn", "/v1/replicated")) or (route.startswith("/v1/leases") and not is_upkeep):
+    renews_or_revokes = request.method in ("PUT", "DELETE")
+    if route.startswith(("/v1/kv", "/v1/txn", "/v1/replicated")) or (
+        route.startswith("/v1/leases") and not renews_or_revokes
+    ):
         caller.count()
 
 

@@ -27,14 +27,14 @@ from transport import frozen_texts
 
 FROM_LEVEL: Final = 3
 RANDOM_BITS: Final = 32
-"""The bits of a lease's id below its mark."""
+"""The bits of a lease's id below its owner prefix."""
 SURE_SHARE: Final = LEASES_MAX // 3
 """A client gets this many leases as long as any are free."""
 
 _DENIED: Final = 7, frozen_texts.ETCD_DENIED
 
 
-def mark_of(prefixes: Iterable[str]) -> int:
+def owner_prefix_of(prefixes: Iterable[str]) -> int:
     """The upper bits of the ids that etcd's API grants for these prefixes. They tell the owner where none is stored."""
     digest = blake2b("\0".join(sorted(prefixes)).encode(), digest_size=4).digest()
     return int.from_bytes(digest) >> 2 | 1 << 30
@@ -97,5 +97,5 @@ def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> Lease |
 
 def _owns(rights: Rights, lease: Lease) -> bool:
     if lease.owner is None:
-        return lease.id >> RANDOM_BITS == mark_of(map(key_text, rights.prefixes))
+        return lease.id >> RANDOM_BITS == owner_prefix_of(map(key_text, rights.prefixes))
     return all(prefix.startswith(rights.prefixes) for prefix in lease.owner.prefixes)

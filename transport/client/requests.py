@@ -48,11 +48,11 @@ from transport.limits import BYTES_UNDER_WAY_MAX, COMMAND_BYTES_MAX, OLD_COMMAND
 from transport.operations import OPERATIONS
 from transport.protocol import (
     ATTESTED,
-    LEASE_UPKEEP,
     LINEARIZABLE,
     NO_GATEWAY,
     NOT_NOW,
     OVER_RATE,
+    RENEW_OR_REVOKE,
     SEQUENCES_MAX,
     SESSION_OPEN,
     SESSION_PROPOSE,
@@ -282,7 +282,7 @@ _body, _deadline, _silences = attrgetter("body"), attrgetter("deadline"), attrge
 
 
 def _urgency(call: Call) -> tuple[bool, bool, int, float]:
-    return not call.body.startswith(LEASE_UPKEEP), call.session is None, call.sequence, call.deadline
+    return not call.body.startswith(RENEW_OR_REVOKE), call.session is None, call.sequence, call.deadline
 
 
 def _can_follow(before: Call, call: Call) -> bool:

@@ -1,6 +1,6 @@
 """Sends a client's rights along with its requests about leases, for the store to judge (storage/kv/lease_rights.py).
 
-Other commands and queries pass unchanged.  A key file's new sessions get its mark (storage/sessions.py).
+Other commands and queries pass unchanged.  A key file's new sessions get its owner tag (storage/sessions.py).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from actors.app import STORE
 from actors.gateway.admission.permissions import parts_of
-from storage.envelope import MARK_BYTES
+from storage.envelope import OWNER_BYTES
 from storage.kv.lease_rights import FROM_LEVEL, leased_keys
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
@@ -34,7 +34,7 @@ from transport.util.decoding import UNDECODABLE, decoder
 if TYPE_CHECKING:
     from actors.identity import Identity
 
-_UPKEEP: Final = {kv.Renew, kv.Revoke, etcd.LeaseKeepAliveRequest, etcd.LeaseRevokeRequest}
+_RENEW_OR_REVOKE: Final = {kv.Renew, kv.Revoke, etcd.LeaseKeepAliveRequest, etcd.LeaseRevokeRequest}
 _QUERIES: Final = {kv.LeaseOf, etcd.LeaseTimeToLiveRequest}
 
 _decode_nonce = decoder(bytes)
@@ -69,15 +69,15 @@ def limited(request: Any, rights: Rights) -> Any:
         return request
     if kind in _QUERIES:
         return kv.LimitedQuery(request, rights)
-    return kv.Limited(request, rights) if kind in _UPKEEP or leased_keys(request) else request
+    return kv.Limited(request, rights) if kind in _RENEW_OR_REVOKE or leased_keys(request) else request
 
 
 def with_rights(request: Request, rights: Rights, identity: Identity | None) -> Request:
     """A request to the gateway, with rights where the store needs them.  Raises NoLeasesError."""
     try:
         if request.op == SESSION_OPEN and identity and identity.level >= FROM_LEVEL:
-            mark = blake2b(rights.client.encode(), digest_size=MARK_BYTES).digest()
-            return replace(request, payload=encode_payload(_decode_nonce(request.payload)[:NONCE_BYTES] + mark))
+            owner = blake2b(rights.client.encode(), digest_size=OWNER_BYTES).digest()
+            return replace(request, payload=encode_payload(_decode_nonce(request.payload)[:NONCE_BYTES] + owner))
         # A tag is always spelled out, so most requests need no decoding.
         tag = b"grant" if b"" in rights.prefixes else b"lease" if request.op == "read" else b""
         if tag not in request.payload:

@@ -14,13 +14,13 @@ from typing import Final
 
 from storage.kv.messages.protocol import Limited
 from transport.frozen_texts import NOTHING_CHANGED
-from transport.protocol import LEASE_UPKEEP
+from transport.protocol import RENEW_OR_REVOKE
 from transport.util.decoding import prefix_of
 
 CLIENTS_MAX: Final = 16_384
 """Beyond these, the client that was quiet for longest is forgotten, and begins with a full bucket."""
 
-_EXEMPT_PREFIXES: Final = (*LEASE_UPKEEP, *(prefix_of(Limited) + start for start in LEASE_UPKEEP))
+_EXEMPT_PREFIXES: Final = (*RENEW_OR_REVOKE, *(prefix_of(Limited) + start for start in RENEW_OR_REVOKE))
 """The byte prefixes of lease renewals and revokes, with and without their client's rights."""
 
 

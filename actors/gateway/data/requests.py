@@ -39,8 +39,8 @@ from storage.backup.staging import decode_step
 from storage.envelope import (
     ENVELOPE_BYTES_MAX,
     EXPIRED,
-    MARK_BYTES,
     OPEN,
+    OWNER_BYTES,
     RAW,
     RESTORE,
     SESSION,
@@ -367,7 +367,7 @@ def _parse_session(payload: bytes) -> _Parsed:
 
 def _parse_open(payload: bytes) -> _Parsed:
     nonce = _decode_nonce(payload)
-    if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + MARK_BYTES):
+    if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + OWNER_BYTES):
         raise ValueError(f"a session is opened with {NONCE_BYTES} random bytes, not {len(nonce)}")
     return Kind.OPEN, [OPEN + nonce], [nonce], ""
 

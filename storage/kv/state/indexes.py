@@ -1,8 +1,8 @@
 """The indexes of tables, kept in step with every write of a row (storage/kv/messages/index_entries.py).
 
-Entries follow from the records alone. When an index becomes ready is replicated: the log's time moves a mark through
-its table. The work is each server's own, and no command depends on it. It runs ahead of the mark: a server reads all
-rows into a sorter (sorter.py), and has merged them into the entries when the mark reaches the end.
+Entries follow from the records alone. When an index becomes ready is replicated: the log's time moves a cursor through
+its table. The work is each server's own, and no command depends on it. It runs ahead of the cursor: a server reads all
+rows into a sorter (sorter.py), and has merged them into the entries when the cursor reaches the end.
 """
 
 from __future__ import annotations
@@ -76,13 +76,13 @@ class Index:
         self.definition = definition
         self.entries = Entries()
         self.next_row: bytes | None = table
-        """The mark; None once the index is ready."""
+        """The cursor; None once the index is ready."""
         self.unread: bytes | None = table
         """The rows from this key on have yet to get to the sorter; None if there are none."""
         self.sorter: Sorter | None = Sorter()
         """None once `entries` is whole."""
         self.owed_rows = 0
-        """How many rows were written since the last step. Each adds work, or shortens the mark's way."""
+        """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
         self.size = 0
 
     def places_of(self, key: bytes, tree: object) -> list[bytes]:
@@ -279,7 +279,7 @@ class Indexes:
             rows -= 1 + self._build(records, index, rows)
 
     def _build(self, records: SortedMap, index: Index, rows: int) -> int:
-        """Move the mark by about so many rows; returns how many it counted."""
+        """Move the cursor by about so many rows; returns how many it counted."""
         assert index.next_row is not None, "only an index that is not ready is built"
         _, counted, index.next_row = _next_rows(records, index, index.next_row, rows)
         if index.next_row is None:

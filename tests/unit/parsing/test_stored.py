@@ -240,7 +240,7 @@ def test_any_record_of_a_local_cluster(tmp_path: Path, seed: int) -> None:
             assert "stop its servers by hand" in str(error)  # noqa: PT017 - some are read
 
 
-def test_any_mark_of_who_has_a_directory(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_owner_prefix_of_who_has_a_directory(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a server that cannot be seen, in another container say: it is in use, whatever stands in the lock."""
     monkeypatch.setattr(dir_lock, "lock_holders", lambda _: {})
     rng = Random(seed)

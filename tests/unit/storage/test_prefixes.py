@@ -5,7 +5,7 @@ import pytest
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.nesting import FLAT
-from transport.protocol import LEASE_UPKEEP
+from transport.protocol import RENEW_OR_REVOKE
 from transport.util.decoding import prefix_of, tag_bytes, tag_of
 
 
@@ -14,9 +14,9 @@ def test_flat_commands_are_those_of_level_3() -> None:
     assert FLAT == (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa8put_many", b"\x97\xa5e.put")
 
 
-def test_lease_upkeep_is_a_renewal_or_a_revoke() -> None:
+def test_the_prefixes_of_a_renewal_and_a_revoke() -> None:
     """The clients cannot import these structs."""
-    assert (prefix_of(kv.Renew), prefix_of(kv.Revoke)) == LEASE_UPKEEP
+    assert (prefix_of(kv.Renew), prefix_of(kv.Revoke)) == RENEW_OR_REVOKE
 
 
 def test_an_encoded_struct_begins_with_its_prefix() -> None:

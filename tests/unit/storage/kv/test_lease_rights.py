@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from storage.envelope import EXPIRED, OPEN, RAW, SESSION
-from storage.kv.lease_rights import RANDOM_BITS, mark_of
+from storage.kv.lease_rights import RANDOM_BITS, owner_prefix_of
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.protocol import Rights
@@ -68,7 +68,7 @@ def test_a_foreign_key_stops_the_owners_revoke_while_it_is_there_but_no_renewal(
 
 def test_a_lease_from_level_2_stays_its_owners():
     """It has no stored owner, only the mark in its id."""
-    store, lease = _new_store(2), mark_of(["shop/"]) << RANDOM_BITS
+    store, lease = _new_store(2), owner_prefix_of(["shop/"]) << RANDOM_BITS
     _run(store, etcd.LeaseGrantRequest(9, lease))
     assert not _allows(store, kv.Renew(lease), SHOP), "0.2.0 does not know the command"
     store.at_cluster_level(3)

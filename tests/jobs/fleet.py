@@ -178,7 +178,7 @@ class Fleet:
         return [job for job in self.jobs if job not in self.aside and "done" not in self.story(job)]
 
     def settle(self):
-        """Let all jobs end, and judge what holds in every stage: the bad ones are dead-lettered, and the others done."""
+        """Let all jobs end, and judge what holds in every stage: bad ones are dead-lettered, and the others done."""
         self.supply = iter(())
 
         def is_settled():

@@ -50,7 +50,7 @@ class _Batchers:
         # A batcher that is dropped finishes its calls all the same.
         self.of_commands = lru_cache(CACHED_INSTANCES_MAX)(new_batcher)
         self.of_queries = lru_cache(CACHED_INSTANCES_MAX)(new_batcher)
-        """Queries have batchers of their own: they need a fetch that commands can do without, and wait for no commit."""
+        """Queries have their own batchers: they need a fetch that commands can do without, and wait for no commit."""
 
 
 _batchers: WeakKeyDictionary[AnyClient, _Batchers] = WeakKeyDictionary()

@@ -132,7 +132,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
         ]
     },
-    "docs/how-to/disaster-recovery.md": {"Recover after losing all disks": [SHIPPING]},
+    "docs/how-to/back-from-zero.md": {"Recover after losing all disks": [SHIPPING]},
     "docs/how-to/deploy-release.md": {"Deploy a release, and roll it back": [SHIPPING]},
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
     "docs/how-to/staging.md": {"Set up staging": [SHIPPING], "Copy production's data": [SHIPPING]},

@@ -135,7 +135,7 @@ class Rows:
 
     def loop_at(self, caller: FrameType, source: str, bounds: Bounds) -> Loop | None:
         """Note that a place reads a range of a table or an index. From its second pass on, returns its loop."""
-        if self._transaction.foresight is None:
+        if self._transaction.prefetch_hints is None:
             return None
         if self._loops is None:
             self._loops = {}

@@ -107,7 +107,7 @@ class _FetchingSource:
     def begin(self) -> Transaction:
         """A transaction on this source."""
         run = Transaction(self)
-        run.foresight = Guesses(self._ahead, None, is_allowed=False)
+        run.prefetch_hints = Guesses(self._ahead, None, is_allowed=False)
         return run
 
     def require(self, keys: list[str]) -> None:

@@ -133,8 +133,8 @@ class Prefetch:
         rows: dict[str, Any],
         scanned: Mapping[str, tuple[KeyCodec | None, ValueCodec]],
     ) -> None:
-        assert run.foresight, "only a run that fetches lacks rows"
-        self._run, self._guesses, self._habits = run, run.foresight, habits
+        assert run.prefetch_hints, "only a run that fetches lacks rows"
+        self._run, self._guesses, self._habits = run, run.prefetch_hints, habits
         self._scope = scope
         self._arguments, self._rows, self._scanned = arguments, rows, scanned
         self._columns: dict[Hashable, list[Any]] = {}

@@ -235,7 +235,7 @@ class Transaction:
         self._source = source
         self.pending = pending or Pending()
         self.guesses = guesses
-        self.foresight = guesses
+        self.prefetch_hints = guesses
         """Where its loops note the ranges that they expect. A stale query has this too, but guesses nothing."""
         self.writes: dict[str, Write] = {}
         self.read: dict[str, bytes | None] = {}

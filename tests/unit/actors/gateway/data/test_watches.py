@@ -116,7 +116,7 @@ def test_a_reader_that_goes_back_drops_its_last_answer() -> None:
     assert desk.answer(2) == Changes([Change("a", b"%d" % number, number) for number in range(1, 4)], 3)
 
 
-def test_a_bookowner_prefix_of_a_server_that_is_behind_skips_no_change() -> None:
+def test_a_bookmark_of_a_server_that_is_behind_skips_no_change() -> None:
     """The deadline comes before the change.  The next question, after the bookmark's revision, gets the change."""
     desk = Desk()
     desk.ask(1, "a", 7)

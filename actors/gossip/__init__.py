@@ -2,7 +2,7 @@
 
 - actor.py: the actor, and what it stores in serf.db
 - core.py: the core as a whole; its table says what handles each message
-- state.py, members.py, member.py: who is alive, the table of members, and what is claimed of one
+- state.py, members.py, member.py: who is alive, the table of members, and what is known of one
 - failure_detector.py: probes; dissemination.py: gossip, and exchanges of all that two members know
 - join.py, leave.py, bootstrap.py, name_conflicts.py: coming, going, starting a cluster, two servers with one name or id
 - second_cluster.py: calling the addresses at which founders would wait, and reporting another cluster

@@ -17,7 +17,7 @@ from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Claim, Intent, Liveness, Member, Status, claim_error, first_seen
+from actors.gossip.member import Intent, Liveness, Member, MemberRecord, Status, first_seen, record_error
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
@@ -436,8 +436,8 @@ class SerfWriter:
         error = tags_error(tags)
         if error:
             raise TagsError(f"{error} (--tag, and what was set while the server ran)")
-        own = Claim(identity.id, identity.name, identity.address, tags, state.incarnation + 1, lamport=0)
-        error = claim_error(own)
+        own = MemberRecord(identity.id, identity.name, identity.address, tags, state.incarnation + 1, lamport=0)
+        error = record_error(own)
         if error:
             raise IdentityError(f"cannot join a cluster as {identity.name}: {error}")
         identity.adopt_cluster(state.cluster_id)
@@ -453,7 +453,7 @@ class SerfWriter:
                 given_tags=dict(identity.tags),
             )
         )
-        known = tuple(map(_remembered_claim, state.members))
+        known = tuple(map(_remembered_record, state.members))
         heard = state.event_clock, state.query_clock
         return Beginning(own, identity.cluster_id, state.clock, reserved, *heard, known, wanted)
 
@@ -492,8 +492,8 @@ class SerfWriter:
             case messages.StoreTags(tags):
                 self.write(SerfWrite(tags=tags))
                 return
-            case messages.StoreMember(claim):
-                write = SerfWrite(upsert=[_known_member(claim)])
+            case messages.StoreMember(record):
+                write = SerfWrite(upsert=[_known_member(record)])
             case messages.DropMember(member_id):
                 write = SerfWrite(remove=[member_id])
             case messages.StoreEventClocks(events, queries):
@@ -512,12 +512,12 @@ class SerfWriter:
             self._gathered = []
 
 
-def _known_member(claim: Claim) -> KnownMember:
-    return KnownMember(claim.id, claim.name, claim.address, claim.status.value, claim.incarnation, claim.tags)
+def _known_member(record: MemberRecord) -> KnownMember:
+    return KnownMember(record.id, record.name, record.address, record.status.value, record.incarnation, record.tags)
 
 
-def _remembered_claim(member: KnownMember) -> Claim:
-    """A stored member as a claim. Its Lamport time is not kept, so whatever is heard of it now is later."""
+def _remembered_record(member: KnownMember) -> MemberRecord:
+    """A stored member as a record. Its Lamport time is not kept, so whatever is heard of it now is later."""
     liveness = Liveness.DEAD if member.status == Status.FAILED else Liveness.ALIVE
     intent = Intent.LEAVING if member.status == Status.LEAVING else Intent.JOIN
-    return Claim(member.id, member.name, member.address, member.tags, member.incarnation, 0, liveness, intent)
+    return MemberRecord(member.id, member.name, member.address, member.tags, member.incarnation, 0, liveness, intent)

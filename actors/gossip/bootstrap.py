@@ -44,7 +44,7 @@ from msgspec import Struct
 
 from actors.gossip.cluster_name import differ, is_sound, present
 from actors.gossip.context import INFO, WARNING
-from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, claim_error
+from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, MemberRecord, record_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadMark
 from actors.gossip.same_deployment import DeploymentCheck, PeerMatch
 from storage.levels import LEVEL
@@ -253,10 +253,10 @@ class Bootstrap:
 
     def on_status(self, now: float, source: Source, status: BootstrapStatus) -> None:
         own, cluster_id = self._shared.roster.own, self._shared.cluster_id
-        if not _is_sound(status) or status.claim.id != source.id:
+        if not _is_sound(status) or status.record.id != source.id:
             self._shared.counts["ignored messages"] += 1
             return
-        if status.claim.id == own.id:
+        if status.record.id == own.id:
             # This server by another address.  An answer would not arrive: links carry nothing to their own server.
             self._answered(now, status)
         elif cluster_id in ("", self._ready) and not self._shared.is_replaced():
@@ -273,8 +273,8 @@ class Bootstrap:
 
     def on_call(self, now: float, source: Source, join: Join) -> None:
         """A server asks to meet this one. If its cluster is meant, this one founds none, even if it hears no more."""
-        claim = join.claim
-        if not self._is_on or join.cluster_id in ("", self._ready) or claim_error(claim) or claim.id != source.id:
+        record = join.record
+        if not self._is_on or join.cluster_id in ("", self._ready) or record_error(record) or record.id != source.id:
             return
         if join.app != self._config.app or differ(join.cluster_name, self._shared.cluster_name.written):
             return
@@ -307,16 +307,16 @@ class Bootstrap:
         """Follow the callers that are meant.  The others are weighed again, since DNS and the mark may tell more."""
         self._doubts = []
         for address, call in list(self._calls_heard.items()):
-            is_meant, claim = call.is_from_peer or self._is_meant(call.join), call.join.claim
+            is_meant, record = call.is_from_peer or self._is_meant(call.join), call.join.record
             if is_meant is None:
                 self._doubts.append(f"{address}: has called for cluster {call.cluster_id}, {_IN_DOUBT}")
             elif not is_meant:
-                self._shared.note_once(INFO, f"{claim.name} at {address} {_NOT_MEANT}")
+                self._shared.note_once(INFO, f"{record.name} at {address} {_NOT_MEANT}")
             elif address in self._callers or len(self._callers) < CALLERS_MAX:
                 if address not in self._callers:
-                    line = f"{claim.name} has called: joining its cluster {call.cluster_id}, starting none"
+                    line = f"{record.name} has called: joining its cluster {call.cluster_id}, starting none"
                     self._shared.note(INFO, line)
-                    self._joiner.call_back(now, address, claim.id)
+                    self._joiner.call_back(now, address, record.id)
                 self._callers[address] = self._calls_heard.pop(address)
 
     def _is_meant(self, join: Join) -> bool | None:
@@ -329,51 +329,51 @@ class Bootstrap:
         if self._owner is None:
             # The target is slow or down.  Nothing is founded without it, so there is no harm in waiting.
             return (match is PeerMatch.SAME_NAME and self._joiner.begins_at == -inf) or None
-        if join.cluster_id in self._owner or join.claim.id in self._owner:
+        if join.cluster_id in self._owner or join.record.id in self._owner:
             # The target alone may have been copied along with the key.
             return match is not PeerMatch.NONE or not self._deployment.has_other_peers(join)
         # The cluster may be moving to a new target.
         return None if match is PeerMatch.SAME_NAME else False
 
     def _hear(self, now: float, status: BootstrapStatus) -> None:
-        claim = status.claim
+        record = status.record
         if status.app != self._config.app:
             self._shared.note_once(
                 WARNING,
-                f"{claim.name} at {claim.address} runs the app {shortened(status.app)}, and this server runs "
+                f"{record.name} at {record.address} runs the app {shortened(status.app)}, and this server runs "
                 f"{self._config.app}: no cluster is started; give all the same --app",
             )
             return
         if not self._is_on:
             return
         if differ(status.cluster_name, name := self._shared.cluster_name.written):
-            self._heard.pop(claim.id, None)
+            self._heard.pop(record.id, None)
             self._shared.note_once(
                 WARNING,
-                f"{claim.name} at {claim.address} starts the cluster named {present(status.cluster_name)}, not "
+                f"{record.name} at {record.address} starts the cluster named {present(status.cluster_name)}, not "
                 f"{present(name)}: the two start none together; check --peer, or give all the same --cluster-name",
             )
             return
         if status.is_answer:
             self._answered(now, status)
-        if any(place.member_id == claim.id for place in self._places.values()):
-            self._heard[claim.id] = status
+        if any(place.member_id == record.id for place in self._places.values()):
+            self._heard[record.id] = status
         # Founders with other peers belong together only if each leads to the other.
-        shares_peers = not self._has_other_peers(status) or (not status.is_answer and claim.id in self._heard)
+        shares_peers = not self._has_other_peers(status) or (not status.is_answer and record.id in self._heard)
         if self._goes_by_name and status.addresses is not None and shares_peers:
-            for address in (claim.address, *status.addresses):
+            for address in (record.address, *status.addresses):
                 self._name(now, address)
         if status.expect != self._expect:
             other = f"expects {status.expect} servers" if status.expect else "was started without --bootstrap-expect,"
             self._shared.note_once(
                 WARNING,
-                f"{claim.name} at {claim.address} {other} and this server expects {self._expect}: no cluster is "
+                f"{record.name} at {record.address} {other} and this server expects {self._expect}: no cluster is "
                 "started; give all the same --bootstrap-expect",
             )
 
     def _answered(self, now: float, status: BootstrapStatus) -> None:
         if place := self._places.get(status.asked):
-            place.member_id, place.answered_at = status.claim.id, now
+            place.member_id, place.answered_at = status.record.id, now
 
     # --- the decision ---
 
@@ -408,7 +408,7 @@ class Bootstrap:
         else:
             self._found(self._set(now))
 
-    def _found(self, members: list[Claim]) -> None:
+    def _found(self, members: list[MemberRecord]) -> None:
         names = ", ".join(member.name for member in members)
         who = f"all {len(members)} servers are ready ({names})" if len(members) > 1 else f"{names} is ready"
         self._shared.note(INFO, f"{who}: starting cluster {self._ready}")
@@ -419,7 +419,7 @@ class Bootstrap:
         level = min([LEVEL, *(self._heard[one.id].level for one in members if one.id != self._shared.roster.own_id)])
         self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members], level))
 
-    def _set(self, now: float) -> list[Claim]:
+    def _set(self, now: float) -> list[MemberRecord]:
         """This server and all at its places, by id; empty while something stands in the way."""
         if self._callers or any(self._gaps(now)):
             return []
@@ -430,9 +430,9 @@ class Bootstrap:
             return []
         return members
 
-    def _members(self, now: float) -> list[Claim]:
+    def _members(self, now: float) -> list[MemberRecord]:
         ids = {place.member_id for place in self._places.values() if not self._is_passed(now, place)}
-        others = [status.claim for member_id, status in self._heard.items() if member_id in ids]
+        others = [status.record for member_id, status in self._heard.items() if member_id in ids]
         return sorted([self._shared.roster.own, *others], key=lambda member: member.id)
 
     def _gaps(self, now: float) -> Iterator[str]:
@@ -460,7 +460,7 @@ class Bootstrap:
             return _DEAD_ADDRESS if self._goes_by_name else "no answer yet"
         return "" if status.expect == self._expect else f"expects {status.expect} servers, not {self._expect}"
 
-    def _fault(self, members: list[Claim]) -> str:
+    def _fault(self, members: list[MemberRecord]) -> str:
         """Why these servers cannot be a cluster's founders, or ""."""
         if len(members) < self._expect:
             return f"the peers lead to {len(members)} of the {self._expect} servers that are expected"
@@ -476,7 +476,7 @@ class Bootstrap:
         """The names whose last answer is older than the plan: they may give further servers by now."""
         return [peer for peer in self._peers if self._names.get(peer).as_of < self._planned_at]
 
-    def _are_all_ready(self, members: list[Claim]) -> bool:
+    def _are_all_ready(self, members: list[MemberRecord]) -> bool:
         others = (member for member in members if member.id != self._shared.roster.own_id)
         return bool(self._ready) and all(self._heard[other.id].ready == self._ready for other in others)
 
@@ -515,7 +515,7 @@ class Bootstrap:
 def _is_sound(status: BootstrapStatus) -> bool:
     addresses = status.addresses or []
     return (
-        not claim_error(status.claim)
+        not record_error(status.record)
         and len(status.ready) in (0, _READY_CHARS)
         and status.level >= 1
         and is_sound(status.cluster_name)
@@ -529,6 +529,6 @@ def _label(address: str, place: _Place) -> str:
     return address if place.peer in ("", address) else f"{place.peer} at {address}"
 
 
-def _cluster_id(members: Iterable[Claim]) -> str:
+def _cluster_id(members: Iterable[MemberRecord]) -> str:
     text = "\n".join(f"{member.id}\t{member.name}\t{member.address}" for member in members)
     return blake2b(text.encode(), digest_size=_ID_BYTES).hexdigest()

@@ -18,7 +18,7 @@ from transport.util.text import shortened
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
 
 _ONE: Final = rf"[\w./-]{{1,{NAME_CHARS_MAX}}}"
 _WRITTEN: Final = re.compile(rf"({_ONE}:)?{_ONE}")
@@ -63,10 +63,10 @@ def name_in(tags: Mapping[str, str]) -> str:
     return written if is_sound(written) else ""
 
 
-def names_of(claims: Iterable[Claim]) -> list[str]:
+def names_of(records: Iterable[MemberRecord]) -> list[str]:
     """The names that the live members have, or else those of the members that have gone."""
-    named = [claim for claim in claims if name_in(claim.tags)]
-    return sorted({name_in(claim.tags) for claim in [one for one in named if one.is_live] or named})
+    named = [record for record in records if name_in(record.tags)]
+    return sorted({name_in(record.tags) for record in [one for one in named if one.is_live] or named})
 
 
 def ways_out(stored: str, given: str) -> str:
@@ -89,12 +89,12 @@ def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[
     )
 
 
-def dispute(claims: Iterable[Claim]) -> str:
+def dispute(records: Iterable[MemberRecord]) -> str:
     """A line if live members have different names and none renames one to the other, or "".
 
     They were named while they could not hear of each other.  They share their data, so none is shut out.
     """
-    holders = {name_in(claim.tags): claim.name for claim in claims if claim.is_live and name_in(claim.tags)}
+    holders = {name_in(record.tags): record.name for record in records if record.is_live and name_in(record.tags)}
     if not holders or any(all(covers(name, other) for other in holders) for name in holders):
         return ""
     named = ", ".join(f"{holder} calls it {present(name)}" for name, holder in sorted(holders.items()))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from random import Random
 
     from actors.gossip.config import GossipConfig
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
 
 INFO = 20
 WARNING = 30
@@ -71,7 +71,7 @@ class Wanted(Struct, frozen=True):
 class Beginning(Struct, frozen=True):
     """The initial state of a run: what earlier runs have stored, and the start options."""
 
-    own: Claim
+    own: MemberRecord
     """This server, with an incarnation never used before."""
     cluster_id: str
     """The cluster's id; "" for none yet."""
@@ -82,7 +82,7 @@ class Beginning(Struct, frozen=True):
     event_clock: int = 0
     query_clock: int = 0
     """Up to these Lamport times earlier runs have heard all user events, and all queries."""
-    remembered: tuple[Claim, ...] = ()
+    remembered: tuple[MemberRecord, ...] = ()
     """The members known before, failed ones too; all are looked for again."""
     wanted: Wanted = Wanted()
 
@@ -174,7 +174,7 @@ class Deadlines:
 class Shared:
     """One core's state that more than one part needs."""
 
-    def __init__(self, own: Claim, cluster_id: str, config: GossipConfig, rng: Random) -> None:
+    def __init__(self, own: MemberRecord, cluster_id: str, config: GossipConfig, rng: Random) -> None:
         self.cluster_id = cluster_id
         """The cluster this server belongs to, or "". Set once: when this server is let in, or founds a cluster."""
         self.cluster_name = ClusterName()
@@ -229,23 +229,23 @@ class Shared:
             self._said.add(text)
             self.note(level, text)
 
-    def changed(self, now: float, claim: Claim, old_status: str, *, forgotten: bool = False) -> None:
+    def changed(self, now: float, record: MemberRecord, old_status: str, *, forgotten: bool = False) -> None:
         """A member's status, name, address or tags changed: tell the rest of this server, and the core's other parts.
 
         The core acts on it at the end of the same call (`Swim._follow_up`).
         """
-        steps = self.timelines.get(claim.id)
+        steps = self.timelines.get(record.id)
         reason = steps[-1].detail if steps else ""
-        self.out.append(MemberChanged(self.roster.view(claim, now), old_status, forgotten, reason))
-        if not forgotten and claim.id != self.roster.own_id:
-            self._changes.append((claim.id, old_status))
+        self.out.append(MemberChanged(self.roster.view(record, now), old_status, forgotten, reason))
+        if not forgotten and record.id != self.roster.own_id:
+            self._changes.append((record.id, old_status))
 
     def take_changes(self) -> list[tuple[str, str]]:
         """(id, old status) of the other members that have changed, in order; the list is empty afterwards."""
         changes, self._changes = self._changes, []
         return changes
 
-    def record(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
+    def log_change(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
         self.timelines[member_id].append(Step(now, event, by, detail))
 
     def take(self) -> list[Effect]:

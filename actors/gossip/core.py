@@ -15,12 +15,12 @@ from actors.gossip.bootstrap import Bootstrap
 from actors.gossip.cluster_name import ClusterName, name_in, names_of, present
 from actors.gossip.context import Shared
 from actors.gossip.coordinates import pack
-from actors.gossip.dissemination import CLAIMS_PER_PART, Gossiper, StateExchange
+from actors.gossip.dissemination import RECORDS_PER_PART, Gossiper, StateExchange
 from actors.gossip.events import DispatchError, UserMessages
 from actors.gossip.failure_detector import Prober, Relays
 from actors.gossip.join import Joiner, JoinHandshake
 from actors.gossip.leave import LeaveAnnouncement, to_force
-from actors.gossip.member import PROCESS_GONE, Claim, Intent, Status
+from actors.gossip.member import PROCESS_GONE, Intent, MemberRecord, Status
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
 from actors.gossip.peer_names import PeerNames
 from actors.gossip.report import Report
@@ -202,17 +202,17 @@ class Swim:
         self._local.retag(now, tags)
         return self._finish(now)
 
-    def force_leave(self, now: float, name: str, *, prune: bool = False) -> tuple[Claim, list[Effect]]:
+    def force_leave(self, now: float, name: str, *, prune: bool = False) -> tuple[MemberRecord, list[Effect]]:
         """Declare a failed member left, by name or id. prune: and have it forgotten, as one that has left can be too.
 
-        Returns what is claimed of it now, too. Raises ForceLeaveError.
+        Returns its new record too. Raises ForceLeaveError.
         """
         member = to_force(self._roster, name, prune=prune)
         now = self._wake(now)
         if prune:
             self._states.announce_for(now, member.id, Intent.PRUNED)
         elif member.status is Status.FAILED:
-            # A member that is dead and leaving has left, see `Claim.status`.
+            # A member that is dead and leaving has left, see `MemberRecord.status`.
             self._states.announce_for(now, member.id, Intent.LEAVING)
         return self._roster.get(member.id) or member, self._finish(now)
 
@@ -242,7 +242,7 @@ class Swim:
         self._joiner.explain(address, reason)
         self._joiner.undelivered(now, address)
         holder = self._roster.holder_of_address(address)
-        if holder is not None and self.cluster_id and self._local.claim.intent is not Intent.LEFT:
+        if holder is not None and self.cluster_id and self._local.record.intent is not Intent.LEFT:
             self._states.accuse(now, holder.id, reason)
         return self._finish(now)
 
@@ -303,8 +303,8 @@ class Swim:
         return self._local.tags
 
     @property
-    def own(self) -> Claim:
-        return self._local.claim
+    def own(self) -> MemberRecord:
+        return self._local.record
 
     def _must_be_ready(self) -> None:
         if not self.cluster_id:
@@ -316,10 +316,10 @@ class Swim:
 
     # --- messages that concern more than one part ---
 
-    def _learn(self, now: float, source: Source, claims: list[Claim]) -> None:
+    def _learn(self, now: float, source: Source, records: list[MemberRecord]) -> None:
         if self.cluster_id:
-            for claim in claims[:CLAIMS_PER_PART]:
-                self._states.learn(now, claim, source.id)
+            for record in records[:RECORDS_PER_PART]:
+                self._states.learn(now, record, source.id)
 
     def _on_join(self, now: float, source: Source, join: messages.Join) -> None:
         self._handshake.on_join(now, source, join)
@@ -329,19 +329,19 @@ class Swim:
         if ping.target != self._roster.own_id:
             self._shared.send(source.address, messages.Stranger(ping.sequence, ping.target))
             return
-        self._learn(now, source, ping.claims)
+        self._learn(now, source, ping.records)
         # A pinger that is not alive to us has to know, and so has one that is behind about us.
         pinger = self._roster.get(source.id)
         first = [] if pinger is None or pinger.status is Status.ALIVE else [pinger.id]
-        if any(claim.id == self._roster.own_id for claim in ping.claims):
+        if any(record.id == self._roster.own_id for record in ping.records):
             first.append(self._roster.own_id)
-        claims = self._shared.broadcasts.take(now, first=first) if self.cluster_id else []
+        records = self._shared.broadcasts.take(now, first=first) if self.cluster_id else []
         place, event_clock = pack(self._shared.coordinates.own), self._user_messages.events.clock
-        ack = messages.Ack(ping.sequence, ping.target, claims, self._roster.digest, place, event_clock)
+        ack = messages.Ack(ping.sequence, ping.target, records, self._roster.digest, place, event_clock)
         self._shared.send(source.address, ack)
 
     def _on_ack(self, now: float, source: Source, ack: messages.Ack) -> None:
-        self._learn(now, source, ack.claims)
+        self._learn(now, source, ack.records)
         if source.id == ack.target:
             self._prober.measure(now, ack)
         if not self._prober.answered(ack.sequence, ack.target) and not self._relays.acked(now, ack):
@@ -354,13 +354,13 @@ class Swim:
             self._prober.met_stranger(now, stranger)
 
     def _on_gossip(self, now: float, source: Source, gossip: messages.Gossip) -> None:
-        self._learn(now, source, gossip.claims)
+        self._learn(now, source, gossip.records)
         self._user_messages.events.learn(gossip.events, source.id)
         self._user_messages.queries.learn(now, gossip.queries, source.id)
 
     def _on_notice(self, now: float, source: Source, notice: messages.Notice) -> None:
-        if notice.claim.id == source.id:
-            self._learn(now, source, [notice.claim])
+        if notice.record.id == source.id:
+            self._learn(now, source, [notice.record])
             self._shared.send(source.address, messages.NoticeAck(notice.sequence))
 
     # --- the beginning and the end of each call ---
@@ -384,10 +384,10 @@ class Swim:
 
     def _finish(self, now: float) -> list[Effect]:
         for member_id, old_status in self._shared.take_changes():
-            claim = self._roster.get(member_id)
-            if claim is not None:
-                self._follow_up(now, claim, old_status)
-        if self.cluster_id and self._local.claim.intent is not Intent.LEFT:
+            record = self._roster.get(member_id)
+            if record is not None:
+                self._follow_up(now, record, old_status)
+        if self.cluster_id and self._local.record.intent is not Intent.LEFT:
             self._show_cluster_name(now)
             self._prober.start(now)
             self._gossiper.start(now)
@@ -404,21 +404,21 @@ class Swim:
                 self._shared.out.append(messages.StoreTags(tags))
                 self._local.retag(now, tags)
 
-    def _follow_up(self, now: float, claim: Claim, old_status: str) -> None:
+    def _follow_up(self, now: float, record: MemberRecord, old_status: str) -> None:
         """React to a change of another member: check for a name conflict, and probe it or look for it."""
-        self._name_conflicts.on_change(now, claim)
-        if claim.status is Status.ALIVE and self.cluster_id:
-            self._shared.cluster_name.learn(name_in(claim.tags))
-        if claim.is_live and old_status in ("", Status.FAILED, Status.LEFT):
-            self._prober.admit(claim.id)
-        if claim.status is Status.FAILED:
-            self._joiner.look_for(now, claim)
-        elif claim.status is Status.SUSPECT:
-            self._greet_if_gone(now, claim)
+        self._name_conflicts.on_change(now, record)
+        if record.status is Status.ALIVE and self.cluster_id:
+            self._shared.cluster_name.learn(name_in(record.tags))
+        if record.is_live and old_status in ("", Status.FAILED, Status.LEFT):
+            self._prober.admit(record.id)
+        if record.status is Status.FAILED:
+            self._joiner.look_for(now, record)
+        elif record.status is Status.SUSPECT:
+            self._greet_if_gone(now, record)
 
-    def _greet_if_gone(self, now: float, claim: Claim) -> None:
+    def _greet_if_gone(self, now: float, record: MemberRecord) -> None:
         """Ping a member whose process others report gone, to confirm that and to let it refute."""
-        told = any(accusation.evidence in PROCESS_GONE for accusation in claim.accusers)
-        seen = any(accusation.by == self._roster.own_id for accusation in claim.accusers)
+        told = any(accusation.evidence in PROCESS_GONE for accusation in record.accusers)
+        seen = any(accusation.by == self._roster.own_id for accusation in record.accusers)
         if told and not seen and self._shared.rng.random() * self._roster.live_count < _GREETERS:
-            self._prober.greet(now, claim)
+            self._prober.greet(now, record)

@@ -1,8 +1,8 @@
 """Dissemination: broadcasts go to a few members at a time, and pairs of members periodically exchange full state.
 
-Two queues hold what is new: `Broadcasts` the members whose claim has changed, `UserBroadcasts` user events and queries.
-The `Gossiper` empties them, at the times that the `GossipTimer` gives. What is missed all the same is found by digests,
-and comes with a `StateExchange`.
+Two queues hold what is new: `Broadcasts` the members whose record has changed, `UserBroadcasts` user events and
+queries. The `Gossiper` empties them, at the times that the `GossipTimer` gives. What is missed all the same is found by
+digests, and comes with a `StateExchange`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from actors.gossip.config import GossipConfig
     from actors.gossip.context import Shared, Source
     from actors.gossip.events import UserMessages
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
     from actors.gossip.members import Roster
     from actors.gossip.state import MemberStates
 
@@ -33,8 +33,8 @@ LIGHTEST: Final = 16
 """The minimum wire size of a user event or query."""
 AHEAD: Final = 5
 """How many rounds of gossip a member may be ahead of one in each interval."""
-CLAIMS_PER_PART: Final = 500
-"""Claims in one message: a state of any size travels in parts that mean something on their own."""
+RECORDS_PER_PART: Final = 500
+"""Records in one message: a state of any size travels in parts that mean something on their own."""
 
 T = TypeVar("T")
 
@@ -82,35 +82,35 @@ class _Queue(Generic[T]):
 
 
 class Broadcasts(_Queue[str]):
-    """The ids of the members whose claim has changed, the newest first.
+    """The ids of the members whose record has changed, the newest first.
 
-    What is sent is what is known when it is sent, so the newest claim always replaces an older one.
+    What is sent is what is known when it is sent, so the newest record always replaces an older one.
     """
 
     def add(self, member_id: str) -> None:
-        """Queue a member's changed claim, resetting its transmission count if it is queued already."""
+        """Queue a member's changed record, resetting its transmission count if it is queued already."""
         self._put(member_id, member_id)
 
-    def take(self, now: float, *, first: Iterable[str] = ()) -> list[Claim]:
-        """The claims to piggyback on one message: about `first`, then from the queue, within message_bytes."""
-        wanted = {claim.id: claim for member_id in first if (claim := self._roster.get(member_id)) is not None}
-        room = self._config.message_bytes - sum(claim.weight for claim in wanted.values())
+    def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberRecord]:
+        """The records to piggyback on one message: about `first`, then from the queue, within message_bytes."""
+        wanted = {record.id: record for member_id in first if (record := self._roster.get(member_id)) is not None}
+        room = self._config.message_bytes - sum(record.weight for record in wanted.values())
         for member_id in self._head():
-            claim = self._roster.get(member_id)
-            # One claim always fits, or a large one would never be told.
-            if claim is None or (wanted and claim.weight > room):
+            record = self._roster.get(member_id)
+            # One record always fits, or a large one would never be told.
+            if record is None or (wanted and record.weight > room):
                 continue
-            room -= claim.weight
-            wanted[member_id] = claim
+            room -= record.weight
+            wanted[member_id] = record
             self._count(member_id)
-        return [self.aged(claim, now) for claim in wanted.values()]
+        return [self.aged(record, now) for record in wanted.values()]
 
-    def aged(self, claim: Claim, now: float) -> Claim:
-        """A claim as it is sent: one about the dead says for how long they are known dead."""
-        return claim if claim.is_live else replace(claim, age_s=int(self._roster.age_s(claim.id, now)))
+    def aged(self, record: MemberRecord, now: float) -> MemberRecord:
+        """A record as it is sent: one about the dead says for how long they are known dead."""
+        return record if record.is_live else replace(record, age_s=int(self._roster.age_s(record.id, now)))
 
     def _head(self) -> list[str]:
-        """The first ids of the queue, more than fit into a message: no claim weighs less than 32 bytes."""
+        """The first ids of the queue, more than fit into a message: no record weighs less than 32 bytes."""
         ids = (member_id for sends in sorted(self._levels) for member_id in reversed(self._levels[sends].values()))
         return list(islice(ids, self._config.message_bytes // 32 + 1))
 
@@ -191,21 +191,21 @@ class GossipTimer:
 
 
 class StateExchange:
-    """Two members tell each other all claims that they know: memberlist's push/pull.
+    """Two members tell each other all records that they know: memberlist's push/pull.
 
-    One sends the digest of all its claims. One that knows anything else answers with all of its own, and gets all of
+    One sends the digest of all its records. One that knows anything else answers with all of its own, and gets all of
     the other's. Two that know the same send nothing more; memberlist sends it all each time.
     """
 
     def __init__(self, shared: Shared, states: MemberStates) -> None:
         self.welcomed_by = ""
-        """The id of the server that admitted this one.  Its claims are not rebroadcast: the others know them."""
+        """The id of the server that admitted this one.  Its records are not rebroadcast: the others know them."""
         self._shared = shared
         self._roster = shared.roster
         self._states = states
 
     def begin(self, address: str) -> None:
-        """Exchange all claims with a member, if it does not know the same already."""
+        """Exchange all records with a member, if it does not know the same already."""
         self._shared.send(address, Compare(self._roster.whole_digest))
 
     def on_compare(self, now: float, source: Source, compare: Compare) -> None:
@@ -213,24 +213,24 @@ class StateExchange:
             self.send_all(now, source.address, reply=True)
 
     def send_all(self, now: float, address: str, *, reply: bool) -> None:
-        """Send all claims. reply: and ask for all that are known there."""
+        """Send all records. reply: and ask for all that are known there."""
         parts = self.parts(now)
         for number, part in enumerate(parts, start=1):
             self._shared.send(address, Sync(part, reply=reply and number == len(parts)))
 
     def on_sync(self, now: float, source: Source, sync: Sync) -> None:
-        self.learn(now, source, sync.claims, tell=not (sync.welcome and source.id == self.welcomed_by))
+        self.learn(now, source, sync.records, tell=not (sync.welcome and source.id == self.welcomed_by))
         if sync.reply:
             self.send_all(now, source.address, reply=False)
 
-    def learn(self, now: float, source: Source, claims: list[Claim], *, tell: bool) -> None:
-        """Merge the claims of one message.  tell: whether to rebroadcast the new ones."""
-        for claim in claims[:CLAIMS_PER_PART]:
-            self._states.learn_from_exchange(now, claim, source.id, tell=tell)
+    def learn(self, now: float, source: Source, records: list[MemberRecord], *, tell: bool) -> None:
+        """Merge the records of one message.  tell: whether to rebroadcast the new ones."""
+        for record in records[:RECORDS_PER_PART]:
+            self._states.learn_from_exchange(now, record, source.id, tell=tell)
 
-    def parts(self, now: float) -> list[list[Claim]]:
-        claims = [self._shared.broadcasts.aged(claim, now) for claim in self._roster]
-        return [claims[start : start + CLAIMS_PER_PART] for start in range(0, len(claims), CLAIMS_PER_PART)]
+    def parts(self, now: float) -> list[list[MemberRecord]]:
+        records = [self._shared.broadcasts.aged(record, now) for record in self._roster]
+        return [records[start : start + RECORDS_PER_PART] for start in range(0, len(records), RECORDS_PER_PART)]
 
 
 class Gossiper:
@@ -278,7 +278,7 @@ class Gossiper:
             self._gossip(now)
         if now >= self._exchange_at:
             self._exchange_at = now + self._config.push_pull_s(self._roster.live_count)
-            for partner in self._roster.choose(1, lambda claim: claim.status is Status.ALIVE):
+            for partner in self._roster.choose(1, lambda record: record.status is Status.ALIVE):
                 self._exchange.begin(partner.address)
                 self._user_messages.begin_sync(partner.address)
 
@@ -287,7 +287,7 @@ class Gossiper:
 
         A mismatch is ignored while either side has pending broadcasts, which are about to resolve it.
         """
-        if ack.claims or self._has_news() or now < self._repair_at:
+        if ack.records or self._has_news() or now < self._repair_at:
             return
         differs = ack.digest != self._roster.digest
         # No clock goes beyond the maximum: a member that claims more is not to be caught up with.
@@ -316,29 +316,29 @@ class Gossiper:
             self._shared.broadcasts.clear()
             self._shared.user_broadcasts.clear()
         for target in targets:
-            claims = self._shared.broadcasts.take(now)
-            room = self._config.message_bytes - sum(claim.weight for claim in claims)
-            messages = self._shared.user_broadcasts.take(room, alone=not claims)
-            if claims or messages:
+            records = self._shared.broadcasts.take(now)
+            room = self._config.message_bytes - sum(record.weight for record in records)
+            messages = self._shared.user_broadcasts.take(room, alone=not records)
+            if records or messages:
                 events = [message for message in messages if isinstance(message, UserEvent)]
                 queries = [message for message in messages if isinstance(message, Query)]
-                self._shared.send(target.address, Gossip(claims, events, queries))
+                self._shared.send(target.address, Gossip(records, events, queries))
 
-    def _next_targets(self, now: float) -> list[Claim]:
-        targets: dict[str, Claim] = {}
+    def _next_targets(self, now: float) -> list[MemberRecord]:
+        targets: dict[str, MemberRecord] = {}
         for _ in range(2):
             while self._order and len(targets) < self._config.gossip_nodes:
-                claim = self._roster.get(self._order.pop())
-                if claim is not None and self._hears_gossip(now, claim):
-                    targets[claim.id] = claim
+                record = self._roster.get(self._order.pop())
+                if record is not None and self._hears_gossip(now, record):
+                    targets[record.id] = record
             if len(targets) == self._config.gossip_nodes:
                 break
-            self._order = [claim.id for claim in self._roster.others()]
+            self._order = [record.id for record in self._roster.others()]
             self._shared.rng.shuffle(self._order)
         return list(targets.values())
 
-    def _hears_gossip(self, now: float, claim: Claim) -> bool:
+    def _hears_gossip(self, now: float, record: MemberRecord) -> bool:
         """Whether to gossip to a member: it is live, or failed so recently that it may still refute."""
-        if claim.status is Status.FAILED:
-            return self._roster.age_s(claim.id, now) < self._config.gossip_to_dead_s
-        return claim.is_live
+        if record.status is Status.FAILED:
+            return self._roster.age_s(record.id, now) < self._config.gossip_to_dead_s
+        return record.is_live

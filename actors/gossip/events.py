@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator
 
     from actors.gossip.context import Beginning, Shared, Source
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
     from actors.gossip.messages import Joined
 
 KEPT_MAX: Final = 512
@@ -224,7 +224,7 @@ class Queries:
         for node in query.nodes:
             if not self._roster.named(node):
                 raise DispatchError(f"no member is called {node!r}; 'members' lists them")
-        expected = {claim.id for claim in self._roster if claim.is_live and _matches_filters(query, claim)}
+        expected = {record.id for record in self._roster if record.is_live and _matches_filters(query, record)}
         self._asked[query.id] = AskedQuery(query, now + query.timeout_s, expected, set(), set(), set())
         started = QueryStarted(query.id, query.timeout_s, self._roster.names_of(expected))
         self._shared.out.append(started)
@@ -330,7 +330,7 @@ class Queries:
         else:
             self._shared.send(origin.address, reply)
             for carrier in self._roster.choose(
-                query.relays, lambda claim: claim.status is Status.ALIVE and claim.id != origin.id
+                query.relays, lambda record: record.status is Status.ALIVE and record.id != origin.id
             ):
                 self._shared.send(carrier.address, QueryRelay(origin.id, reply))
 
@@ -345,11 +345,11 @@ class Queries:
         self._shared.out.append(QueryDone(query_id, self._roster.names_of(missing)))
 
 
-def _matches_filters(query: Query, claim: Claim) -> bool:
+def _matches_filters(query: Query, record: MemberRecord) -> bool:
     """Whether the filters of a query let a member through: any of the names, and all of the tags."""
-    if query.nodes and claim.name not in query.nodes and claim.id not in query.nodes:
+    if query.nodes and record.name not in query.nodes and record.id not in query.nodes:
         return False
-    return all(name in claim.tags and compiled(value).matches(claim.tags[name]) for name, value in query.tags.items())
+    return all(name in record.tags and compiled(value).matches(record.tags[name]) for name, value in query.tags.items())
 
 
 class Recent(Generic[T]):

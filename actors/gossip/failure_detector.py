@@ -17,7 +17,7 @@ from transport.frozen_texts import ADDRESS_TAKEN
 
 if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
     from actors.gossip.state import MemberStates
 
 SILENT = "no answer to a probe"
@@ -31,7 +31,7 @@ _RELAY_SHARE = 0.8
 class Probe(Struct):
     """One probe of one member."""
 
-    target: Claim
+    target: MemberRecord
     sequence: int
     started: float
     direct_until: float
@@ -114,10 +114,10 @@ class Prober:
         if self.answered(stranger.sequence, stranger.target):
             self._states.accuse(now, stranger.target, ADDRESS_TAKEN)
 
-    def greet(self, now: float, target: Claim) -> None:
+    def greet(self, now: float, target: MemberRecord) -> None:
         """Send an extra ping, without awaiting an ack.  A suspect learns of the suspicion, or its link fails."""
-        claims = self._shared.broadcasts.take(now, first=(target.id,))
-        self._shared.send(target.address, Ping(self._shared.sequence(), target.id, claims))
+        records = self._shared.broadcasts.take(now, first=(target.id,))
+        self._shared.send(target.address, Ping(self._shared.sequence(), target.id, records))
 
     def _begin(self, now: float) -> None:
         target = self._next_target()
@@ -130,16 +130,16 @@ class Prober:
         self._shared.counts["probes"] += 1
         # Lifeguard's buddy: a suspect hears of the suspicion with the very message that it answers.
         buddy = () if target.liveness is Liveness.ALIVE else (target.id,)
-        claims = self._shared.broadcasts.take(now, first=buddy)
-        self._shared.send(target.address, Ping(probe.sequence, target.id, claims))
+        records = self._shared.broadcasts.take(now, first=buddy)
+        self._shared.send(target.address, Ping(probe.sequence, target.id, records))
 
-    def _next_target(self) -> Claim | None:
+    def _next_target(self) -> MemberRecord | None:
         for _ in range(2):
             while self._round:
-                claim = self._roster.get(self._round.pop())
-                if claim is not None and claim.is_live and claim.id != self._roster.own_id:
-                    return claim
-            self._round = [claim.id for claim in self._roster.others() if claim.is_live]
+                record = self._roster.get(self._round.pop())
+                if record is not None and record.is_live and record.id != self._roster.own_id:
+                    return record
+            self._round = [record.id for record in self._roster.others() if record.is_live]
             self._shared.rng.shuffle(self._round)
         return None
 
@@ -151,7 +151,7 @@ class Prober:
         self._shared.counts["indirect probes"] += 1
         relays = self._roster.choose(
             self._shared.config.indirect_probes,
-            lambda claim: claim.status is Status.ALIVE and claim.id != target.id,
+            lambda record: record.status is Status.ALIVE and record.id != target.id,
         )
         wait_s = (probe.until - now) * _RELAY_SHARE
         for relay in relays:
@@ -167,7 +167,7 @@ class Prober:
         # It has come up with a newer incarnation meanwhile: it spoke to somebody after this probe had begun.
         if known is None or known.incarnation > probe.target.incarnation:
             return
-        self._shared.record(now, known.id, "probed", self._account(probe))
+        self._shared.log_change(now, known.id, "probed", self._account(probe))
         self._states.accuse(now, known.id, SILENT)
 
     def _account(self, probe: Probe) -> str:
@@ -208,15 +208,15 @@ class Relays:
             return
         sequence = self._shared.sequence()
         self._relays[sequence] = Relay(source.address, request.sequence, request.target, now + request.wait_s)
-        claims = self._shared.broadcasts.take(now, first=(request.target,))
-        self._shared.send(request.address, Ping(sequence, request.target, claims))
+        records = self._shared.broadcasts.take(now, first=(request.target,))
+        self._shared.send(request.address, Ping(sequence, request.target, records))
 
     def acked(self, now: float, ack: Ack) -> bool:
         """Handle a target's ack.  Returns False if it matches no indirect probe, or is late."""
         relay = self._take(ack)
         if relay is not None:
-            claims = self._shared.broadcasts.take(now, first=(relay.target,))
-            self._shared.send(relay.asker, Ack(relay.sequence, relay.target, claims))
+            records = self._shared.broadcasts.take(now, first=(relay.target,))
+            self._shared.send(relay.asker, Ack(relay.sequence, relay.target, records))
         return relay is not None
 
     def met_stranger(self, stranger: Stranger) -> bool:

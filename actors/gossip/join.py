@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from actors.gossip.cluster_name import differ, is_sound, names_of, present, ways_out
 from actors.gossip.context import INFO, WARNING, Deadlines
-from actors.gossip.member import Intent, Status, claim_error
+from actors.gossip.member import Intent, Status, record_error
 from actors.gossip.messages import (
     ID_TAKEN,
     MYSELF,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source
     from actors.gossip.dissemination import StateExchange
     from actors.gossip.events import UserMessages
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
     from actors.gossip.members import Roster
     from actors.gossip.name_conflicts import NameConflicts
     from actors.gossip.second_cluster import FounderCalls, OtherClusters
@@ -132,7 +132,7 @@ class Joiner:
                 self._deadlines.set(target.address, now)
         self._target(now + self._config.join_retry_min_s, address).member_id = member_id
 
-    def look_for(self, now: float, member: Claim) -> None:
+    def look_for(self, now: float, member: MemberRecord) -> None:
         """Start reconnecting to a failed member's last address."""
         if member.address not in self._targets and len(self._targets) >= TARGETS_MAX:
             return
@@ -148,7 +148,7 @@ class Joiner:
         if not was_recent and not target.nonce:
             self._deadlines.set(target.address, now)
 
-    def look_for_all(self, now: float, members: list[Claim]) -> None:
+    def look_for_all(self, now: float, members: list[MemberRecord]) -> None:
         """Reconnect to these members, as after a restart.  A few at a time: the first to answer reports the rest."""
         self._shared.rng.shuffle(members)
         members.sort(key=lambda member: not member.is_live)
@@ -268,7 +268,7 @@ class Joiner:
         """
         if not target.is_peer or self._roster.holder_of_address(target.address) is not None:
             return False
-        counts = Counter(claim.status for claim in self._roster)
+        counts = Counter(record.status for record in self._roster)
         return counts[Status.FAILED] + counts[Status.SUSPECT] >= counts[Status.ALIVE]
 
     def _under_way(self, nonce: int) -> JoinTarget | None:
@@ -285,7 +285,7 @@ class Joiner:
         holder = self._roster.holder_of_address(target.address)
         expected = self._roster.get(target.member_id)
         if target.is_peer:
-            is_vacant = all(claim is None or claim.status is not Status.ALIVE for claim in (holder, expected))
+            is_vacant = all(record is None or record.status is not Status.ALIVE for record in (holder, expected))
             return is_vacant or self._may_lead_to_more(target)
         # A member that has failed: looked for where it was, unless somebody lives there or it has turned up.
         lost = expected is not None and expected.status in (Status.FAILED, Status.SUSPECT)
@@ -397,7 +397,7 @@ class JoinHandshake:
         self._shared.has_met = True
         self._shared.cluster_name.learn(join.cluster_name)
         self._shared.turned_away.remove(source.address)
-        self._states.learn(now, join.claim, join.claim.id)
+        self._states.learn(now, join.record, join.record.id)
         self._calls.learn(now, join.founders or {})
         first, *rest = self._exchange.parts(now)
         clocks = self._user_messages.events.clock, self._user_messages.queries.clock
@@ -426,7 +426,7 @@ class JoinHandshake:
         alone = len(self._roster) == 1
         self._exchange.welcomed_by = source.id if alone else ""
         # To a newcomer all is new, and nothing of it is news to the others.
-        self._exchange.learn(now, source, joined.claims, tell=not alone)
+        self._exchange.learn(now, source, joined.records, tell=not alone)
         if self._joiner.answered(now, joined.nonce, source.id) and (met is None or not met.is_live):
             self._shared.note(INFO, f"met {self._roster.name_of(source.id)} at {source.address}")
         if not alone:
@@ -454,13 +454,13 @@ class JoinHandshake:
 
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
         """The code and the line of a refusal, or two empty strings."""
-        claim, own, cluster_id = join.claim, self._roster.own, self._shared.cluster_id
-        error = claim_error(claim) or ("" if claim.id == source.id else "the claim is about another server")
+        record, own, cluster_id = join.record, self._roster.own, self._shared.cluster_id
+        error = record_error(record) or ("" if record.id == source.id else "the member record is about another server")
         if error or not is_sound(join.cluster_name):
             return UNSOUND, error or "the cluster's name is not a name"
-        if claim.id == own.id and claim.address == own.address:
+        if record.id == own.id and record.address == own.address:
             return MYSELF, "that is this server itself"
-        if claim.id == own.id:
+        if record.id == own.id:
             return ID_TAKEN, (
                 f"{own.name} at {own.address} has the same id {own.id}: one data directory is a copy of the other. "
                 "Start the copy with an empty --data-dir"
@@ -469,7 +469,7 @@ class JoinHandshake:
             return elsewhere
         if join.app != self._shared.config.app:
             return OTHER_APP, (
-                f"{claim.name} at {claim.address} runs the app {shortened(join.app)} and {own.name} at {own.address} "
+                f"{record.name} at {record.address} runs the app {shortened(join.app)} and {own.name} at {own.address} "
                 f"runs {self._shared.config.app}: all servers of a cluster run the same (start --app)"
             )
         if not cluster_id:
@@ -480,14 +480,14 @@ class JoinHandshake:
             why = "is stopping or has no data, or its cluster is sealed or may be ending"
             return NOT_READY, f"{own.name} at {own.address} {why}"
         # Two sides of a split on which everybody has a namesake on the other would never meet again else.
-        return ("", "") if join.has_met else self._name_taken(now, claim)
+        return ("", "") if join.has_met else self._name_taken(now, record)
 
     def _belongs_elsewhere(self, source: Source, join: Join) -> tuple[str, str] | None:
         """The refusal of a server that has another cluster, or seeks one."""
         cluster_id, name = self._shared.cluster_id, self._shared.cluster_name.written
         if join.cluster_id == cluster_id:
             return None
-        theirs, ours = (f"{claim.name} at {claim.address}" for claim in (join.claim, self._roster.own))
+        theirs, ours = (f"{record.name} at {record.address}" for record in (join.record, self._roster.own))
         if join.cluster_id:
             return NEIGHBOUR if self._other_clusters.deployment.is_stranger(source, join) else OTHER_CLUSTER, (
                 f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}: two clusters never "
@@ -499,21 +499,21 @@ class JoinHandshake:
             return NEIGHBOUR, f"{ours} is not of the cluster that has called {theirs}, or that holds its --backup-to"
         return None
 
-    def _name_taken(self, now: float, claim: Claim) -> tuple[str, str]:
-        namesake = self._roster.namesake(claim)
-        known = self._roster.get(claim.id)
+    def _name_taken(self, now: float, record: MemberRecord) -> tuple[str, str]:
+        namesake = self._roster.namesake(record)
+        known = self._roster.get(record.id)
         # A live member may meet again under the name that it has: it is one of us already.
-        is_member = known is not None and known.is_live and known.name == claim.name
+        is_member = known is not None and known.is_live and known.name == record.name
         if namesake is None or is_member:
             return "", ""
         taken = (
-            f"the name {claim.name} is taken by {namesake.id} at {namesake.address}, which is {namesake.status.value}"
+            f"the name {record.name} is taken by {namesake.id} at {namesake.address}, which is {namesake.status.value}"
         )
         if namesake.status is not Status.ALIVE:
             return NOT_READY, taken
         if not self._name_conflicts.confirms_life(now, namesake):
             return NOT_READY, f"{taken}, and is asked whether it still lives"
-        return NAME_TAKEN, f"{taken}. Start {claim.address} with another --name, or stop the other server"
+        return NAME_TAKEN, f"{taken}. Start {record.address} with another --name, or stop the other server"
 
     def _refuse(self, now: float, source: Source, join: Join, code: str, reason: str) -> None:
         self._shared.counts["refused joins"] += 1
@@ -521,8 +521,8 @@ class JoinHandshake:
             self._shared.note_once(INFO, f"{source.address} looks here for a server of another cluster, and is ignored")
         elif code != NOT_READY:
             self._shared.note_once(WARNING, f"refused to let {source.address} in: {reason}")
-            # A claim that is not sound may hold anything.
-            self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.claim.name, reason)
+            # A record that is not sound may hold anything.
+            self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.record.name, reason)
         self._shared.send(
             source.address,
             JoinRefused(
@@ -538,7 +538,7 @@ class JoinHandshake:
 
     def _declines_name(self, now: float, source: Source, joined: Joined) -> bool:
         """Reject a welcome into a cluster of another name: a member of 0.4.0 lets everybody in."""
-        own, names = self._shared.cluster_name.written, names_of(joined.claims)
+        own, names = self._shared.cluster_name.written, names_of(joined.records)
         if not names or not all(differ(own, name) for name in names):
             return False
         reason = _other_name(source.address, names[0], own)

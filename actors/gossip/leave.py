@@ -13,7 +13,7 @@ from actors.gossip.messages import LeaveDone, Notice
 
 if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
     from actors.gossip.members import Roster
     from actors.gossip.messages import LeavePhase, NoticeAck
     from actors.gossip.state import LocalMember
@@ -45,10 +45,10 @@ class LeaveAnnouncement:
         """Announce a step. One that is still under way ends with what it has reached."""
         self._end()
         self._local.announce(now, _INTENTS[phase])
-        told = self._shared.roster.choose(TOLD_MAX, lambda claim: claim.is_live)
+        told = self._shared.roster.choose(TOLD_MAX, lambda record: record.is_live)
         self._phase = phase
         self._sequence = self._shared.sequence()
-        self._missing = {claim.id for claim in told}
+        self._missing = {record.id for record in told}
         self._until = now + self._shared.config.leave_timeout_s
         self._send_notices(now)
         self._end_if_done()
@@ -71,13 +71,13 @@ class LeaveAnnouncement:
 
     def _send_notices(self, now: float) -> None:
         self._again_at = now + self._shared.config.gossip_interval_s
-        for claim in self._awaited():
-            self._shared.send(claim.address, Notice(self._sequence, self._local.claim))
+        for record in self._awaited():
+            self._shared.send(record.address, Notice(self._sequence, self._local.record))
 
-    def _awaited(self) -> list[Claim]:
+    def _awaited(self) -> list[MemberRecord]:
         """The members that have yet to acknowledge it, without those that have died or left meanwhile."""
         missing = (self._shared.roster.get(member_id) for member_id in sorted(self._missing))
-        return [claim for claim in missing if claim is not None and claim.is_live]
+        return [record for record in missing if record is not None and record.is_live]
 
     def _end_if_done(self) -> None:
         if not self._awaited():
@@ -94,22 +94,22 @@ class LeaveAnnouncement:
         self._until = self._again_at = inf
 
 
-def to_force(roster: Roster, name: str, *, prune: bool) -> Claim:
+def to_force(roster: Roster, name: str, *, prune: bool) -> MemberRecord:
     """The member meant by a name or an id: failed ones come first, for they cannot leave by themselves.
 
     One that lives would object, and Raft would lose a voter and take it in again meanwhile. Raises ForceLeaveError.
     """
-    found = [claim for claim in roster.named(name) if claim.id != roster.own_id]
-    exact = [claim for claim in found if claim.id == name]
-    failed = [claim for claim in found if claim.status is Status.FAILED]
-    live = [claim for claim in found if claim.is_live]
+    found = [record for record in roster.named(name) if record.id != roster.own_id]
+    exact = [record for record in found if record.id == name]
+    failed = [record for record in found if record.status is Status.FAILED]
+    live = [record for record in found if record.is_live]
     choice = exact or failed or live or found[:1]
     if not choice and name in (roster.own.name, roster.own_id):
         raise ForceLeaveError(f"{name} is this server itself: it leaves with 'leave'")
     if not choice:
         raise ForceLeaveError(f"no member is named {name}: 'members' lists them")
     if len(choice) > 1:
-        ids = ", ".join(claim.id for claim in choice)
+        ids = ", ".join(record.id for record in choice)
         raise ForceLeaveError(f"{len(choice)} members are named {name}: give the id of one of them ({ids})")
     member = choice[0]
     if member.status is Status.ALIVE:

@@ -1,7 +1,7 @@
-"""What gossip says and knows of one server: the `Claim`, and the status that follows from it.
+"""What gossip says and knows of one server: the `MemberRecord`, and the status that follows from it.
 
-Claims are the only thing that members tell each other about members. A claim has two parts, and each part only
-ever goes up, so the order in which claims arrive does not matter:
+Records are the only thing that members tell each other about members. A record has two parts, and each part only
+ever goes up, so the order in which records arrive does not matter:
 
 1. liveness: a higher incarnation replaces everything (name, address, tags); within one incarnation dead beats suspect
    beats alive. Only the server itself raises its incarnation, which is how it refutes a suspicion (SWIM, 4.2).
@@ -75,10 +75,10 @@ class Accusation(Struct, frozen=True, array_like=True):
         return is_short and self.by.isprintable() and self.evidence.isprintable()
 
 
-class Claim(Struct, frozen=True, array_like=True):
+class MemberRecord(Struct, frozen=True, array_like=True):
     """What is known of one server, in the form it travels in.
 
-    An array-like msgspec Struct: a thousand of these are in one state exchange. Claims are immutable and shared.
+    An array-like msgspec Struct: a thousand of these are in one state exchange. Records are immutable and shared.
     """
 
     id: str
@@ -98,7 +98,7 @@ class Claim(Struct, frozen=True, array_like=True):
     def status(self) -> Status:
         """How the two parts are shown together.
 
-        A member that is leaving and dead has left, it has not failed. So a failed member is declared left by the claim
+        A member that is leaving and dead has left, it has not failed. So a failed member is declared left by the record
         that it is leaving; should it live after all, it is only leaving, and objects.
         """
         if self.intent >= Intent.LEFT:
@@ -113,13 +113,13 @@ class Claim(Struct, frozen=True, array_like=True):
 
     @property
     def digest(self) -> int:
-        """A number that differs when the claim does, for a live member. Suspicion is left out: it comes and goes."""
+        """A number that differs when the record does, for a live member. Suspicion is left out: it comes and goes."""
         text = f"{self.id} {self.incarnation} {self.intent} {self.lamport}"
         return int.from_bytes(blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest(), "big")
 
     @property
     def whole_digest(self) -> int:
-        """A number that differs when anything of the claim does that an exchange would tell: all but its age."""
+        """A number that differs when anything of the record does that an exchange would tell: all but its age."""
         accusers = sorted(accusation.by for accusation in self.accusers)
         text = f"{self.id} {self.incarnation} {self.intent} {self.lamport} {self.liveness} {accusers}"
         return int.from_bytes(blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest(), "big")
@@ -146,44 +146,44 @@ class Member(Struct, frozen=True):
     """For how long it has been failed, left or suspect here; 0 for an alive member."""
 
 
-def claim_error(claim: Claim) -> str:
-    """Which limit a claim breaks, or "".  Such a claim is dropped, since no correct member sends one."""
-    if not (0 < len(claim.id) <= ID_CHARS_MAX and 0 < len(claim.name) <= NAME_CHARS_MAX):
+def record_error(record: MemberRecord) -> str:
+    """Which limit a record breaks, or "".  Such a record is dropped, since no correct member sends one."""
+    if not (0 < len(record.id) <= ID_CHARS_MAX and 0 < len(record.name) <= NAME_CHARS_MAX):
         return "id or name has a wrong length"
-    if not 0 < len(claim.address) <= ADDRESS_CHARS_MAX:
+    if not 0 < len(record.address) <= ADDRESS_CHARS_MAX:
         return "the address has a wrong length"
-    if sum(len(key) + len(value) for key, value in claim.tags.items()) > TAG_CHARS_MAX:
+    if sum(len(key) + len(value) for key, value in record.tags.items()) > TAG_CHARS_MAX:
         return f"the tags have more than {TAG_CHARS_MAX} characters"
-    texts = (claim.id, claim.name, claim.address, *claim.tags, *claim.tags.values())
+    texts = (record.id, record.name, record.address, *record.tags, *record.tags.values())
     if not all(map(str.isprintable, texts)):
         # They are shown on terminals and written into logs, where a line break would begin a line of its own.
         return "the name, the address or a tag has characters that cannot be printed"
-    if not (0 <= claim.incarnation <= COUNTER_MAX and 0 <= claim.lamport <= COUNTER_MAX):
+    if not (0 <= record.incarnation <= COUNTER_MAX and 0 <= record.lamport <= COUNTER_MAX):
         return "a counter is out of range"
-    if len(claim.accusers) > ACCUSERS_MAX or not all(accusation.is_sound for accusation in claim.accusers):
+    if len(record.accusers) > ACCUSERS_MAX or not all(accusation.is_sound for accusation in record.accusers):
         return "the accusers are too many, too long or not printable"
-    return "" if 0 <= claim.age_s <= AGE_S_MAX else "the age is out of range"
+    return "" if 0 <= record.age_s <= AGE_S_MAX else "the age is out of range"
 
 
-def merge(known: Claim, claim: Claim) -> Claim:
-    """Merge two claims about a member.  Returns `known` itself if the other adds nothing."""
-    if claim.incarnation > known.incarnation:
-        merged = replace(claim, lamport=known.lamport, intent=known.intent, age_s=0)
-    elif claim.incarnation < known.incarnation:
+def merge(known: MemberRecord, record: MemberRecord) -> MemberRecord:
+    """Merge two records about a member.  Returns `known` itself if the other adds nothing."""
+    if record.incarnation > known.incarnation:
+        merged = replace(record, lamport=known.lamport, intent=known.intent, age_s=0)
+    elif record.incarnation < known.incarnation:
         merged = known
     else:
-        merged = _merge_liveness(known, claim)
-    if (claim.lamport, claim.intent) > (known.lamport, known.intent):
-        merged = replace(merged, lamport=claim.lamport, intent=claim.intent)
+        merged = _merge_liveness(known, record)
+    if (record.lamport, record.intent) > (known.lamport, known.intent):
+        merged = replace(merged, lamport=record.lamport, intent=record.intent)
     return merged
 
 
-def _merge_liveness(known: Claim, claim: Claim) -> Claim:
+def _merge_liveness(known: MemberRecord, record: MemberRecord) -> MemberRecord:
     accusers = known.accusers
     # The dead need no further accusers, and a list that cannot grow any more cannot be told for ever.
-    if claim.liveness is not Liveness.ALIVE and known.liveness is not Liveness.DEAD:
-        accusers = add_accusers(accusers, claim.accusers)
-    liveness = max(known.liveness, claim.liveness)
+    if record.liveness is not Liveness.ALIVE and known.liveness is not Liveness.DEAD:
+        accusers = add_accusers(accusers, record.accusers)
+    liveness = max(known.liveness, record.liveness)
     if (liveness, accusers) == (known.liveness, known.accusers):
         return known
     return replace(known, liveness=liveness, accusers=accusers)

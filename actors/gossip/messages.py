@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
-from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, Claim, Member
+from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, Member, MemberRecord
 from actors.gossip.pattern import PatternError, compiled
 from transport.wire import message
 
@@ -178,7 +178,7 @@ class Ping(Struct, frozen=True, array_like=True):
 
     sequence: int
     target: str
-    claims: list[Claim]
+    records: list[MemberRecord]
 
 
 @message("gossip.ack", urgent=True)
@@ -187,7 +187,7 @@ class Ack(Struct, frozen=True, array_like=True):
 
     sequence: int
     target: str
-    claims: list[Claim]
+    records: list[MemberRecord]
     digest: int = 0
     """The answering server's `Roster.digest`; 0 from a relay."""
     coordinate: bytes = b""
@@ -229,7 +229,7 @@ class PingRequest(Struct, frozen=True, array_like=True):
 class Gossip(Struct, frozen=True):
     """A batch of broadcasts."""
 
-    claims: list[Claim]
+    records: list[MemberRecord] = field(name="claims")
     events: list[UserEvent] = field(default_factory=list)
     queries: list[Query] = field(default_factory=list)
 
@@ -251,7 +251,7 @@ class Sync(Struct, frozen=True):
     welcome: a further part of what a Joined began.
     """
 
-    claims: list[Claim]
+    records: list[MemberRecord] = field(name="claims")
     reply: bool
     welcome: bool = False
 
@@ -276,10 +276,10 @@ class EventSync(Struct, frozen=True):
 
 @message("gossip.notice", urgent=True)
 class Notice(Struct, frozen=True):
-    """The sender's own claim on leaving, to be acknowledged."""
+    """The sender's own record on leaving, to be acknowledged."""
 
     sequence: int
-    claim: Claim
+    record: MemberRecord = field(name="claim")
 
 
 @message("gossip.notice_ack", urgent=True)
@@ -318,7 +318,7 @@ class Join(Struct, frozen=True):
 
     nonce: int
     cluster_id: str
-    claim: Claim
+    record: MemberRecord = field(name="claim")
     app: str = ""
     has_met: bool = False
     founders: dict[str, int] | None = None
@@ -339,7 +339,7 @@ class Joined(Struct, frozen=True):
 
     nonce: int
     cluster_id: str
-    claims: list[Claim]
+    records: list[MemberRecord] = field(name="claims")
     event_clock: int = 0
     query_clock: int = 0
     founders: dict[str, int] = {}
@@ -372,7 +372,7 @@ class BootstrapStatus(Struct, frozen=True):
     """
 
     expect: int
-    claim: Claim
+    record: MemberRecord = field(name="claim")
     ready: str
     asked: str
     is_answer: bool
@@ -707,7 +707,7 @@ class Store(Effect, frozen=True):
 class StoreMember(Store, frozen=True):
     """Store what is known of this member for the next start: an address to try first. It may be written late."""
 
-    claim: Claim
+    record: MemberRecord
 
 
 class DropMember(Store, frozen=True):

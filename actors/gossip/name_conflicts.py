@@ -14,7 +14,7 @@ from actors.gossip.messages import End, NameAnswer, NameAsk, SameId
 
 if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
 
 ASKED_MAX = 64
 CHECKS_MAX = 64
@@ -68,7 +68,7 @@ class NameConflicts:
 
     # --- letting others in ---
 
-    def confirms_life(self, now: float, member: Claim) -> bool:
+    def confirms_life(self, now: float, member: MemberRecord) -> bool:
         """Whether a member has shown of late that it lives. If not, it is asked, and will have by the next attempt."""
         check = self._checks.get(member.id)
         lives = check is not None and now - check.answered < self._config.join_retry_max_s
@@ -83,16 +83,16 @@ class NameConflicts:
 
     # --- two servers with one name ---
 
-    def on_change(self, now: float, claim: Claim) -> None:
-        if self._is_rival(claim):
+    def on_change(self, now: float, record: MemberRecord) -> None:
+        if self._is_rival(record):
             if self._conflict is None:
-                self._conflict = NameConflict(claim.id, now + self._config.join_timeout_s)
+                self._conflict = NameConflict(record.id, now + self._config.join_timeout_s)
             return
-        other = self._roster.namesake(claim)
-        if other is not None and claim.is_live:
+        other = self._roster.namesake(record)
+        if other is not None and record.is_live:
             self._shared.note_once(
                 WARNING,
-                f"two live servers are named {claim.name}: {_place(other)} and {_place(claim)}; one of them will yield",
+                f"two live servers are named {record.name}: {_place(other)} and {_place(record)}; one of them will yield",
             )
 
     def on_ask(self, now: float, source: Source, ask: NameAsk) -> None:
@@ -129,13 +129,13 @@ class NameConflicts:
 
     # --- the count ---
 
-    def _is_rival(self, claim: Claim | None) -> bool:
+    def _is_rival(self, record: MemberRecord | None) -> bool:
         own = self._roster.own
-        if claim is None or claim.status is not Status.ALIVE or own.intent is not Intent.JOIN:
+        if record is None or record.status is not Status.ALIVE or own.intent is not Intent.JOIN:
             return False
-        return claim.name == own.name and claim.id != own.id and claim.address != own.address
+        return record.name == own.name and record.id != own.id and record.address != own.address
 
-    def _rival(self, conflict: NameConflict) -> Claim | None:
+    def _rival(self, conflict: NameConflict) -> MemberRecord | None:
         """The other server with this name.  None if there is none any more, which ends the conflict."""
         rival = self._roster.get(conflict.rival)
         if self._is_rival(rival):
@@ -151,7 +151,7 @@ class NameConflicts:
         self._shared.note_once(
             WARNING, f"{_place(rival)} has this server's name {own.name} too: asking the others whose it is"
         )
-        judges = [claim.id for claim in self._roster.others() if claim.is_live and claim.id != rival.id]
+        judges = [record.id for record in self._roster.others() if record.is_live and record.id != rival.id]
         conflict.sequence = self._shared.sequence()
         # Both ask the same.
         conflict.answers = dict.fromkeys(nsmallest(ASKED_MAX, judges))
@@ -194,8 +194,8 @@ class NameConflicts:
         )
 
 
-def _place(claim: Claim) -> str:
-    return f"{claim.id} at {claim.address}"
+def _place(record: MemberRecord) -> str:
+    return f"{record.id} at {record.address}"
 
 
 class IdConflicts:
@@ -207,10 +207,11 @@ class IdConflicts:
     older one stays: that is the server which the others know, and the copy is the mistake. No clocks are compared, only
     durations.
 
-    The proof is a claim about this server from another address, of an incarnation that this run has not come to: it was
-    made by a server that has had this id since this run began. From an earlier run at another address there is none,
-    for a server that has moved begins above all that it ever said. A proof may also be old, or made by a directory that
-    was put back from a backup; then nobody is at that address, or it is the younger one, and nothing happens here.
+    The proof is a record about this server from another address, of an incarnation that this run has not come to: it
+    was made by a server that has had this id since this run began. From an earlier run at another address there is
+    none, for a server that has moved begins above all that it ever said. A proof may also be old, or made by a
+    directory that was put back from a backup; then nobody is at that address, or it is the younger one, and nothing
+    happens here.
     """
 
     def __init__(self, shared: Shared) -> None:

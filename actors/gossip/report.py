@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from actors.gossip.coordinates import Coordinate
     from actors.gossip.events import UserMessages
     from actors.gossip.join import Joiner
-    from actors.gossip.member import Claim, Member
+    from actors.gossip.member import Member, MemberRecord
     from actors.gossip.members import Roster
     from actors.gossip.second_cluster import OtherClusters
     from actors.gossip.state import LocalMember
@@ -53,11 +53,11 @@ class Report:
         """The members of that name or id, live ones first."""
         return self._views(now, self._roster.named(name))
 
-    def _views(self, now: float, claims: Iterable[Claim]) -> list[Member]:
-        return [self._roster.view(claim, self._shared.time(now)) for claim in claims]
+    def _views(self, now: float, records: Iterable[MemberRecord]) -> list[Member]:
+        return [self._roster.view(record, self._shared.time(now)) for record in records]
 
     def why(self, now: float, name: str) -> dict[str, list[TimelineEntry]]:
-        return {claim.id: self._timeline(now, claim.id) for claim in self._roster.named(name)}
+        return {record.id: self._timeline(now, record.id) for record in self._roster.named(name)}
 
     def rtt(self, start: str, to: str) -> dict[str, Any]:
         """The estimated round trip between two members, by name or id; `to`: "" for this server."""
@@ -81,7 +81,7 @@ class Report:
     def rtts(self) -> dict[str, float]:
         """The estimated RTT in ms to each member with a known coordinate, by id."""
         own = self._shared.coordinates.own
-        places = ((claim.id, self._shared.coordinates.of(claim.id)) for claim in self._roster.others())
+        places = ((record.id, self._shared.coordinates.of(record.id)) for record in self._roster.others())
         return {member_id: _ms(own.distance_s(place)) for member_id, place in places if place is not None}
 
     def status(self, now: float) -> dict[str, Any]:
@@ -94,7 +94,7 @@ class Report:
             "turned_away": self._shared.turned_away.report(now),
             "other_clusters": self._other_clusters.report(now),
             "health_score": self._shared.awareness.score,
-            "incarnation": self._local.claim.incarnation,
+            "incarnation": self._local.record.incarnation,
             "lamport": self._local.clock,
             "event_clock": self._user_messages.events.clock,
             "query_clock": self._user_messages.queries.clock,
@@ -111,10 +111,10 @@ class Report:
     def join_state(self) -> str:
         """joining (no cluster yet), alone (nobody else is alive here), joined, leaving or left."""
         if self._local.is_leaving:
-            return self._local.claim.status.value
+            return self._local.record.status.value
         if not self._shared.cluster_id:
             return "joining"
-        return "joined" if any(claim.status is Status.ALIVE for claim in self._roster.others()) else "alone"
+        return "joined" if any(record.status is Status.ALIVE for record in self._roster.others()) else "alone"
 
     def _place(self, member_id: str) -> Coordinate | None:
         coordinates = self._shared.coordinates

@@ -182,7 +182,7 @@ class FounderCalls:
                     used[address] = int(now - lookup.first_as_of)
         if not self._addresses:
             # This server knows of no founders, so any failed member may have been one.
-            failed = (claim for claim in holders.values() if claim.status is Status.FAILED)
+            failed = (record for record in holders.values() if record.status is Status.FAILED)
             used = {one.address: int(roster.age_s(one.id, now)) for one in islice(failed, SERVERS_MAX)} | used
         return SeedAddresses(peers, used)
 

@@ -1,4 +1,4 @@
-"""Member states: merging claims, timing suspicions, and declaring members dead."""
+"""Member states: merging records, timing suspicions, and declaring members dead."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from actors.gossip.member import (
     Liveness,
     Status,
     add_accusers,
-    claim_error,
     first_seen,
     merge,
+    record_error,
 )
 from actors.gossip.messages import DropMember, Gossip, ReserveIncarnations, StoreClock, StoreMember
 from transport.frozen_texts import ADDRESS_TAKEN
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from actors.gossip.config import GossipConfig
     from actors.gossip.context import Shared
-    from actors.gossip.member import Claim
+    from actors.gossip.member import MemberRecord
     from actors.gossip.name_conflicts import IdConflicts
 
 MEMBERS_MAX = 20_000
@@ -46,7 +46,7 @@ _REAP_PERIOD_S = 5.0
 class MemberStates:
     """What this server believes of the others.
 
-    One member's bad link must not bring another down. So the claim that a member is dead is believed at once only when
+    One member's bad link must not bring another down. So the report that a member is dead is believed at once only when
     two members have accused it, each of its own experience. With fewer accusers, or from a state exchange (it may be
     news from the other side of a healed partition), it starts a suspicion, and the accused has time to object.
     """
@@ -60,40 +60,40 @@ class MemberStates:
         self._address_changes = AddressChanges(shared)
         self._reap_at = inf
 
-    # --- claims ---
+    # --- records ---
 
-    def learn(self, now: float, claim: Claim, teller: str, *, tell: bool = True) -> None:
-        """Merge a claim from the member `teller`.  tell: whether to rebroadcast it if it is new."""
-        known = self._roster.get(claim.id)
-        if claim == known:
+    def learn(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+        """Merge a record from the member `teller`.  tell: whether to rebroadcast it if it is new."""
+        known = self._roster.get(record.id)
+        if record == known:
             # Most of what a state exchange brings.
             return
-        error = claim_error(claim)
+        error = record_error(record)
         if error:
             self._shared.counts["unsound claims"] += 1
-            self._shared.note_once(WARNING, f"dropped a claim of {self._roster.name_of(teller)}: {error}")
+            self._shared.note_once(WARNING, f"dropped a member record from {self._roster.name_of(teller)}: {error}")
             return
-        self._local.advance_clock(claim.lamport)
-        if claim.id == self._roster.own_id:
-            self._local.answer(now, claim, teller)
+        self._local.advance_clock(record.lamport)
+        if record.id == self._roster.own_id:
+            self._local.answer(now, record, teller)
             return
         if known is None:
-            self._meet(now, claim, teller, tell=tell)
-        elif not self._address_changes.hold_back(now, known, claim):
-            self._take(now, known, claim, teller, tell=tell)
+            self._meet(now, record, teller, tell=tell)
+        elif not self._address_changes.hold_back(now, known, record):
+            self._take(now, known, record, teller, tell=tell)
 
-    def _take(self, now: float, known: Claim, claim: Claim, teller: str, *, tell: bool = True) -> None:
-        merged = merge(known, self._weigh(known, claim))
+    def _take(self, now: float, known: MemberRecord, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+        merged = merge(known, self._weigh(known, record))
         if merged != known:
             self._settle(now, known, merged, teller, tell=tell)
 
-    def learn_from_exchange(self, now: float, claim: Claim, teller: str, *, tell: bool = True) -> None:
-        """Take a claim out of a state exchange: the dead in it may live on our side of a partition."""
-        known = self._roster.get(claim.id)
-        lives = known is not None and known.is_live and claim.id != self._roster.own_id
-        if lives and claim.liveness is Liveness.DEAD:
-            claim = replace(claim, liveness=Liveness.SUSPECT, accusers=(Accusation(teller, EXCHANGED),))
-        self.learn(now, claim, teller, tell=tell)
+    def learn_from_exchange(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+        """Take a record out of a state exchange: the dead in it may live on our side of a partition."""
+        known = self._roster.get(record.id)
+        lives = known is not None and known.is_live and record.id != self._roster.own_id
+        if lives and record.liveness is Liveness.DEAD:
+            record = replace(record, liveness=Liveness.SUSPECT, accusers=(Accusation(teller, EXCHANGED),))
+        self.learn(now, record, teller, tell=tell)
 
     def accuse(self, now: float, member_id: str, evidence: str) -> None:
         known = self._roster.get(member_id)
@@ -104,30 +104,30 @@ class MemberStates:
             accused = replace(known, liveness=Liveness.SUSPECT, accusers=accusers)
             self._settle(now, known, accused, self._roster.own_id)
 
-    def remember(self, now: float, claims: Iterable[Claim]) -> None:
+    def remember(self, now: float, records: Iterable[MemberRecord]) -> None:
         """Members from before a restart. Any word of their present incarnation counts as newer than this.
 
         One that was alive then is taken for suspect, so it is not shown as failed before it could answer.
         """
         self._reap_at = now + _REAP_PERIOD_S
         me = Accusation(self._roster.own_id, REMEMBERED)
-        sound = [claim for claim in claims if not claim_error(claim) and claim.id != self._roster.own_id]
-        for claim in sound:
-            liveness = max(claim.liveness, Liveness.SUSPECT)
-            known = replace(claim, incarnation=max(0, claim.incarnation - 1), liveness=liveness, accusers=(me,))
+        sound = [record for record in records if not record_error(record) and record.id != self._roster.own_id]
+        for record in sound:
+            liveness = max(record.liveness, Liveness.SUSPECT)
+            known = replace(record, incarnation=max(0, record.incarnation - 1), liveness=liveness, accusers=(me,))
             self._roster.put(known, now)
-            self._shared.record(now, claim.id, known.status.value, REMEMBERED)
-        for claim in sound:
-            known_now = self._roster.get(claim.id)
+            self._shared.log_change(now, record.id, known.status.value, REMEMBERED)
+        for record in sound:
+            known_now = self._roster.get(record.id)
             if known_now is not None:
                 self._watch_suspicion(now, known_now)
 
     def announce_for(self, now: float, member_id: str, intent: Intent) -> None:
         """Say for another member that it leaves, or has left. It objects if it lives and means to stay."""
-        claim = self._roster.get(member_id)
-        if claim is not None and member_id != self._roster.own_id:
-            gone = replace(claim, intent=intent, lamport=self._local.next_time())
-            self._settle(now, claim, gone, self._roster.own_id)
+        record = self._roster.get(member_id)
+        if record is not None and member_id != self._roster.own_id:
+            gone = replace(record, intent=intent, lamport=self._local.next_time())
+            self._settle(now, record, gone, self._roster.own_id)
 
     # --- time ---
 
@@ -135,10 +135,10 @@ class MemberStates:
         return min(self._reap_at, self._deadlines.earliest(), self._address_changes.next_deadline())
 
     def tick(self, now: float) -> None:
-        for claim in self._address_changes.take_due(now):
-            known = self._roster.get(claim.id)
+        for record in self._address_changes.take_due(now):
+            known = self._roster.get(record.id)
             if known is not None:
-                self._take(now, known, claim, claim.id)
+                self._take(now, known, record, record.id)
         due = self._deadlines.due(now)
         for member_id in due:
             self._declare_dead(now, member_id)
@@ -147,55 +147,55 @@ class MemberStates:
         if now >= self._reap_at:
             self._reap(now)
 
-    # --- what follows from a claim ---
+    # --- what follows from a record ---
 
-    def _weigh(self, known: Claim, claim: Claim) -> Claim:
-        """Downgrade a claim of death to a suspicion if it has too few accusers."""
-        told_dead = claim.liveness is Liveness.DEAD and claim.incarnation >= known.incarnation
-        if not told_dead or known.liveness is Liveness.DEAD or len(claim.accusers) >= ACCUSERS_NEEDED:
-            return claim
-        return replace(claim, liveness=Liveness.SUSPECT)
+    def _weigh(self, known: MemberRecord, record: MemberRecord) -> MemberRecord:
+        """Downgrade a report of death to a suspicion if it has too few accusers."""
+        told_dead = record.liveness is Liveness.DEAD and record.incarnation >= known.incarnation
+        if not told_dead or known.liveness is Liveness.DEAD or len(record.accusers) >= ACCUSERS_NEEDED:
+            return record
+        return replace(record, liveness=Liveness.SUSPECT)
 
-    def _meet(self, now: float, claim: Claim, teller: str, *, tell: bool) -> None:
-        if not claim.is_live and claim.age_s >= self._reap_limit_s(claim):
+    def _meet(self, now: float, record: MemberRecord, teller: str, *, tell: bool) -> None:
+        if not record.is_live and record.age_s >= self._reap_limit_s(record):
             return
         if len(self._roster) >= MEMBERS_MAX:
             self._shared.note_once(WARNING, f"more than {MEMBERS_MAX} members are known: new ones are not let in")
             return
-        if claim.intent is not Intent.PRUNED:
-            self._shared.record(now, claim.id, "met", first_seen(claim.status, claim.address), by=teller)
-        self._put(now, None, replace(claim, age_s=0), since=now - claim.age_s, tell=tell)
+        if record.intent is not Intent.PRUNED:
+            self._shared.log_change(now, record.id, "met", first_seen(record.status, record.address), by=teller)
+        self._put(now, None, replace(record, age_s=0), since=now - record.age_s, tell=tell)
 
-    def _settle(self, now: float, known: Claim, merged: Claim, teller: str, *, tell: bool = True) -> None:
-        """Replace a claim by a newer one, with all that follows."""
+    def _settle(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str, *, tell: bool = True) -> None:
+        """Replace a record by a newer one, with all that follows."""
         self._record_why(now, known, merged, teller)
         if merged.incarnation > known.incarnation:
             self._end_suspicion(merged.id)
         self._put(now, known, merged, since=now, tell=tell)
 
-    def _put(self, now: float, known: Claim | None, claim: Claim, *, since: float, tell: bool) -> None:
-        previous = self._roster.holder_of_address(claim.address)
-        self._roster.put(claim, since)
-        self._watch_suspicion(now, claim)
+    def _put(self, now: float, known: MemberRecord | None, record: MemberRecord, *, since: float, tell: bool) -> None:
+        previous = self._roster.holder_of_address(record.address)
+        self._roster.put(record, since)
+        self._watch_suspicion(now, record)
         if tell:
-            self._shared.broadcasts.add(claim.id)
-        self._report(now, known, claim)
-        moved = known is None or known.address != claim.address or not known.is_live
-        if moved and claim.liveness is Liveness.ALIVE and previous is not None and previous.id != claim.id:
-            self._displace(now, previous, claim)
+            self._shared.broadcasts.add(record.id)
+        self._report(now, known, record)
+        moved = known is None or known.address != record.address or not known.is_live
+        if moved and record.liveness is Liveness.ALIVE and previous is not None and previous.id != record.id:
+            self._displace(now, previous, record)
 
-    def _watch_suspicion(self, now: float, claim: Claim) -> None:
-        if claim.liveness is not Liveness.SUSPECT or claim.intent >= Intent.LEFT:
-            self._end_suspicion(claim.id)
+    def _watch_suspicion(self, now: float, record: MemberRecord) -> None:
+        if record.liveness is not Liveness.SUSPECT or record.intent >= Intent.LEFT:
+            self._end_suspicion(record.id)
             return
-        suspicion = self._suspicions.get(claim.id)
+        suspicion = self._suspicions.get(record.id)
         if suspicion is None:
-            suspicion = self._suspicions[claim.id] = Suspicion(self._shared.config, self._roster.live_count, now)
-        self._update_suspicion(now, claim, suspicion)
+            suspicion = self._suspicions[record.id] = Suspicion(self._shared.config, self._roster.live_count, now)
+        self._update_suspicion(now, record, suspicion)
 
-    def _update_suspicion(self, now: float, claim: Claim, suspicion: Suspicion) -> None:
-        suspicion.update(claim.accusers, self._accusers_needed(), now)
-        self._deadlines.set(claim.id, suspicion.deadline)
+    def _update_suspicion(self, now: float, record: MemberRecord, suspicion: Suspicion) -> None:
+        suspicion.update(record.accusers, self._accusers_needed(), now)
+        self._deadlines.set(record.id, suspicion.deadline)
 
     def _end_suspicion(self, member_id: str) -> None:
         self._suspicions.pop(member_id, None)
@@ -209,29 +209,29 @@ class MemberStates:
     def _recheck_suspicions(self, now: float) -> None:
         """Recheck the suspicions after a death: no member may be left to confirm them."""
         for member_id, suspicion in self._suspicions.items():
-            claim = self._roster.get(member_id)
-            if claim is not None:
-                self._update_suspicion(now, claim, suspicion)
+            record = self._roster.get(member_id)
+            if record is not None:
+                self._update_suspicion(now, record, suspicion)
 
-    def _report(self, now: float, known: Claim | None, claim: Claim) -> None:
+    def _report(self, now: float, known: MemberRecord | None, record: MemberRecord) -> None:
         """Report a member's change to the other actors, and store it for the next start."""
         if known is not None and known.intent is Intent.PRUNED:
             # Forgotten: should it come back, it is new.
             known = None
-        if claim.intent is Intent.PRUNED:
+        if record.intent is Intent.PRUNED:
             if known is not None:
-                self._shared.changed(now, claim, known.status.value, forgotten=True)
-            self._shared.out.append(DropMember(claim.id))
+                self._shared.changed(now, record, known.status.value, forgotten=True)
+            self._shared.out.append(DropMember(record.id))
             return
         before = _shown(known) if known is not None else None
-        if before != _shown(claim):
-            self._shared.changed(now, claim, known.status.value if known is not None else "")
-        if claim.status is Status.LEFT:
-            self._shared.out.append(DropMember(claim.id))
-        elif before != _shown(claim) or (known is not None and known.incarnation != claim.incarnation):
-            self._shared.out.append(StoreMember(claim))
+        if before != _shown(record):
+            self._shared.changed(now, record, known.status.value if known is not None else "")
+        if record.status is Status.LEFT:
+            self._shared.out.append(DropMember(record.id))
+        elif before != _shown(record) or (known is not None and known.incarnation != record.incarnation):
+            self._shared.out.append(StoreMember(record))
 
-    def _displace(self, now: float, previous: Claim, newcomer: Claim) -> None:
+    def _displace(self, now: float, previous: MemberRecord, newcomer: MemberRecord) -> None:
         """Displace the former holder of an address that another server now claims."""
         if previous.id == self._roster.own_id:
             self._shared.note_once(
@@ -252,39 +252,39 @@ class MemberStates:
 
     # --- the long gone ---
 
-    def _reap_limit_s(self, claim: Claim) -> float:
+    def _reap_limit_s(self, record: MemberRecord) -> float:
         config = self._shared.config
-        return config.left_reap_s if claim.status is Status.LEFT else config.failed_reap_s
+        return config.left_reap_s if record.status is Status.LEFT else config.failed_reap_s
 
     def _reap(self, now: float) -> None:
         self._reap_at = now + _REAP_PERIOD_S
-        for claim in self._roster.others():
-            if not claim.is_live and self._roster.age_s(claim.id, now) >= self._reap_limit_s(claim):
-                self._forget(now, claim)
+        for record in self._roster.others():
+            if not record.is_live and self._roster.age_s(record.id, now) >= self._reap_limit_s(record):
+                self._forget(now, record)
 
-    def _forget(self, now: float, claim: Claim) -> None:
-        if claim.intent is not Intent.PRUNED:
-            self._shared.changed(now, claim, claim.status.value, forgotten=True)
-        self._roster.remove(claim.id)
-        self._end_suspicion(claim.id)
-        self._shared.broadcasts.drop(claim.id)
-        self._shared.timelines.pop(claim.id, None)
-        self._shared.coordinates.forget(claim.id)
-        self._shared.out.append(DropMember(claim.id))
+    def _forget(self, now: float, record: MemberRecord) -> None:
+        if record.intent is not Intent.PRUNED:
+            self._shared.changed(now, record, record.status.value, forgotten=True)
+        self._roster.remove(record.id)
+        self._end_suspicion(record.id)
+        self._shared.broadcasts.drop(record.id)
+        self._shared.timelines.pop(record.id, None)
+        self._shared.coordinates.forget(record.id)
+        self._shared.out.append(DropMember(record.id))
 
     # --- why ---
 
-    def _record_why(self, now: float, known: Claim, merged: Claim, teller: str) -> None:
+    def _record_why(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str) -> None:
         by = "" if teller == self._roster.own_id else teller
         for accusation in merged.accusers if merged.liveness is not Liveness.ALIVE else ():
             if accusation not in known.accusers or merged.incarnation > known.incarnation:
                 accuser = "" if accusation.by == self._roster.own_id else accusation.by
-                self._shared.record(now, merged.id, "accused", accusation.evidence, by=accuser)
+                self._shared.log_change(now, merged.id, "accused", accusation.evidence, by=accuser)
         if merged.status is not known.status or merged.incarnation > known.incarnation:
             event = merged.status.value
-            self._shared.record(now, merged.id, event, self._reason(now, known, merged), by=by)
+            self._shared.log_change(now, merged.id, event, self._reason(now, known, merged), by=by)
 
-    def _reason(self, now: float, known: Claim, merged: Claim) -> str:
+    def _reason(self, now: float, known: MemberRecord, merged: MemberRecord) -> str:
         if merged.liveness is Liveness.ALIVE and merged.incarnation > known.incarnation:
             return f"says so itself, incarnation {merged.incarnation}"
         suspicion = self._suspicions.get(merged.id)
@@ -298,8 +298,8 @@ class MemberStates:
         return f"{merged.intent.name.lower()} announced at Lamport time {merged.lamport}"
 
 
-def _shown(claim: Claim) -> tuple[object, ...]:
-    return claim.status, claim.name, claim.address, claim.tags
+def _shown(record: MemberRecord) -> tuple[object, ...]:
+    return record.status, record.name, record.address, record.tags
 
 
 class Suspicion:
@@ -336,39 +336,39 @@ class Suspicion:
 
 
 class AddressChanges:
-    """Claims that a live member is at another address now: believed once its old address had time to object.
+    """Reports that a live member is at another address now: believed once its old address had time to object.
 
     Mostly it has moved, and nobody is there any more to object. But where its data directory was copied, the original
     lives and the copy is the mistake (name_conflicts.py). Were the copy believed at once, the leader would send it the
-    log, and count what it acknowledges as if the original had it. So the claim is held back, and shown to the server at
-    the old address: one that hears such a thing of itself says something newer, and the claim comes to nothing.
-    A member that is suspected or has failed already may be elsewhere at once.
+    log, and count what it acknowledges as if the original had it. So the record is held back, and shown to the server
+    at the old address: one that hears such a thing of itself says something newer, and the record comes to nothing. A
+    member that is suspected or has failed already may be elsewhere at once.
     """
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._held: dict[str, Claim] = {}
+        self._held: dict[str, MemberRecord] = {}
         self._deadlines = Deadlines()
 
-    def hold_back(self, now: float, known: Claim, claim: Claim) -> bool:
-        """Let a claim wait if it is such a change, and ask the old address. False for any other claim."""
-        is_move = claim.address != known.address and claim.incarnation > known.incarnation
+    def hold_back(self, now: float, known: MemberRecord, record: MemberRecord) -> bool:
+        """Let a record wait if it is such a change, and ask the old address. False for any other record."""
+        is_move = record.address != known.address and record.incarnation > known.incarnation
         if not is_move or known.status is not Status.ALIVE:
             return False
-        held = self._held.get(claim.id)
+        held = self._held.get(record.id)
         if held is None:
             if len(self._held) >= MOVES_MAX:
                 return False
-            self._deadlines.set(claim.id, now + self._shared.config.join_timeout_s)
-        if held is None or claim.incarnation > held.incarnation:
-            self._held[claim.id] = claim
-            self._shared.send(known.address, Gossip([claim]))
+            self._deadlines.set(record.id, now + self._shared.config.join_timeout_s)
+        if held is None or record.incarnation > held.incarnation:
+            self._held[record.id] = record
+            self._shared.send(known.address, Gossip([record]))
         return True
 
     def next_deadline(self) -> float:
         return self._deadlines.earliest()
 
-    def take_due(self, now: float) -> list[Claim]:
+    def take_due(self, now: float) -> list[MemberRecord]:
         ids = self._deadlines.due(now)
         for member_id in ids:
             self._deadlines.drop(member_id)
@@ -376,7 +376,7 @@ class AddressChanges:
 
 
 class LocalMember:
-    """This server's own claim, and its refutations of other claims about it.
+    """This server's own record, and its refutations of other records about it.
 
     An incarnation is never used before it is on disk, and a refutation must not wait for a disk. So incarnations are
     reserved in blocks: the disk knows the end of the block, and a restart begins above it. Lamport times are reserved
@@ -399,12 +399,12 @@ class LocalMember:
         self._clock_reserved = clock + CLOCK_RESERVE
 
     @property
-    def claim(self) -> Claim:
+    def record(self) -> MemberRecord:
         return self._roster.own
 
     @property
     def is_leaving(self) -> bool:
-        return self.claim.intent is not Intent.JOIN
+        return self.record.intent is not Intent.JOIN
 
     def advance_clock(self, lamport: int) -> None:
         if lamport > self.clock:
@@ -419,49 +419,49 @@ class LocalMember:
 
     def announce(self, now: float, intent: Intent) -> None:
         """Say that this server joins, leaves, or has left, with a Lamport time later than any it has seen."""
-        self._put(now, replace(self.claim, intent=intent, lamport=self.next_time()))
+        self._put(now, replace(self.record, intent=intent, lamport=self.next_time()))
 
     def retag(self, now: float, tags: dict[str, str]) -> None:
         self.tags = tags
-        self._raise(now, self.claim.incarnation + 1)
+        self._raise(now, self.record.incarnation + 1)
 
-    def answer(self, now: float, claim: Claim, teller: str) -> None:
-        """Refute a claim about this server that contradicts its own."""
-        if claim.incarnation >= self.claim.incarnation:
-            self._object(now, claim, teller)
-        mine = self.claim
-        if (claim.lamport, claim.intent) <= (mine.lamport, mine.intent) or claim.intent > mine.intent > Intent.JOIN:
+    def answer(self, now: float, record: MemberRecord, teller: str) -> None:
+        """Refute a record about this server that contradicts its own."""
+        if record.incarnation >= self.record.incarnation:
+            self._object(now, record, teller)
+        mine = self.record
+        if (record.lamport, record.intent) <= (mine.lamport, mine.intent) or record.intent > mine.intent > Intent.JOIN:
             return
-        if claim.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
-            self._note_refutation(now, teller, f"{claim.intent.name.lower()}, while it stays")
-        # The claim may be its own, of a run whose clock was further on: what it says now must be later.
+        if record.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
+            self._note_refutation(now, teller, f"{record.intent.name.lower()}, while it stays")
+        # The record may be its own, of a run whose clock was further on: what it says now must be later.
         self.announce(now, mine.intent)
 
     def reserved(self, now: float, upto: int) -> None:
         self._reserved = max(self._reserved, upto)
-        if self.claim.incarnation < self._wanted <= self._reserved:
+        if self.record.incarnation < self._wanted <= self._reserved:
             self._become(now, self._wanted)
 
-    def _object(self, now: float, claim: Claim, teller: str) -> None:
-        mine = self.claim
-        if claim.address != mine.address and claim.incarnation > mine.incarnation:
-            self.id_conflicts.challenge(now, claim.address)
-        if claim.liveness is not Liveness.ALIVE:
+    def _object(self, now: float, record: MemberRecord, teller: str) -> None:
+        mine = self.record
+        if record.address != mine.address and record.incarnation > mine.incarnation:
+            self.id_conflicts.challenge(now, record.address)
+        if record.liveness is not Liveness.ALIVE:
             if mine.intent is Intent.LEFT:
                 return
             # Somebody could not reach this server in time: perhaps it is itself the slow one.
             self._shared.awareness.add(1)
             accusers = ", ".join(
-                f"{self._roster.name_of(accusation.by)} ({accusation.evidence})" for accusation in claim.accusers
+                f"{self._roster.name_of(accusation.by)} ({accusation.evidence})" for accusation in record.accusers
             )
-            self._note_refutation(now, teller, f"{claim.liveness.name.lower()}; accusers: {accusers}")
-        elif claim.incarnation == mine.incarnation and _details(claim) == _details(mine):
+            self._note_refutation(now, teller, f"{record.liveness.name.lower()}; accusers: {accusers}")
+        elif record.incarnation == mine.incarnation and _details(record) == _details(mine):
             return
-        self._raise(now, claim.incarnation + 1)
+        self._raise(now, record.incarnation + 1)
 
     def _note_refutation(self, now: float, teller: str, what: str) -> None:
         self.refutations += 1
-        self._shared.record(now, self.claim.id, "refuted", f"was said to be {what}", by=teller)
+        self._shared.log_change(now, self.record.id, "refuted", f"was said to be {what}", by=teller)
 
     def _raise(self, now: float, incarnation: int) -> None:
         self._wanted = max(self._wanted, incarnation)
@@ -472,15 +472,15 @@ class LocalMember:
             self._shared.out.append(ReserveIncarnations(self._asked_upto))
 
     def _become(self, now: float, incarnation: int) -> None:
-        self._put(now, replace(self.claim, incarnation=incarnation, tags=self.tags))
+        self._put(now, replace(self.record, incarnation=incarnation, tags=self.tags))
 
-    def _put(self, now: float, claim: Claim) -> None:
-        before = self.claim
-        self._roster.put(claim, now)
-        self._shared.broadcasts.add(claim.id)
-        if (claim.status, claim.tags) != (before.status, before.tags):
-            self._shared.changed(now, claim, before.status.value)
+    def _put(self, now: float, record: MemberRecord) -> None:
+        before = self.record
+        self._roster.put(record, now)
+        self._shared.broadcasts.add(record.id)
+        if (record.status, record.tags) != (before.status, before.tags):
+            self._shared.changed(now, record, before.status.value)
 
 
-def _details(claim: Claim) -> tuple[object, ...]:
-    return claim.name, claim.address, claim.tags
+def _details(record: MemberRecord) -> tuple[object, ...]:
+    return record.name, record.address, record.tags

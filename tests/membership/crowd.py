@@ -1,7 +1,7 @@
 """Thousands of gossip cores in virtual time: the real ones, on the network of tests/unit/actors/gossip/simnet.py.
 
 A crowd begins settled, each member knowing all others, with tables that lie on common ones; messages are encoded, so
-that their bytes are counted, and handed over as they are, since a claim never changes; and of the effects only the
+that their bytes are counted, and handed over as they are, since a record never changes; and of the effects only the
 changes of members are kept.
 """
 
@@ -17,7 +17,7 @@ from attrs import frozen
 from actors.gossip import context
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.dissemination import Broadcasts
-from actors.gossip.member import DIGEST_MODULUS, Claim
+from actors.gossip.member import DIGEST_MODULUS, MemberRecord
 from actors.gossip.members import Roster
 from actors.gossip.messages import Effect, MemberChanged
 from tests.membership.layered import Layered
@@ -52,15 +52,15 @@ class News:
 class CommonView:
     """What every member of a settled crowd believes."""
 
-    def __init__(self, claims: Sequence[Claim]) -> None:
-        self.claims = {claim.id: claim for claim in claims}
-        self.holders = {claim.address: claim.id for claim in claims}
-        self.names = {claim.name: (claim.id,) for claim in claims}
-        self.order = list(self.claims)
-        self.digest = sum(claim.digest for claim in claims) % DIGEST_MODULUS
-        self.whole_digest = sum(claim.whole_digest for claim in claims) % DIGEST_MODULUS
+    def __init__(self, records: Sequence[MemberRecord]) -> None:
+        self.records = {record.id: record for record in records}
+        self.holders = {record.address: record.id for record in records}
+        self.names = {record.name: (record.id,) for record in records}
+        self.order = list(self.records)
+        self.digest = sum(record.digest for record in records) % DIGEST_MODULUS
+        self.whole_digest = sum(record.whole_digest for record in records) % DIGEST_MODULUS
 
-    def lend(self, own: Claim, rng: Random) -> Roster:
+    def lend(self, own: MemberRecord, rng: Random) -> Roster:
         """A table that holds it."""
         return _LentRoster(self, own, rng)
 
@@ -68,16 +68,16 @@ class CommonView:
 class _LentRoster(Roster):
     """A table of members that lies on the common view."""
 
-    def __init__(self, view: CommonView, own: Claim, rng: Random) -> None:
+    def __init__(self, view: CommonView, own: MemberRecord, rng: Random) -> None:
         super().__init__(own, rng)
         self._view = view
         # Known from the start, for the times that depend on it.
-        self.live_count = len(view.claims)
+        self.live_count = len(view.records)
 
     def settle(self) -> None:
         """Know everybody."""
         view, own = self._view, self.own
-        self._claims = Layered(view.claims)
+        self._records = Layered(view.records)
         self._holders = Layered(view.holders)
         self._names = Layered(view.names)
         self._order = [member_id for member_id in view.order if member_id != own.id]
@@ -103,7 +103,7 @@ class Crowd(Net):
         self.members = [Fellow(self, number) for number in range(size)]
         for member in self.members:
             self.enter(member)
-        view = CommonView([member.first_claim() for member in self.members])
+        view = CommonView([member.first_record() for member in self.members])
         for member in self.members:
             member.begin(view)
         return self.members
@@ -159,9 +159,9 @@ class Fellow(Host):
         self._heard_until = 0.0
         self._paused_at = 0.0
 
-    def first_claim(self) -> Claim:
+    def first_record(self) -> MemberRecord:
         """What it says of itself when it starts on an empty disk."""
-        return Claim(self.id, self.name, self.address, {}, incarnation=1, lamport=1)
+        return MemberRecord(self.id, self.name, self.address, {}, incarnation=1, lamport=1)
 
     def begin(self, view: CommonView) -> None:
         """Start as a member that has been there for long."""
@@ -174,7 +174,7 @@ class Fellow(Host):
         # What it says of itself when it starts is known to all.
         common.broadcasts.clear()
 
-    def make_core(self, own: Claim, clock: int, remembered: tuple[Claim, ...]) -> Swim:
+    def make_core(self, own: MemberRecord, clock: int, remembered: tuple[MemberRecord, ...]) -> Swim:
         """The core of a run."""
         roster = Roster if self._view is None else self._view.lend
         with mock.patch.multiple(context, Roster=roster, Broadcasts=self.net.broadcasts):

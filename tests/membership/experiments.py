@@ -173,7 +173,7 @@ def mass_restart(seed: int, size: int, off_s: float) -> Restart:
     crowd, rng = _settled(seed, size)
     crowd.run(WARM_S)
     for member in crowd.members:
-        member.disk.members = {one.id: one.first_claim() for one in crowd.members if one is not member}
+        member.disk.members = {one.id: one.first_record() for one in crowd.members if one is not member}
         crowd.vanish(member)
     crowd.run(off_s)
     began = crowd.now
@@ -223,4 +223,4 @@ def _sees(member: Host, statuses: dict[str, int]) -> bool:
     """Whether it sees so many members in each status."""
     if not member.is_up:
         return False
-    return Counter(claim.status.value for claim in member.core._shared.roster) == statuses
+    return Counter(record.status.value for record in member.core._shared.roster) == statuses

@@ -19,7 +19,7 @@ from attrs import evolve
 
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Source
-from actors.gossip.member import Accusation, Claim, Liveness, Member, Status
+from actors.gossip.member import Accusation, Liveness, Member, MemberRecord, Status
 from actors.gossip.messages import Adopt, Effect, FoundCluster, Gossip, MemberChanged
 from tests.unit.actors.gossip.simnet import Host, Net
 from transport.links.listener import JOIN_KINDS
@@ -153,7 +153,7 @@ class SimGossip(Net):
         if not server.is_up:
             return
         for known in server.core.report.named(self.now, id_):
-            dead = Claim(
+            dead = MemberRecord(
                 id_,
                 known.name,
                 known.address,

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from actors.gossip.member import Claim, Liveness
+from actors.gossip.member import Liveness, MemberRecord
 from actors.gossip.messages import Gossip, GossipStatusRequest, LeaveRequest
 from tests.unit.actors.gossip.actor_harness import House, Server
-from tests.unit.actors.gossip.core_harness import claim
+from tests.unit.actors.gossip.core_harness import record
 from tests.unit.actors.runtime.virtual_time import VirtualLoop
 from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body
 
@@ -42,17 +42,17 @@ async def main(folder: Path, seed: int) -> None:
             sys.stdout.flush()
 
 
-def accusation(server: Server, incarnation: int) -> Claim:
+def accusation(server: Server, incarnation: int) -> MemberRecord:
     """Somebody calls this very incarnation dead: it will object."""
-    own = claim(NAME, incarnation, liveness=Liveness.DEAD, accusers=("a", "b"), address=server.address)
+    own = record(NAME, incarnation, liveness=Liveness.DEAD, accusers=("a", "b"), address=server.address)
     return replace(own, id=server.identity.id)
 
 
-def stranger(rng: random.Random, lamport: int) -> Claim:
+def stranger(rng: random.Random, lamport: int) -> MemberRecord:
     """News of one of a few members, from a little ahead."""
     name = f"m{rng.randrange(8)}"
     dead = rng.random() < 0.3
-    return claim(
+    return record(
         name,
         rng.randrange(1, 100),
         liveness=Liveness.DEAD if dead else Liveness.ALIVE,
@@ -61,9 +61,9 @@ def stranger(rng: random.Random, lamport: int) -> Claim:
     )
 
 
-def tell(server: Server, claims: list[Claim]) -> None:
+def tell(server: Server, records: list[MemberRecord]) -> None:
     """Gossip arrives."""
-    message = Gossip(claims)
+    message = Gossip(records)
     header = Header(PROTOCOL_VERSION, "gossip", "gossip.gossip", "gossip", 1, 0, None)
     server.stage.system.deliver(header, Origin("id-teller", "teller:7946"), encode_body(message), None)
 

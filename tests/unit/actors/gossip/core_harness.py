@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
-from actors.gossip.member import Accusation, Claim, Intent, Liveness
+from actors.gossip.member import Accusation, Intent, Liveness, MemberRecord
 from actors.gossip.messages import Ack, Effect, Gossip, Join, MemberChanged, Note, Ping, Send
 from actors.gossip.state import RESERVE
 
@@ -24,8 +24,8 @@ LEFT = Intent.LEFT
 
 INTEGERS = st.one_of(st.integers(-2, 60), st.integers(-(2**63), 2**64 - 1))
 TEXTS = st.one_of(st.sampled_from(["id-me", "id-a", "id-b", "a", "me:1", "a:1", "c0", "c1", ""]), st.text(max_size=300))
-CLAIMS = st.builds(
-    Claim,
+RECORDS = st.builds(
+    MemberRecord,
     id=TEXTS,
     name=TEXTS,
     address=TEXTS,
@@ -37,10 +37,10 @@ CLAIMS = st.builds(
     accusers=st.lists(st.builds(Accusation, by=TEXTS, evidence=TEXTS), max_size=12).map(tuple),
     age_s=INTEGERS,
 )
-MANY = st.lists(CLAIMS, max_size=4)
+MANY = st.lists(RECORDS, max_size=4)
 
 
-def claim(
+def record(
     name: str,
     incarnation: int = 1,
     *,
@@ -52,9 +52,9 @@ def claim(
     address: str = "",
     tags: dict[str, str] | None = None,
     age_s: int = 0,
-) -> Claim:
-    """A claim about the member of that name; its id is derived from the name."""
-    return Claim(
+) -> MemberRecord:
+    """A record about the member of that name; its id is derived from the name."""
+    return MemberRecord(
         id=f"id-{name}",
         name=name,
         address=address or f"{name}:1",
@@ -85,12 +85,12 @@ class Lone:
         self.effects: list[Effect] = []
         self.silent: set[str] = set()
         """Names of members that do not answer probes; all others do, at once."""
-        own = claim(name, incarnation=10, lamport=0, tags=tags)
+        own = record(name, incarnation=10, lamport=0, tags=tags)
         beginning = Beginning(own, cluster_id, clock=0, reserved=10 + RESERVE, wanted=Wanted(peers))
         self.core = Swim(beginning, config=config, rng=random.Random(seed))
         self.do(self.core.start(self.now))
         for name in members:
-            self.hear(claim(name), teller=name)
+            self.hear(record(name), teller=name)
         self.effects.clear()
 
     def do(self, effects: list[Effect]) -> list[Effect]:
@@ -107,9 +107,9 @@ class Lone:
         ((_, join),) = sent(self.do(self.core.join(self.now, [f"{name}:1"])), Join)
         return join.nonce
 
-    def hear(self, *claims: Claim, teller: str = "peer") -> list[Effect]:
+    def hear(self, *records: MemberRecord, teller: str = "peer") -> list[Effect]:
         """Gossip arrives."""
-        return self.get(Gossip(list(claims)), teller)
+        return self.get(Gossip(list(records)), teller)
 
     def evidence(self, address: str, reason: str = "connection refused") -> list[Effect]:
         """The links have seen something."""
@@ -153,9 +153,9 @@ def sent(effects: list[Effect], kind: type[M]) -> list[tuple[str, M]]:
     ]
 
 
-def told(effects: list[Effect], name: str) -> list[Claim]:
-    """The claims about a member in the gossip sent."""
-    return [said for _, gossip in sent(effects, Gossip) for said in gossip.claims if said.name == name]
+def told(effects: list[Effect], name: str) -> list[MemberRecord]:
+    """The records about a member in the gossip sent."""
+    return [said for _, gossip in sent(effects, Gossip) for said in gossip.records if said.name == name]
 
 
 def changes(effects: list[Effect]) -> list[tuple[str, str, str]]:

@@ -17,7 +17,7 @@ from attrs import evolve
 from actors.gossip.config import LOCAL, GossipConfig
 from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
-from actors.gossip.member import Claim
+from actors.gossip.member import MemberRecord
 from actors.gossip.messages import (
     Adopt,
     DropMember,
@@ -54,7 +54,7 @@ class Disk:
         self.event_clock = 0
         self.query_clock = 0
         self.cluster_id = ""
-        self.members: dict[str, Claim] = {}
+        self.members: dict[str, MemberRecord] = {}
 
 
 class Host:
@@ -101,7 +101,9 @@ class Host:
         first = self.disk.incarnation + 1
         self.disk.incarnation += RESERVE
         clock, self.disk.clock = self.disk.clock, self.disk.clock + CLOCK_RESERVE
-        own = Claim(id=self.id, name=self.name, address=self.address, tags=self.tags, incarnation=first, lamport=0)
+        own = MemberRecord(
+            id=self.id, name=self.name, address=self.address, tags=self.tags, incarnation=first, lamport=0
+        )
         self.core = self.make_core(own, clock, tuple(self.disk.members.values()))
         self.is_up, self.is_paused = True, False
         self._run += 1
@@ -110,7 +112,7 @@ class Host:
         self.links.clear()
         self.carry_out(self.core.start(self.net.now))
 
-    def make_core(self, own: Claim, clock: int, remembered: tuple[Claim, ...]) -> Swim:
+    def make_core(self, own: MemberRecord, clock: int, remembered: tuple[MemberRecord, ...]) -> Swim:
         """The core of a run."""
         beginning = Beginning(
             own,
@@ -210,8 +212,8 @@ class Host:
             case ReserveIncarnations(upto):
                 self.disk.incarnation = max(self.disk.incarnation, upto)
                 self.net.at(self.net.now + SYNC_S, self._synced, self._run, upto)
-            case StoreMember(claim):
-                self.disk.members[claim.id] = claim
+            case StoreMember(record):
+                self.disk.members[record.id] = record
             case DropMember(member_id):
                 self.disk.members.pop(member_id, None)
             case StoreClock(upto):

@@ -26,7 +26,7 @@ from actors.gossip.state import RESERVE
 from actors.gossip.tags import TagsError
 from storage.disk.serf_db import SerfLoad
 from tests.unit.actors.gossip.actor_harness import House
-from tests.unit.actors.gossip.core_harness import SUSPECT, claim
+from tests.unit.actors.gossip.core_harness import SUSPECT, record
 from tests.unit.actors.runtime.virtual_time import story
 from transport.wire import CLIENT, PROTOCOL_VERSION, Header, encode_body
 
@@ -251,7 +251,7 @@ async def test_gossip_from_no_server_is_ignored(tmp_path: Path) -> None:
         server = await house.start("n0", cluster_id="c0")
         header = Header(PROTOCOL_VERSION, "gossip", "gossip.join", "", 1, 0, None)
 
-        server.stage.system.deliver(header, CLIENT, encode_body(Join(1, "c0", claim("x"))), None)
+        server.stage.system.deliver(header, CLIENT, encode_body(Join(1, "c0", record("x"))), None)
         await server.stage.settle(1)
 
         assert await server.statuses() == {"n0": "alive"}
@@ -259,7 +259,7 @@ async def test_gossip_from_no_server_is_ignored(tmp_path: Path) -> None:
 
 @story
 async def test_an_impossible_name_is_one_clear_line(tmp_path: Path) -> None:
-    """No other server would take such a claim."""
+    """No other server would take such a record."""
     async with House(tmp_path) as house:
         with pytest.raises(IdentityError, match=r"cannot join a cluster as x+: id or name has a wrong length"):
             await house.start("x" * 200, cluster_id="c0")
@@ -273,7 +273,7 @@ async def test_an_objection_beyond_what_is_reserved_waits_for_the_disk(tmp_path:
     async with House(tmp_path) as house:
         servers = await house.cluster(2)
         me = servers[0].identity
-        far = claim("n0", 5000, liveness=SUSPECT, accusers=("x",), address=servers[0].address)
+        far = record("n0", 5000, liveness=SUSPECT, accusers=("x",), address=servers[0].address)
 
         servers[1].stage.system.ref("gossip", "n0:7946", owner="gossip").tell(Gossip([replace(far, id=me.id)]))
         await servers[0].stage.settle(1)

@@ -36,7 +36,7 @@ from actors.gossip.messages import (
     UserEvent,
 )
 from actors.gossip.state import MEMBERS_MAX
-from tests.unit.actors.gossip.core_harness import CLAIMS, INTEGERS, MANY, ME, TEXTS, Lone, claim, notes
+from tests.unit.actors.gossip.core_harness import INTEGERS, MANY, ME, RECORDS, TEXTS, Lone, notes, record
 from transport.wire import encode_body
 
 FLOATS = st.floats()
@@ -62,7 +62,7 @@ MESSAGES = st.one_of(
     st.builds(Ping, INTEGERS, TEXTS, MANY),
     st.builds(Ack, INTEGERS, TEXTS, MANY, INTEGERS, st.binary(max_size=60), INTEGERS),
     st.builds(Nack, INTEGERS, TEXTS),
-    st.builds(BootstrapStatus, INTEGERS, CLAIMS, TEXTS, TEXTS, st.booleans()),
+    st.builds(BootstrapStatus, INTEGERS, RECORDS, TEXTS, TEXTS, st.booleans()),
     st.builds(Stranger, INTEGERS, TEXTS),
     st.builds(PingRequest, INTEGERS, TEXTS, TEXTS, FLOATS),
     st.builds(Gossip, MANY, EVENTS, QUERIES),
@@ -71,9 +71,9 @@ MESSAGES = st.one_of(
     st.builds(QueryRelay, TEXTS, REPLIES),
     st.builds(Sync, MANY, st.booleans()),
     st.builds(Compare, INTEGERS),
-    st.builds(Notice, INTEGERS, CLAIMS),
+    st.builds(Notice, INTEGERS, RECORDS),
     st.builds(NoticeAck, INTEGERS),
-    st.builds(Join, INTEGERS, TEXTS, CLAIMS),
+    st.builds(Join, INTEGERS, TEXTS, RECORDS),
     st.builds(Joined, INTEGERS, TEXTS, MANY, INTEGERS, INTEGERS),
     st.builds(JoinRefused, INTEGERS, TEXTS, TEXTS, TEXTS),
     st.builds(NameAsk, INTEGERS, TEXTS),
@@ -109,14 +109,14 @@ def test_28_the_core_survives_any_message_at_any_time(
             assert max(effect.events, effect.queries) <= COUNTER_MAX
 
 
-def test_an_unsound_claim_is_dropped_and_said_once() -> None:
+def test_an_unsound_record_is_dropped_and_said_once() -> None:
     """The rest of the message counts."""
     lone = Lone("b")
     for _ in range(10):
-        lone.hear(claim("a", -1), claim("c"))
+        lone.hear(record("a", -1), record("c"))
 
     assert (lone.status("a"), lone.status("c")) == ("", "alive")
-    assert notes(lone.effects) == "dropped a claim of id-peer: a counter is out of range"
+    assert notes(lone.effects) == "dropped a member record from id-peer: a counter is out of range"
     assert lone.core.report.status(lone.now)["counters"]["unsound claims"] == 10
 
 
@@ -124,7 +124,7 @@ def test_a_flood_of_members_ends_at_the_limit() -> None:
     """A flood of invented members ends at the limit, and the log says so."""
     lone = Lone("b")
     for start in range(0, MEMBERS_MAX + 1000, 250):
-        lone.get(Sync([claim(f"x{start + number}", age_s=0) for number in range(250)], reply=False))
+        lone.get(Sync([record(f"x{start + number}", age_s=0) for number in range(250)], reply=False))
 
     assert lone.core.report.status(lone.now)["members"] == MEMBERS_MAX
     assert f"more than {MEMBERS_MAX} members are known" in notes(lone.effects)
@@ -140,10 +140,10 @@ def test_relays_beyond_the_limit_are_dropped() -> None:
 
 
 def test_accusers_do_not_pile_up() -> None:
-    """However many accuse, a claim keeps its size."""
+    """However many accuse, a record keeps its size."""
     lone = Lone("a", "b")
     for number in range(50):
-        lone.hear(claim("a", liveness=Liveness.SUSPECT, accusers=(f"x{number}",)))
+        lone.hear(record("a", liveness=Liveness.SUSPECT, accusers=(f"x{number}",)))
 
     known = lone.core.report.named(lone.now, "a")
     assert known[0].status == "suspect"

@@ -8,7 +8,7 @@ import pytest
 
 from actors.gossip.config import LAN, LOCAL, GossipConfig
 from actors.gossip.messages import Gossip
-from tests.unit.actors.gossip.core_harness import SUSPECT, Lone, claim, sent
+from tests.unit.actors.gossip.core_harness import SUSPECT, Lone, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
 STALL_S = 30.0
@@ -60,7 +60,7 @@ def test_the_whole_machine_stands_still(config: GossipConfig, size: int) -> None
 def test_no_time_runs_out_while_a_server_stands_still() -> None:
     """A suspect has as long to object as if nothing had been, and the next round of gossip keeps its distance."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", liveness=SUSPECT, accusers=("b",)))
+    lone.hear(record("a", liveness=SUSPECT, accusers=("b",)))
     lone.wait(5)
     lone.now = lone.core.next_deadline() + STALL_S
 

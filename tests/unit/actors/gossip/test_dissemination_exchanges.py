@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.gossip.config import LAN
-from actors.gossip.member import DIGEST_MODULUS, Claim, Intent
+from actors.gossip.member import DIGEST_MODULUS, Intent, MemberRecord
 from actors.gossip.messages import Compare, Sync
-from tests.unit.actors.gossip.core_harness import DEAD, LEFT, MANY, ME, SUSPECT, Lone, claim, sent
+from tests.unit.actors.gossip.core_harness import DEAD, LEFT, MANY, ME, SUSPECT, Lone, record, sent
 
-KNOWN = [claim("me", 10), claim("a"), claim("b")]
+KNOWN = [record("me", 10), record("a"), record("b")]
 
 
-def question(*told: Claim) -> Compare:
+def question(*told: MemberRecord) -> Compare:
     """What a member asks that knows this."""
     return Compare(sum(each.whole_digest for each in told) % DIGEST_MODULUS)
 
@@ -35,33 +35,33 @@ def test_two_that_know_the_same_exchange_nothing() -> None:
     "news",
     [
         [],
-        [claim("b", 2, tags={"role": "db"})],
-        [claim("b", liveness=DEAD)],
-        [claim("b", liveness=SUSPECT, accusers=("c",))],
-        [claim("b", lamport=2, intent=LEFT)],
-        [claim("b"), claim("c", liveness=DEAD)],
-        [claim("b"), claim("c", lamport=2, intent=Intent.PRUNED)],
+        [record("b", 2, tags={"role": "db"})],
+        [record("b", liveness=DEAD)],
+        [record("b", liveness=SUSPECT, accusers=("c",))],
+        [record("b", lamport=2, intent=LEFT)],
+        [record("b"), record("c", liveness=DEAD)],
+        [record("b"), record("c", lamport=2, intent=Intent.PRUNED)],
     ],
     ids=["a member less", "its tags", "its death", "a suspicion", "a leave", "a dead member more", "one to forget"],
 )
-def test_a_member_that_knows_anything_else_is_told_everything_and_asked_for_it(news: list[Claim]) -> None:
+def test_a_member_that_knows_anything_else_is_told_everything_and_asked_for_it(news: list[MemberRecord]) -> None:
     """Also of the dead, of which the digests that travel with the answers to probes say nothing."""
     lone = Lone("a", "b")
 
-    effects = lone.get(question(claim("a"), lone.core.own, *news), "a")
+    effects = lone.get(question(record("a"), lone.core.own, *news), "a")
 
     ((address, sync),) = sent(effects, Sync)
     assert (address, sync.reply) == ("a:1", True)
-    assert {told.id for told in sync.claims} == {ME, "id-a", "id-b"}
+    assert {told.id for told in sync.records} == {ME, "id-a", "id-b"}
 
 
 @settings(max_examples=30)
 @given(st.lists(MANY, max_size=6))
-def test_the_digest_says_what_is_known_whatever_was_heard(told: list[list[Claim]]) -> None:
+def test_the_digest_says_what_is_known_whatever_was_heard(told: list[list[MemberRecord]]) -> None:
     """It is kept up with each change, and must not drift from what it sums up."""
     lone = Lone("a", "b")
-    for claims in told:
-        lone.get(Sync(claims, reply=False))
+    for records in told:
+        lone.get(Sync(records, reply=False))
         lone.wait(LAN.push_pull_interval_s)
 
     roster = lone.core._shared.roster

@@ -7,15 +7,15 @@ import random
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.dissemination import Broadcasts
 from actors.gossip.members import Roster
-from tests.unit.actors.gossip.core_harness import DEAD, claim
+from tests.unit.actors.gossip.core_harness import DEAD, record
 
 
 def queue(*names: str, config: GossipConfig = LAN) -> Broadcasts:
     """A queue over a roster of these members; all of them are still to be told, in this order."""
-    roster = Roster(claim("me"), random.Random(1))
+    roster = Roster(record("me"), random.Random(1))
     broadcasts = Broadcasts(roster, config)
     for name in names:
-        roster.put(claim(name), 0.0)
+        roster.put(record(name), 0.0)
         broadcasts.add(f"id-{name}")
     return broadcasts
 
@@ -71,7 +71,7 @@ def test_29_newest_replaces_same_subject() -> None:
     assert len([names for names in heads(broadcasts, 10) if names]) == LAN.retransmit_limit(2)
 
 
-def test_a_claim_that_fits_nowhere_is_told_alone() -> None:
+def test_a_record_that_fits_nowhere_is_told_alone() -> None:
     """Or it would block the queue, or never be told."""
     broadcasts = queue("a", config=GossipConfig(message_bytes=40))
 
@@ -79,7 +79,7 @@ def test_a_claim_that_fits_nowhere_is_told_alone() -> None:
 
 
 def test_what_is_asked_for_comes_first_and_does_not_count() -> None:
-    """A buddy's claim goes along whether it is queued or not."""
+    """A buddy's record goes along whether it is queued or not."""
     broadcasts = queue("a", "b")
 
     assert [said.name for said in broadcasts.take(0.0, first=("id-me", "id-unknown"))] == ["me", "b", "a"]
@@ -87,9 +87,9 @@ def test_what_is_asked_for_comes_first_and_does_not_count() -> None:
 
 def test_the_dead_are_told_with_their_age() -> None:
     """A duration, as no two clocks are compared."""
-    roster = Roster(claim("me"), random.Random(1))
+    roster = Roster(record("me"), random.Random(1))
     broadcasts = Broadcasts(roster, LAN)
-    roster.put(claim("a", liveness=DEAD, accusers=("x", "y")), 100.0)
+    roster.put(record("a", liveness=DEAD, accusers=("x", "y")), 100.0)
     broadcasts.add("id-a")
 
     assert [said.age_s for said in broadcasts.take(160.0)] == [60]

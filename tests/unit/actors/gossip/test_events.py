@@ -29,7 +29,7 @@ from actors.gossip.messages import (
     StoreEventClocks,
     UserEvent,
 )
-from tests.unit.actors.gossip.core_harness import Lone, claim, notes, sent
+from tests.unit.actors.gossip.core_harness import Lone, notes, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
 
@@ -227,16 +227,16 @@ def test_37_events_of_one_time_are_told_apart_by_what_they_say() -> None:
     assert not [e for e in me.get(Gossip([], events=[UserEvent(7, "c", b"")])) if isinstance(e, EventHeard)]
 
 
-def test_claims_go_first() -> None:
+def test_records_go_first() -> None:
     """A message is filled with what is known of members; an event takes what room is left, and is sent in the end."""
     me = Lone(*"abcdefgh")
     me.wait(30)
     for letter in "abcdefgh":
-        me.hear(claim(letter, incarnation=2, tags={"k": "v" * 200}), teller=letter)
+        me.hear(record(letter, incarnation=2, tags={"k": "v" * 200}), teller=letter)
     me.do(me.core.send_event(me.now, "deploy", b"x" * 400, coalesce=False)[1])
     gossip = [message for _, message in sent(me.wait(20), Gossip)]
 
-    assert gossip[0].claims
+    assert gossip[0].records
     assert not gossip[0].events
     assert sum(len(message.events) for message in gossip) == LAN.retransmit_limit(9)
 

@@ -27,7 +27,7 @@ from actors.gossip.messages import (
     QueryReply,
     SendQuery,
 )
-from tests.unit.actors.gossip.core_harness import ME, Lone, claim, sent
+from tests.unit.actors.gossip.core_harness import ME, Lone, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
 
@@ -157,7 +157,7 @@ def test_38_filters(query: SendQuery, meant: list[str]) -> None:
 def test_the_asker_knows_whom_its_filters_mean() -> None:
     """It waits for their acknowledgements, not for everybody's."""
     me = Lone("peer")
-    me.hear(claim("db", tags={"role": "db"}), claim("web", tags={"role": "web"}))
+    me.hear(record("db", tags={"role": "db"}), record("web", tags={"role": "web"}))
     asked, effects = me.core.ask_query(me.now, wanted("q", tags={"role": "db"}))
     assert asked.expected == ["db"]
     assert not [effect for effect in effects if isinstance(effect, QueryHeard)]

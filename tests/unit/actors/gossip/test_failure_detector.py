@@ -11,7 +11,7 @@ import pytest
 from actors.gossip.config import LAN
 from actors.gossip.members import Roster
 from actors.gossip.messages import Ack, Nack, Ping, PingRequest, Stranger
-from tests.unit.actors.gossip.core_harness import DEAD, ME, SUSPECT, Lone, changes, claim, sent
+from tests.unit.actors.gossip.core_harness import DEAD, ME, SUSPECT, Lone, changes, record, sent
 
 
 def health(lone: Lone) -> int:
@@ -83,7 +83,7 @@ def test_16_awareness_missed_nack() -> None:
 def test_16_awareness_improves() -> None:
     """An answered probe makes it better."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("me", 20, liveness=SUSPECT, accusers=("a",)))
+    lone.hear(record("me", 20, liveness=SUSPECT, accusers=("a",)))
     assert health(lone) == 1
 
     lone.wait(3 * LAN.probe_interval_s)
@@ -119,23 +119,23 @@ def test_a_late_event_loop_is_ill_as_long_as_it_is_late() -> None:
 def test_17_probe_node_buddy() -> None:
     """A suspect hears of the suspicion with the ping itself, and its ack brings the objection."""
     lone = Lone("a", "b")
-    lone.hear(claim("a", liveness=SUSPECT, accusers=("b",)))
+    lone.hear(record("a", liveness=SUSPECT, accusers=("b",)))
 
     pings = [ping for address, ping in sent(lone.wait(2 * LAN.probe_interval_s), Ping) if address == "a:1"]
 
-    assert pings[0].claims[0].name == "a"
-    assert pings[0].claims[0].liveness is SUSPECT
+    assert pings[0].records[0].name == "a"
+    assert pings[0].records[0].liveness is SUSPECT
 
 
 def test_17_ack_carries_the_objection() -> None:
     """The other side of it."""
     lone = Lone("a", "b")
-    accused = claim("me", lone.incarnation("me"), liveness=SUSPECT, accusers=("b",))
+    accused = record("me", lone.incarnation("me"), liveness=SUSPECT, accusers=("b",))
 
     effects = lone.get(Ping(7, ME, [accused]), "a")
 
     ((_, ack),) = sent(effects, Ack)
-    assert [said.incarnation for said in ack.claims if said.name == "me"] == [accused.incarnation + 1]
+    assert [said.incarnation for said in ack.records if said.name == "me"] == [accused.incarnation + 1]
 
 
 def test_18_handle_ping_wrong_node() -> None:
@@ -224,7 +224,7 @@ def test_a_probe_of_an_older_incarnation_accuses_nobody() -> None:
     lone.silent = {"a"}
     assert sent(lone.wait(LAN.probe_interval_s), Ping)
 
-    lone.hear(claim("a", 2), teller="a")
+    lone.hear(record("a", 2), teller="a")
     lone.wait(LAN.probe_interval_s / 2)
 
     assert lone.status("a") == "alive"
@@ -262,10 +262,10 @@ def test_20_failed_remote() -> None:
 @pytest.mark.parametrize(("members", "wanted", "found"), [(0, 3, 0), (1, 3, 1), (2, 3, 2), (5, 3, 3), (200, 3, 3)])
 def test_23_k_random_nodes(members: int, wanted: int, found: int) -> None:
     """Different ones, none of them this server, and those alone that fit; in a large cluster too, and when few do."""
-    roster = Roster(claim("me"), random.Random(members))
+    roster = Roster(record("me"), random.Random(members))
     for number in range(members):
-        roster.put(claim(f"m{number}"), 0.0)
-        roster.put(claim(f"dead{number}", liveness=DEAD), 0.0)
+        roster.put(record(f"m{number}"), 0.0)
+        roster.put(record(f"dead{number}", liveness=DEAD), 0.0)
 
     for _ in range(50):
         chosen = roster.choose(wanted, lambda one: one.is_live)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from actors.gossip.messages import Effect, Join, JoinDone, Joined, JoinRefused, LookElsewhere, Note, Send
-from tests.unit.actors.gossip.core_harness import Lone, claim, notes, sent
+from tests.unit.actors.gossip.core_harness import Lone, notes, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
 
@@ -240,7 +240,7 @@ def test_a_peer_that_stands_for_this_server_and_for_others() -> None:
     assert LookElsewhere("all:1") in reach_itself(lone)
     ((address, join),) = sent(lone.wait(0.3), Join)
     assert address == "all:1"
-    lone.get(Joined(join.nonce, "c1", [claim("a")]), "a")
+    lone.get(Joined(join.nonce, "c1", [record("a")]), "a")
 
     assert lone.core.cluster_id == "c1"
     assert sent(lone.wait(60), Join) == []
@@ -366,10 +366,13 @@ def test_an_unsound_join_is_refused() -> None:
     """Somebody who speaks for another server, or of nothing sensible."""
     lone = Lone()
 
-    ((_, forged),) = sent(lone.get(Join(1, "", claim("a")), "b"), JoinRefused)
-    ((_, nameless),) = sent(lone.get(Join(1, "", claim("a", -1)), "a"), JoinRefused)
+    ((_, forged),) = sent(lone.get(Join(1, "", record("a")), "b"), JoinRefused)
+    ((_, nameless),) = sent(lone.get(Join(1, "", record("a", -1)), "a"), JoinRefused)
 
-    assert (forged.reason, nameless.reason) == ("the claim is about another server", "a counter is out of range")
+    assert (forged.reason, nameless.reason) == (
+        "the member record is about another server",
+        "a counter is out of range",
+    )
     assert notes(lone.effects).count("refused to let") == 2
 
 

@@ -1,4 +1,4 @@
-"""Claims about one server come in any order, any number of times, and lead to the same belief."""
+"""Records about one server come in any order, any number of times, and lead to the same belief."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from msgspec.msgpack import Decoder, Encoder
 from actors.gossip.member import (
     ACCUSERS_MAX,
     Accusation,
-    Claim,
     Intent,
     Liveness,
+    MemberRecord,
     Status,
     add_accusers,
-    claim_error,
     merge,
+    record_error,
 )
-from tests.unit.actors.gossip.core_harness import DEAD, LEAVING, LEFT, SUSPECT, claim
+from tests.unit.actors.gossip.core_harness import DEAD, LEAVING, LEFT, SUSPECT, record
 
 
-def claims() -> st.SearchStrategy[Claim]:
-    """Claims about one server; what it says of itself depends on its incarnation alone, as it should."""
+def records() -> st.SearchStrategy[MemberRecord]:
+    """Records about one server; what it says of itself depends on its incarnation alone, as it should."""
     return st.builds(
-        lambda incarnation, liveness, lamport, intent, accusers: claim(
+        lambda incarnation, liveness, lamport, intent, accusers: record(
             "a",
             incarnation,
             liveness=liveness,
@@ -43,22 +43,22 @@ def claims() -> st.SearchStrategy[Claim]:
     )
 
 
-def belief(said: Claim) -> tuple[object, ...]:
-    """What a claim amounts to; who accused the dead does not matter."""
+def belief(said: MemberRecord) -> tuple[object, ...]:
+    """What a record amounts to; who accused the dead does not matter."""
     accusers = frozenset(accusation.by for accusation in said.accusers if said.liveness is SUSPECT)
     return said.incarnation, said.address, said.liveness, said.lamport, said.intent, accusers
 
 
-@given(st.lists(claims(), min_size=1, max_size=4))
-def test_claims_merge_alike_in_any_order(said: list[Claim]) -> None:
+@given(st.lists(records(), min_size=1, max_size=4))
+def test_records_merge_alike_in_any_order(said: list[MemberRecord]) -> None:
     """The merge is commutative and associative, so all members come to believe the same."""
     beliefs = {belief(reduce(merge, order)) for order in permutations(said)}
 
     assert len(beliefs) == 1
 
 
-@given(claims(), claims())
-def test_a_claim_heard_twice_changes_nothing(first: Claim, second: Claim) -> None:
+@given(records(), records())
+def test_a_record_heard_twice_changes_nothing(first: MemberRecord, second: MemberRecord) -> None:
     """The merge is idempotent: so news comes to an end."""
     merged = merge(first, second)
 
@@ -66,8 +66,8 @@ def test_a_claim_heard_twice_changes_nothing(first: Claim, second: Claim) -> Non
     assert merge(merged, merged) == merged
 
 
-@given(claims(), claims())
-def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: Claim, second: Claim) -> None:
+@given(records(), records())
+def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: MemberRecord, second: MemberRecord) -> None:
     """Neither incarnation nor Lamport time is ever lowered."""
     merged = merge(first, second)
 
@@ -75,17 +75,17 @@ def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: Claim, secon
     assert merged.lamport == max(first.lamport, second.lamport)
 
 
-@given(claims())
-def test_a_claim_survives_the_wire(said: Claim) -> None:
+@given(records())
+def test_a_record_survives_the_wire(said: MemberRecord) -> None:
     """It is the same after encoding and decoding."""
-    assert Decoder(Claim).decode(Encoder().encode(said)) == said
-    assert claim_error(said) == ""
+    assert Decoder(MemberRecord).decode(Encoder().encode(said)) == said
+    assert record_error(said) == ""
 
 
 def test_liveness_and_intent_determine_the_status() -> None:
     """Every pair of liveness and intent, as it is shown: a leaver is never shown as failed."""
     shown = {
-        (liveness, intent): claim("a", liveness=liveness, intent=intent).status
+        (liveness, intent): record("a", liveness=liveness, intent=intent).status
         for liveness in Liveness
         for intent in Intent
     }
@@ -116,23 +116,23 @@ def test_accusers_are_bounded_and_better_evidence_replaces() -> None:
     assert len(add_accusers((), many)) == ACCUSERS_MAX
 
 
-def test_a_claim_beyond_a_limit_gets_its_error() -> None:
-    """Each limit of a claim, by its line."""
+def test_a_record_beyond_a_limit_gets_its_error() -> None:
+    """Each limit of a record, by its line."""
     broken = [
-        claim(""),
-        claim("x" * 129),
-        claim("a", address="h" * 256),
-        claim("a", tags={"k": "v" * 512}),
-        claim("a", 2**60),
-        claim("a", lamport=-1),
-        claim("a", accusers=tuple("bcdefghij")),
-        claim("a", accusers=("b",), evidence="e" * 300),
-        claim("a", age_s=-1),
-        claim("a", tags={"k": "v\nw"}),
-        claim("a", address="h\x1b[2J:1"),
+        record(""),
+        record("x" * 129),
+        record("a", address="h" * 256),
+        record("a", tags={"k": "v" * 512}),
+        record("a", 2**60),
+        record("a", lamport=-1),
+        record("a", accusers=tuple("bcdefghij")),
+        record("a", accusers=("b",), evidence="e" * 300),
+        record("a", age_s=-1),
+        record("a", tags={"k": "v\nw"}),
+        record("a", address="h\x1b[2J:1"),
     ]
 
-    assert {claim_error(said) for said in broken} == {
+    assert {record_error(said) for said in broken} == {
         "id or name has a wrong length",
         "the address has a wrong length",
         "the tags have more than 512 characters",

@@ -8,14 +8,14 @@ from collections import Counter
 from actors.gossip.join import RECENT_MAX
 from actors.gossip.members import Roster
 from actors.gossip.messages import Join
-from tests.unit.actors.gossip.core_harness import DEAD, Lone, claim, sent
+from tests.unit.actors.gossip.core_harness import DEAD, Lone, record, sent
 from transport.limits import LinkLimits
 
 
 def after_replacements(count: int) -> Lone:
     """A newcomer that is told of so many failed members.  `gone0` was the last to fail."""
     lone = Lone("a", "b")
-    lone.hear(*(claim(f"gone{n}", liveness=DEAD, accusers=("a", "b"), age_s=60 + n) for n in reversed(range(count))))
+    lone.hear(*(record(f"gone{n}", liveness=DEAD, accusers=("a", "b"), age_s=60 + n) for n in reversed(range(count))))
     return lone
 
 
@@ -36,9 +36,9 @@ def test_a_member_that_fails_now_is_looked_for_at_once() -> None:
     """Also at an address that it took over from one that failed long ago."""
     lone = after_replacements(300)
     lone.wait(30)
-    lone.hear(claim("heir", address="gone299:1"))
-    lone.hear(claim("heir", address="gone299:1", liveness=DEAD, accusers=("a", "b")))
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("heir", address="gone299:1"))
+    lone.hear(record("heir", address="gone299:1", liveness=DEAD, accusers=("a", "b")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     assert {"a", "gone299"} <= asked(lone, 0.1).keys()
 
 
@@ -49,7 +49,7 @@ def test_none_is_given_up() -> None:
 
 def test_the_living_are_found_among_them() -> None:
     """Otherwise a leave is told to nobody, and a probe has no relay."""
-    roster = Roster(claim("me"), random.Random(1))
-    for member in (claim("a"), claim("b"), *(claim(f"gone{n}", liveness=DEAD) for n in range(300))):
+    roster = Roster(record("me"), random.Random(1))
+    for member in (record("a"), record("b"), *(record(f"gone{n}", liveness=DEAD) for n in range(300))):
         roster.put(member, 0.0)
     assert all(len(roster.choose(3, lambda one: one.is_live)) == 2 for _ in range(20))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from actors.gossip.config import LAN
 from actors.gossip.members import FLICKER_S
 from actors.gossip.messages import End, NameAnswer, NameAsk
-from tests.unit.actors.gossip.core_harness import DEAD, LEFT, Lone, claim, notes, sent
+from tests.unit.actors.gossip.core_harness import DEAD, LEFT, Lone, notes, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
 CHAOS_RUNS = 8
@@ -271,7 +271,7 @@ def test_the_last_two_settle_it_by_their_ids() -> None:
     """Nobody is there to be asked: the higher id yields, and the lower one stays and says so."""
     low, high = Lone(), Lone()
     for lone, id_ in ((low, "id-z"), (high, "id-a")):
-        lone.hear(replace(claim("me", address="elsewhere:1"), id=id_))
+        lone.hear(replace(record("me", address="elsewhere:1"), id=id_))
         lone.wait(3 * LAN.join_timeout_s)
 
     assert "this server stays me" in notes(low.effects)
@@ -282,7 +282,7 @@ def test_the_last_two_settle_it_by_their_ids() -> None:
 def test_lost_answers_are_asked_for_again_and_decide_nothing() -> None:
     """As long as those who have not answered could turn it, nobody yields."""
     lone = Lone("b", "c")
-    lone.hear(replace(claim("me", address="elsewhere:1"), id="id-a"))
+    lone.hear(replace(record("me", address="elsewhere:1"), id="id-a"))
 
     effects = lone.wait(30)
 
@@ -294,22 +294,22 @@ def test_lost_answers_are_asked_for_again_and_decide_nothing() -> None:
 def test_whom_a_member_knows_under_a_name() -> None:
     """The one first seen alive; a failure of a moment loses no place, and a longer one, a leave and a new name do."""
     lone = Lone("b", "c")
-    lone.hear(replace(claim("b", address="twin:1"), id="id-twin"))
+    lone.hear(replace(record("b", address="twin:1"), id="id-twin"))
 
     def bearer() -> str:
         ((_, answer),) = sent(lone.get(NameAsk(1, "b"), "c"), NameAnswer)
         return answer.holder
 
     assert bearer() == "id-b"
-    lone.hear(claim("b", liveness=DEAD, accusers=("c", "d")))
+    lone.hear(record("b", liveness=DEAD, accusers=("c", "d")))
     assert bearer() == "id-twin"
-    lone.hear(claim("b", 2))
+    lone.hear(record("b", 2))
     assert bearer() == "id-b"
-    lone.hear(claim("b", 2, liveness=DEAD, accusers=("c", "d")))
+    lone.hear(record("b", 2, liveness=DEAD, accusers=("c", "d")))
     lone.wait(2)
-    lone.hear(claim("b", 3))
+    lone.hear(record("b", 3))
     assert bearer() == "id-twin"
-    lone.hear(replace(claim("b", lamport=9, intent=LEFT, address="twin:1"), id="id-twin"))
+    lone.hear(replace(record("b", lamport=9, intent=LEFT, address="twin:1"), id="id-twin"))
     assert bearer() == "id-b"
-    lone.hear(replace(claim("other", 4, address="b:1"), id="id-b"))
+    lone.hear(replace(record("other", 4, address="b:1"), id="id-b"))
     assert bearer() == ""

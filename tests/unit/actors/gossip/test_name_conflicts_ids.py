@@ -11,7 +11,7 @@ import pytest
 from actors.gossip.config import LAN
 from actors.gossip.context import Source
 from actors.gossip.messages import Effect, End, SameId
-from tests.unit.actors.gossip.core_harness import ME, Lone, claim, sent
+from tests.unit.actors.gossip.core_harness import ME, Lone, record, sent
 from tests.unit.actors.gossip.simnet import Disk, Host, Net
 
 CHAOS_RUNS = 8
@@ -119,7 +119,7 @@ def test_copies_under_loss_and_delay(seed: int) -> None:
 def test_who_goes_is_who_has_run_for_less() -> None:
     """A challenge is answered, an answer is not; and of another server's id nothing follows."""
     lone = Lone("a")
-    lone.hear(claim("me", 999, address=ELSEWHERE))
+    lone.hear(record("me", 999, address=ELSEWHERE))
     ((address, challenge),) = sent(lone.effects, SameId)
     assert (address, challenge.is_answer) == (ELSEWHERE, False)
 

@@ -14,7 +14,7 @@ class OlderCallers(Neighbours):
     """Production's calls say only what those of 0.4.0 do."""
 
     def unpacked(self, kind, body, message):
-        is_older = isinstance(message, Join) and message.claim.name.startswith("production")
+        is_older = isinstance(message, Join) and message.record.name.startswith("production")
         return replace(message, leads=None, expects=()) if is_older else message
 
 

@@ -7,7 +7,7 @@ from attrs import evolve
 
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Claim, Intent
+from actors.gossip.member import Intent, MemberRecord
 from actors.gossip.messages import (
     DropMember,
     Gossip,
@@ -21,7 +21,7 @@ from actors.gossip.messages import (
     Ping,
     StoreMember,
 )
-from tests.unit.actors.gossip.core_harness import DEAD, LEAVING, LEFT, SUSPECT, Lone, changes, claim, sent, told
+from tests.unit.actors.gossip.core_harness import DEAD, LEAVING, LEFT, SUSPECT, Lone, changes, record, sent, told
 
 
 def force(lone: Lone, name: str) -> str:
@@ -34,9 +34,9 @@ def force(lone: Lone, name: str) -> str:
 def test_31_leave_intent_buffer_early() -> None:
     """A leave that is heard before the member itself holds when the older join comes."""
     lone = Lone("b")
-    lone.hear(claim("a", lamport=5, intent=LEAVING))
+    lone.hear(record("a", lamport=5, intent=LEAVING))
 
-    lone.hear(claim("a", lamport=4))
+    lone.hear(record("a", lamport=4))
 
     assert lone.status("a") == "leaving"
 
@@ -44,9 +44,9 @@ def test_31_leave_intent_buffer_early() -> None:
 def test_31_join_intent_buffer_early() -> None:
     """And a join that is heard first is not undone by an older leave."""
     lone = Lone("b")
-    lone.hear(claim("a", lamport=6))
+    lone.hear(record("a", lamport=6))
 
-    lone.hear(claim("a", lamport=5, intent=LEFT))
+    lone.hear(record("a", lamport=5, intent=LEFT))
 
     assert lone.status("a") == "alive"
 
@@ -54,9 +54,9 @@ def test_31_join_intent_buffer_early() -> None:
 def test_32_join_intent_reset_leaving() -> None:
     """A newer join cancels leaving: the member stays after all."""
     lone = Lone("a", "b")
-    lone.hear(claim("a", lamport=5, intent=LEAVING))
+    lone.hear(record("a", lamport=5, intent=LEAVING))
 
-    effects = lone.hear(claim("a", lamport=6))
+    effects = lone.hear(record("a", lamport=6))
 
     assert changes(effects) == [("a", "leaving", "alive")]
 
@@ -64,7 +64,7 @@ def test_32_join_intent_reset_leaving() -> None:
 def test_33_avoid_infinite_leave_rebroadcast() -> None:
     """Two leaves out of order, again and again: each is told once, then there is silence (consul#8179, #7960)."""
     lone = Lone("a", "b")
-    older, newer = claim("a", lamport=5, intent=LEAVING), claim("a", lamport=7, intent=LEFT)
+    older, newer = record("a", lamport=5, intent=LEAVING), record("a", lamport=7, intent=LEFT)
     lone.hear(newer)
     lone.wait(5)
 
@@ -77,7 +77,7 @@ def test_33_avoid_infinite_leave_rebroadcast() -> None:
 def test_34_force_leave_failed() -> None:
     """A failed member has left then, and others hear it."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
 
     assert force(lone, "a") == "left"
 
@@ -87,7 +87,7 @@ def test_34_force_leave_failed() -> None:
 def test_34_force_leave_leaving() -> None:
     """A member that is leaving goes on leaving."""
     lone = Lone("a", "b")
-    lone.hear(claim("a", lamport=5, intent=LEAVING))
+    lone.hear(record("a", lamport=5, intent=LEAVING))
 
     assert force(lone, "a") == "leaving"
 
@@ -95,22 +95,22 @@ def test_34_force_leave_leaving() -> None:
 def test_34_force_leave_left() -> None:
     """A member that has left has left."""
     lone = Lone("a", "b")
-    lone.hear(claim("a", lamport=5, intent=LEFT))
+    lone.hear(record("a", lamport=5, intent=LEFT))
 
     assert force(lone, "a") == "left"
 
 
 @pytest.mark.parametrize(
-    ("claims", "why"),
+    ("records", "why"),
     [
         ((), "a is alive and would object: run 'leave' on it .--address a:1., or stop it first"),
-        ((claim("a", liveness=SUSPECT, accusers=("b",)),), "a is suspect: try again when that is settled"),
+        ((record("a", liveness=SUSPECT, accusers=("b",)),), "a is suspect: try again when that is settled"),
     ],
 )
-def test_34_force_leave_alive(claims: tuple[Claim, ...], why: str) -> None:
+def test_34_force_leave_alive(records: tuple[MemberRecord, ...], why: str) -> None:
     """One that lives would be shown as leaving until it objects (serf#359), and lose its vote meanwhile: refused."""
     lone = Lone("a", "b", "c")
-    lone.hear(*claims)
+    lone.hear(*records)
 
     for prune in (False, True):
         with pytest.raises(ForceLeaveError, match=why):
@@ -122,10 +122,10 @@ def test_34_force_leave_alive(claims: tuple[Claim, ...], why: str) -> None:
 def test_34_force_leave_of_one_that_lives_after_all() -> None:
     """It had failed for one member, which declared it left. It objects with a later join, and is alive to all again."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     assert force(lone, "a") == "left"
 
-    lone.hear(claim("a", 2, lamport=100))
+    lone.hear(record("a", 2, lamport=100))
 
     assert lone.status("a") == "alive"
 
@@ -134,7 +134,7 @@ def test_34_force_leave_of_one_that_lives_after_all() -> None:
 def test_34_remove_failed_node_prune(status: str) -> None:
     """Forgotten at once, here and by all that hear it; the rest of this server is told so, and the disk."""
     lone = Lone("a", "b", "c")
-    gone = claim("a", lamport=5, intent=LEFT) if status == "left" else claim("a", liveness=DEAD, accusers=("b", "c"))
+    gone = record("a", lamport=5, intent=LEFT) if status == "left" else record("a", liveness=DEAD, accusers=("b", "c"))
     lone.hear(gone)
     lone.effects.clear()
 
@@ -156,11 +156,11 @@ def test_34_remove_failed_node_prune(status: str) -> None:
 def test_34_stale_news_does_not_bring_a_pruned_member_back() -> None:
     """What is kept of it, for as long as of one that left, stands against it; after that nobody knows it any more."""
     lone = Lone("a", "b", "c", config=evolve(LAN, left_reap_s=60.0))
-    dead = claim("a", liveness=DEAD, accusers=("b", "c"))
+    dead = record("a", liveness=DEAD, accusers=("b", "c"))
     lone.hear(dead)
     lone.do(lone.core.force_leave(lone.now, "a", prune=True)[1])
 
-    assert changes(lone.hear(claim("a"), dead)) == []
+    assert changes(lone.hear(record("a"), dead)) == []
     assert lone.status("a") == ""
     effects = lone.wait(70)
     assert not [effect for effect in effects if isinstance(effect, MemberChanged) and effect.member.id == "id-a"]
@@ -170,17 +170,17 @@ def test_34_stale_news_does_not_bring_a_pruned_member_back() -> None:
 def test_34_a_pruned_member_that_comes_back_is_new() -> None:
     """It hears that it was sent away, and objects."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     lone.do(lone.core.force_leave(lone.now, "a", prune=True)[1])
 
-    assert changes(lone.hear(claim("a", 2, lamport=100))) == [("a", "", "alive")]
+    assert changes(lone.hear(record("a", 2, lamport=100))) == [("a", "", "alive")]
 
 
 def test_34_force_leave_of_this_server_by_another() -> None:
     """The objection itself: a join with a later Lamport time."""
     lone = Lone("a", "b")
 
-    effects = lone.hear(claim("me", lamport=50, intent=LEFT)) + lone.wait(0)
+    effects = lone.hear(record("me", lamport=50, intent=LEFT)) + lone.wait(0)
 
     assert lone.status("me") == "alive"
     assert told(effects, "me")[0].lamport > 50
@@ -198,7 +198,7 @@ def test_34_remove_failed_node_ourself(name: str, line: str) -> None:
 def test_34_two_failed_members_of_one_name() -> None:
     """The name says not enough then; the id does."""
     lone = Lone("b", "c")
-    dead = claim("a", liveness=DEAD, accusers=("b", "c"))
+    dead = record("a", liveness=DEAD, accusers=("b", "c"))
     for number in range(2):
         lone.hear(type(dead)(f"id-{number}", "a", f"a:{number}", {}, 1, 1, DEAD, accusers=dead.accusers))
 
@@ -211,9 +211,9 @@ def test_34_two_failed_members_of_one_name() -> None:
 def test_a_leaver_that_vanishes_has_left() -> None:
     """It said that it goes, and went: that is no failure."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", lamport=5, intent=LEAVING))
+    lone.hear(record("a", lamport=5, intent=LEAVING))
 
-    effects = lone.hear(claim("a", lamport=5, intent=LEAVING, liveness=DEAD, accusers=("b", "c")))
+    effects = lone.hear(record("a", lamport=5, intent=LEAVING, liveness=DEAD, accusers=("b", "c")))
 
     assert changes(effects) == [("a", "leaving", "left")]
     assert [effect for effect in effects if isinstance(effect, DropMember)] == [DropMember("id-a")]
@@ -222,16 +222,16 @@ def test_a_leaver_that_vanishes_has_left() -> None:
 def test_a_leaver_under_suspicion_is_shown_as_leaving() -> None:
     """Suspicion does not hide what the member itself has announced."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", lamport=5, intent=LEAVING))
+    lone.hear(record("a", lamport=5, intent=LEAVING))
 
-    assert changes(lone.hear(claim("a", lamport=5, intent=LEAVING, liveness=SUSPECT, accusers=("b",)))) == []
+    assert changes(lone.hear(record("a", lamport=5, intent=LEAVING, liveness=SUSPECT, accusers=("b",)))) == []
 
 
 def test_35_reconnect() -> None:
     """A failed member is asked to meet again, for ever, ever more rarely up to the limit."""
     lone = Lone("a", "b", "c")
     lone.silent = {"a"}
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
 
     first = [address for address, _ in sent(lone.wait(60), Join)]
     lone.wait(3600)
@@ -244,10 +244,10 @@ def test_35_reconnect() -> None:
 def test_35_reconnect_ends_when_it_is_back() -> None:
     """Its objection is enough."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     lone.wait(5)
 
-    lone.hear(claim("a", 2))
+    lone.hear(record("a", 2))
     lone.wait(LAN.join_retry_max_s * 2)
 
     assert sent(lone.wait(600), Join) == []
@@ -257,12 +257,12 @@ def test_35_reconnect_same_ip() -> None:
     """Several servers of one host differ by their ports: each is looked for at its own until it is back."""
     lone = Lone("b", "c", "d")
     for port in (1, 2):
-        lone.hear(claim(f"m{port}", address=f"host:{port}"))
+        lone.hear(record(f"m{port}", address=f"host:{port}"))
     for port in (1, 2):
-        lone.hear(claim(f"m{port}", liveness=DEAD, accusers=("b", "c"), address=f"host:{port}"))
+        lone.hear(record(f"m{port}", liveness=DEAD, accusers=("b", "c"), address=f"host:{port}"))
 
     assert {address for address, _ in sent(lone.wait(LAN.join_retry_max_s), Join)} == {"host:1", "host:2"}
-    lone.hear(claim("m1", 2, address="host:1"), teller="m1")
+    lone.hear(record("m1", 2, address="host:1"), teller="m1")
     lone.wait(LAN.join_timeout_s)
 
     assert {address for address, _ in sent(lone.wait(3 * LAN.join_retry_max_s), Join)} == {"host:2"}
@@ -271,9 +271,9 @@ def test_35_reconnect_same_ip() -> None:
 def test_36_leave_rejoin_different_role() -> None:
     """Back after a leave with other tags, another name and another address: that is what it is shown with."""
     lone = Lone("a", "b")
-    lone.hear(claim("a", 1, lamport=5, intent=LEFT, tags={"role": "web"}))
+    lone.hear(record("a", 1, lamport=5, intent=LEFT, tags={"role": "web"}))
 
-    effects = lone.hear(claim("a", 2, lamport=6, tags={"role": "db"}, address="new:1"))
+    effects = lone.hear(record("a", 2, lamport=6, tags={"role": "db"}, address="new:1"))
 
     assert changes(effects) == [("a", "left", "alive")]
     (member,) = lone.core.report.named(lone.now, "a")
@@ -283,20 +283,20 @@ def test_36_leave_rejoin_different_role() -> None:
 def test_36_join_leave_join() -> None:
     """A member that left and is back is alive, with what it says of itself now."""
     lone = Lone("a", "b")
-    lone.hear(claim("a", 3, lamport=5, intent=LEFT))
+    lone.hear(record("a", 3, lamport=5, intent=LEFT))
 
-    effects = lone.hear(claim("a", 4, lamport=9, tags={"role": "db"}))
+    effects = lone.hear(record("a", 4, lamport=9, tags={"role": "db"}))
 
     assert changes(effects) == [("a", "left", "alive")]
-    assert [effect.claim.tags for effect in effects if isinstance(effect, StoreMember)] == [{"role": "db"}]
+    assert [effect.record.tags for effect in effects if isinstance(effect, StoreMember)] == [{"role": "db"}]
 
 
 def test_a_rejoin_that_knows_nothing_of_its_leave() -> None:
     """A server that was forced out while it was off sees so when it joins, and objects."""
     lone = Lone(cluster_id="")
-    known = claim("me", 2, lamport=40, intent=LEFT)
+    known = record("me", 2, lamport=40, intent=LEFT)
 
-    effects = lone.get(Joined(lone.ask_to_join("a"), "c0", [claim("a"), known]), "a") + lone.wait(0)
+    effects = lone.get(Joined(lone.ask_to_join("a"), "c0", [record("a"), known]), "a") + lone.wait(0)
 
     assert lone.status("me") == "alive"
     assert told(effects, "me")[0].lamport > 40
@@ -309,7 +309,7 @@ def test_a_leave_is_told_to_all_and_ends_when_all_have_heard() -> None:
     effects = lone.do(lone.core.leave(lone.now, "leaving"))
     notices = sent(effects, Notice)
     assert sorted(address for address, _ in notices) == ["a:1", "b:1"]
-    assert {notice.claim.status for _, notice in notices} == {"leaving"}
+    assert {notice.record.status for _, notice in notices} == {"leaving"}
 
     sequence = notices[0][1].sequence
     assert [effect for effect in lone.get(NoticeAck(sequence), "a") if isinstance(effect, LeaveDone)] == []
@@ -341,11 +341,11 @@ def test_who_has_left_probes_nobody_and_objects_to_nothing() -> None:
     lone.wait(LAN.leave_timeout_s)
     before = lone.incarnation("me")
 
-    effects = lone.hear(claim("me", before, liveness=SUSPECT, accusers=("a",))) + lone.wait(60)
+    effects = lone.hear(record("me", before, liveness=SUSPECT, accusers=("a",))) + lone.wait(60)
 
     assert sent(effects, Ping) == []
     assert lone.incarnation("me") == before
-    refusal = sent(lone.get(Join(1, "c0", claim("x")), "x"), JoinRefused)[0][1]
+    refusal = sent(lone.get(Join(1, "c0", record("x")), "x"), JoinRefused)[0][1]
     assert refusal.code == "not_ready"
 
 
@@ -364,11 +364,11 @@ def test_a_server_that_stays_after_all() -> None:
 def test_22_gossip_to_dead() -> None:
     """A failed member is told what is new for a while, then no more."""
     lone = Lone("a", "b", "c")
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     assert "a:1" in [address for address, _ in sent(lone.wait(1), Gossip)]
 
     lone.wait(LAN.gossip_to_dead_s)
-    lone.hear(claim("b", 2))
+    lone.hear(record("b", 2))
 
     assert "a:1" not in [address for address, _ in sent(lone.wait(5), Gossip)]
 
@@ -377,7 +377,7 @@ def test_23_reaping() -> None:
     """Who has left is forgotten after a while, who failed later; the rest of the server hears it."""
     config = GossipConfig(left_reap_s=60, failed_reap_s=180)
     lone = Lone("a", "b", "c", config=config)
-    lone.hear(claim("a", liveness=DEAD, accusers=("b", "c")), claim("b", lamport=9, intent=LEFT))
+    lone.hear(record("a", liveness=DEAD, accusers=("b", "c")), record("b", lamport=9, intent=LEFT))
 
     effects = lone.wait(70)
     assert DropMember("id-b") in effects
@@ -389,12 +389,12 @@ def test_23_reaping() -> None:
 
 
 def test_23_a_forgotten_member_does_not_come_back() -> None:
-    """Its age travels with the claim, so no two servers keep it alive for each other."""
+    """Its age travels with the record, so no two servers keep it alive for each other."""
     lone = Lone("b")
 
-    lone.hear(claim("a", lamport=9, intent=LEFT, age_s=int(LAN.left_reap_s)))
+    lone.hear(record("a", lamport=9, intent=LEFT, age_s=int(LAN.left_reap_s)))
     assert lone.status("a") == ""
 
-    lone.hear(claim("a", lamport=9, intent=LEFT, age_s=int(LAN.left_reap_s) - 60))
+    lone.hear(record("a", lamport=9, intent=LEFT, age_s=int(LAN.left_reap_s) - 60))
     lone.wait(70)
     assert lone.status("a") == ""

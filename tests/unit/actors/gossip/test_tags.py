@@ -17,7 +17,7 @@ from actors.gossip.tags import Tags, TagsError, changed, tags_at_start, tags_err
 from storage.disk.serf_db import SerfDb
 from storage.errors import WriteError
 from tests.unit.actors.gossip.actor_harness import House, Server
-from tests.unit.actors.gossip.core_harness import Lone, claim, told
+from tests.unit.actors.gossip.core_harness import Lone, record, told
 from tests.unit.actors.gossip.simnet import Net
 from tests.unit.actors.runtime.virtual_time import story
 
@@ -93,7 +93,7 @@ def test_a_change_is_a_new_incarnation_and_told() -> None:
 def test_a_change_waits_for_its_incarnation_to_be_on_disk() -> None:
     """With no incarnation left that is on disk nothing is said; later everything at once, the last tags."""
     lone = Lone("a")
-    lone.hear(claim("me", 10 + RESERVE, tags={"role": "other"}))
+    lone.hear(record("me", 10 + RESERVE, tags={"role": "other"}))
     before = lone.core.own.incarnation
     lone.do(lone.core.retag(lone.now, {"role": "db"}))
     effects = lone.do(lone.core.retag(lone.now, {"role": "web"})) + lone.wait(1)
@@ -111,7 +111,7 @@ def test_a_refutation_keeps_the_changed_tags() -> None:
     lone = Lone("a")
     lone.do(lone.core.retag(lone.now, {"role": "db"}))
     now = lone.incarnation("me")
-    lone.hear(claim("me", now + 3, tags={"role": "old"}))
+    lone.hear(record("me", now + 3, tags={"role": "old"}))
 
     assert lone.incarnation("me") == now + 4
     assert lone.core.own.tags == {"role": "db"}

@@ -35,7 +35,7 @@ def reasons(server: Server) -> dict[str, str]:
 
 
 @pytest.mark.long
-def test_f9_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster, seed: int) -> None:
+def test_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster, seed: int) -> None:
     """F9, F2: three of four vote; a killed one is replaced within seconds, cleaned up later, and back as a newcomer."""
     servers = formed(cluster, 4, "--max-voters", "3", "--dead-server-timeout", "6")
     leader = cluster.leader()
@@ -59,7 +59,7 @@ def test_f9_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster
     check_state(cluster.same_state(), load)
 
 
-def test_f6_a_dead_voter_of_three_stays(cluster: Cluster) -> None:
+def test_a_dead_voter_of_three_stays(cluster: Cluster) -> None:
     """F6: fewer than --min-voters must not vote, and it is said; an operator may take it out all the same."""
     servers = formed(cluster, 3, "--dead-server-timeout", "1")
     cluster.agree()

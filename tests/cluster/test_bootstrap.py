@@ -18,7 +18,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.slow
-def test_b1_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
+def test_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
     """B1, B2, B7: nothing with two; three voters with the third, one leader; a fourth joins and moves no term."""
     cluster.program = PATIENT
     first, second, third = equals(cluster, 3)
@@ -55,7 +55,7 @@ def test_b1_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
     assert third.get("k") == b"v"
 
 
-def test_b3_servers_that_expect_different_numbers_found_nothing(cluster: Cluster) -> None:
+def test_servers_that_expect_different_numbers_found_nothing(cluster: Cluster) -> None:
     """B3: neither founds, and both say why."""
     one, other, third = equals(cluster, 3)
     other.options = (*other.options[:-1], "2")

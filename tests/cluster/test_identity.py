@@ -55,8 +55,8 @@ def test_a_server_that_moves_keeps_its_vote(cluster: Cluster) -> None:
     assert moved.get("meanwhile") == b"written"
 
 
-def test_39_a_taken_name_is_refused_and_the_process_ends(cluster: Cluster) -> None:
-    """One clear line and exit code 1 for the newcomer, the same line at the member it asked, nothing changed."""
+def test_a_taken_name_is_refused_and_the_process_ends(cluster: Cluster) -> None:
+    """S39: one clear line and exit code 1 for the newcomer, the same line at the member it asked, nothing changed."""
     cluster.form(3)
     namesake = Server(cluster.folder, "twin", cluster.port(5), "--peer", cluster.servers[0].address)
     namesake.name = "s2"
@@ -75,8 +75,8 @@ def test_39_a_taken_name_is_refused_and_the_process_ends(cluster: Cluster) -> No
 
 
 @pytest.mark.long
-def test_4_an_old_process_whose_name_was_given_away_yields(cluster: Cluster) -> None:
-    """Stopped (SIGSTOP), replaced under its name, and woken: it ends with 1 and says so; the new one stays."""
+def test_an_old_process_whose_name_was_given_away_yields(cluster: Cluster) -> None:
+    """S4: stopped (SIGSTOP), replaced under its name, and woken: it ends with 1 and says so; the new one stays."""
     cluster.form(3)
     old = cluster.followers()[0]
     others = [server for server in cluster.servers if server is not old]

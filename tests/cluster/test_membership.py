@@ -91,8 +91,8 @@ def test_a_server_that_lives_is_not_forced_out(shared: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_34_a_pruned_server_is_forgotten_by_all_and_by_raft(cluster: Cluster) -> None:
-    """`force-leave --prune` of a dead voter: in nobody's list, in no configuration; it may come back as it was."""
+def test_a_pruned_server_is_forgotten_by_all_and_by_raft(cluster: Cluster) -> None:
+    """S34: `force-leave --prune` of a dead voter: in nobody's list, in no configuration; it may come back as it was."""
     cluster.form(3)
     dead = cluster.followers()[0]
     others = [server for server in cluster.servers if server is not dead]

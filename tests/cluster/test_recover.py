@@ -21,8 +21,8 @@ def recover(server: Server, *options: str) -> str:
     return done.out
 
 
-def test_q3_one_of_three_is_left(cluster: Cluster) -> None:
-    """Two are destroyed: the third goes on alone with everything, two new ones join, the destroyed stay outside."""
+def test_one_of_three_is_left(cluster: Cluster) -> None:
+    """Q3: two are destroyed: the third goes on alone with everything, two new ones join, the destroyed stay outside."""
     cluster.form(3)
     survivor, second, third = cluster.servers
     for number in range(20):
@@ -97,8 +97,8 @@ def test_a_recovery_is_undone(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_q3_all_three_have_moved(cluster: Cluster) -> None:
-    """RecoverNetworkChange: each is recovered with the same names and new addresses, and they are one cluster."""
+def test_all_three_have_moved(cluster: Cluster) -> None:
+    """Q3: RecoverNetworkChange: each is recovered with the same names and new addresses, and they are one cluster."""
     cluster.form(3)
     cluster.servers[0].put("k", "v")
     cluster.same_state()

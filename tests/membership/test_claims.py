@@ -20,7 +20,7 @@ LATE = Hunger(late_s=8)
 
 
 @pytest.mark.slow
-def test_swim_3_detection_of_a_silent_host_at_100_members() -> None:
+def test_detection_of_a_silent_host_at_100_members() -> None:
     """SWIM, section 3: a silent host is found within a few periods and the suspicion, and nobody else comes to harm."""
     found = [detect(seed, 100) for seed in range(3)]
 
@@ -29,7 +29,7 @@ def test_swim_3_detection_of_a_silent_host_at_100_members() -> None:
     assert sum(one.false_deaths for one in found) == 0
 
 
-def test_swim_3_the_load_of_a_member_does_not_depend_on_their_number() -> None:
+def test_the_load_of_a_member_does_not_depend_on_their_number() -> None:
     """SWIM, section 3. Everything known is exchanged where it differs only, and at rest it does not."""
     few, many = (load(1, size, 10.0) for size in (50, 300))
 
@@ -37,7 +37,7 @@ def test_swim_3_the_load_of_a_member_does_not_depend_on_their_number() -> None:
         assert sum(of_many.values()) <= 1.2 * sum(of_few.values())
 
 
-def test_swim_4_1_a_join_reaches_all_within_seconds() -> None:
+def test_a_join_reaches_all_within_seconds() -> None:
     """SWIM, section 4.1: dissemination takes a time that grows with the logarithm of the members' number."""
     times = spread(1, 300)
 

@@ -22,7 +22,7 @@ MUTATIONS = Table()
 _READS = "actors/raft/core/test_follower_reads.py"
 
 
-@MUTATIONS.row(18, story="actors/raft/core/test_guard_clients.py::test_row_18_failing_command_is_an_answer")
+@MUTATIONS.row(18, story="actors/raft/core/test_guard_clients.py::test_failing_command_is_an_answer")
 def a_failing_command_stops_the_server() -> Patch:
     """an exception of the state machine is let through (the simulated store raises none)"""
     return patch.object(Applier, "_apply_one", lambda self, command, *_: ("ok", self.machine.apply(command)))
@@ -56,7 +56,7 @@ def a_read_is_not_confirmed() -> Patch:
     return patch.object(Reads, "_finish_round", finish)
 
 
-@MUTATIONS.row(20, story="actors/raft/core/test_guard_clients.py::test_row_20_read_waits_for_a_round_of_heartbeats")
+@MUTATIONS.row(20, story="actors/raft/core/test_guard_clients.py::test_read_waits_for_a_round_of_heartbeats")
 def an_earlier_round_confirms_a_read() -> Patch:
     """answers to heartbeats that were sent before a read arrived count for it (few simulated runs show it)"""
 

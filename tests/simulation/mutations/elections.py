@@ -65,13 +65,13 @@ def a_heard_leader_is_voted_against() -> Patch:
     return patch.object(RaftState, "hears_leader", lambda self: self.engine.is_leader)
 
 
-@MUTATIONS.row(8, story="actors/raft/core/test_guard_elections.py::test_row_08_pre_vote_looks_at_the_log")
+@MUTATIONS.row(8, story="actors/raft/core/test_guard_elections.py::test_pre_vote_looks_at_the_log")
 def a_shorter_log_is_encouraged() -> Patch:
     """a pre-vote is given whatever the log of who asks (its election fails all the same)"""
     return patch.object(Election, "_is_up_to_date", lambda self, request: True)
 
 
-@MUTATIONS.row(9, story="actors/raft/core/test_guard_elections.py::test_row_09_campaign_is_disarmed")
+@MUTATIONS.row(9, story="actors/raft/core/test_guard_elections.py::test_campaign_is_disarmed")
 def election_stays_armed() -> Patch:
     """the engine's deadline stays due (it ticks only while it leads or stands, so no run comes to that)"""
     original = Engine.campaign
@@ -105,15 +105,13 @@ def the_targets_stickiness_is_not_waived() -> Patch:
     return patch.object(Election, "moves_term", moves_term)
 
 
-@MUTATIONS.row(11, story="actors/raft/core/test_guard_elections.py::test_row_11_transfer_is_given_up")
+@MUTATIONS.row(11, story="actors/raft/core/test_guard_elections.py::test_transfer_is_given_up")
 def transfer_is_never_given_up() -> Patch:
     """a transfer whose target is gone goes on for ever (its target stands or the leader steps down first)"""
     return patch.object(Transfer, "tick", lambda self: None)
 
 
-@MUTATIONS.row(
-    11, story="actors/raft/core/test_guard_elections.py::test_row_11_timeout_now_counts_only_from_the_leader"
-)
+@MUTATIONS.row(11, story="actors/raft/core/test_guard_elections.py::test_timeout_now_counts_only_from_the_leader")
 def anybody_may_ask_to_stand() -> Patch:
     """a TimeoutNow counts from any sender (in a run only leaders do, and their term is checked)"""
     original = RaftCore._on_timeout_now

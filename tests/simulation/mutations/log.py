@@ -92,13 +92,13 @@ def conflict_steps_back_one_entry() -> Patch:
     return patch.object(Journal, "first_index_of_term", lambda self, index: index)
 
 
-@MUTATIONS.row(6, story="actors/raft/core/test_guard_log.py::test_row_06_entry_beyond_the_limit_is_refused")
+@MUTATIONS.row(6, story="actors/raft/core/test_guard_log.py::test_entry_beyond_the_limit_is_refused")
 def entry_of_any_size_is_taken() -> Patch:
     """there is no limit to an entry (simulated values are small)"""
     return patch.object(core, "check_size", lambda data: None)
 
 
-@MUTATIONS.row(2, story="actors/raft/core/test_guard_log.py::test_row_02_answer_of_an_older_term_does_not_count")
+@MUTATIONS.row(2, story="actors/raft/core/test_guard_log.py::test_answer_of_an_older_term_does_not_count")
 def answer_to_nothing_counts() -> Patch:
     """an answer counts whatever it answers (its sender never makes one up, and its term tells leaderships apart)"""
     original = Leader.on_reply
@@ -111,7 +111,7 @@ def answer_to_nothing_counts() -> Patch:
     return patch.object(Leader, "on_reply", on_reply)
 
 
-@MUTATIONS.row(1, story="actors/raft/core/test_guard_log.py::test_row_01_committed_entry_is_never_truncated")
+@MUTATIONS.row(1, story="actors/raft/core/test_guard_log.py::test_committed_entry_is_never_truncated")
 def committed_entry_is_replaced() -> Patch:
     """a leader that asks for it may replace what is committed (no leader of the simulation breaks Raft so)"""
     original = Follower._take

@@ -19,7 +19,7 @@ from tests.simulation.mutations.table import Patch, Table
 MUTATIONS = Table()
 
 
-@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_row_16_late_snapshot_cuts_nothing")
+@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_late_snapshot_cuts_nothing")
 def an_old_snapshot_is_installed() -> Patch:
     """a late snapshot is installed over committed entries (the receiver has passed it only for a moment)"""
     original = SnapshotReceiver.on_chunk
@@ -33,7 +33,7 @@ def an_old_snapshot_is_installed() -> Patch:
     return patch.object(SnapshotReceiver, "on_chunk", on_chunk)
 
 
-@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_row_16_matching_tail_stays")
+@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_matching_tail_stays")
 def the_matching_tail_goes() -> Patch:
     """a snapshot takes the log behind it with it, acknowledged entries too (it is sent again)"""
     original = Journal.install_snapshot
@@ -50,9 +50,7 @@ def a_deposed_leaders_chunk_is_taken() -> Patch:
     return _terms_do_not_count_if(lambda chunk_term, term: chunk_term < term)
 
 
-@MUTATIONS.row(
-    16, story="actors/raft/core/test_guard_snapshots.py::test_row_16_chunk_of_a_newer_term_is_heard_of_first"
-)
+@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_chunk_of_a_newer_term_is_heard_of_first")
 def a_chunk_of_a_newer_term_moves_none() -> Patch:
     """a chunk is answered in a term that this server is not in (it is sent to those who have answered in its term)"""
     return _terms_do_not_count_if(lambda chunk_term, term: chunk_term > term)
@@ -71,19 +69,19 @@ def _terms_do_not_count_if(is_so: Callable[[int, int], bool]) -> Patch:
     return patch.object(RaftCore, "_on_snapshot_chunk", on_chunk)
 
 
-@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_row_16_broken_chunk_is_not_taken")
+@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_broken_chunk_is_not_taken")
 def a_broken_chunk_is_taken() -> Patch:
     """a chunk is taken whatever its checksum (the simulated network breaks none)"""
     return patch.object(snapshots, "_is_sound", lambda chunk: 0 <= chunk.offset < chunk.total)
 
 
-@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_row_16_broken_chunk_is_not_taken")
+@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_broken_chunk_is_not_taken")
 def a_chunk_outside_its_snapshot_is_taken() -> Patch:
     """a chunk is taken whatever its number and theirs (no sender of the simulation counts wrongly)"""
     return patch.object(snapshots, "_is_sound", lambda chunk: zlib.crc32(chunk.data) == chunk.crc)
 
 
-@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_row_16_tail_that_does_not_match_goes")
+@MUTATIONS.row(16, story="actors/raft/core/test_guard_snapshots.py::test_tail_that_does_not_match_goes")
 def a_tail_that_does_not_match_stays() -> Patch:
     """what of a log is behind a snapshot stays whether it matches or not (such logs are rare)"""
     original = Journal.install_snapshot

@@ -22,15 +22,15 @@ def gathered(*moments: list[tuple[MemberEvent, Member]]) -> list[list[tuple[Memb
     return outcomes
 
 
-def test_42_what_happens_in_one_moment_is_one_event_a_kind() -> None:
-    """MemberEventCoalesce_Basic: members that join together are told together."""
+def test_what_happens_in_one_moment_is_one_event_a_kind() -> None:
+    """S42: MemberEventCoalesce_Basic: members that join together are told together."""
     a, b, c = member("a"), member("b"), member("c")
 
     assert gathered([(JOIN, a), (JOIN, b), (LEAVE, c)]) == [[(JOIN, "a b"), (LEAVE, "c")]]
 
 
-def test_42_a_failure_and_a_return_in_one_moment_are_nothing() -> None:
-    """It is as it was; across two moments they are both told."""
+def test_a_failure_and_a_return_in_one_moment_are_nothing() -> None:
+    """S42: it is as it was; across two moments they are both told."""
     a = member("a")
 
     assert gathered([(JOIN, a)], [(FAILED, a), (JOIN, a)]) == [[(JOIN, "a")], []]
@@ -38,8 +38,8 @@ def test_42_a_failure_and_a_return_in_one_moment_are_nothing() -> None:
     assert gathered([(JOIN, a)], [(FAILED, a), (JOIN, a), (FAILED, a)]) == [[(JOIN, "a")], [(FAILED, "a")]]
 
 
-def test_42_an_update_is_never_swallowed() -> None:
-    """TagUpdate: nor by a failure and a return in its moment; a join tells the latest tags."""
+def test_an_update_is_never_swallowed() -> None:
+    """S42: TagUpdate: nor by a failure and a return in its moment; a join tells the latest tags."""
     old, new = member("a", role="old"), member("a", role="new")
 
     assert gathered([(JOIN, old)], [(UPDATE, new)], [(UPDATE, old)]) == [

@@ -42,7 +42,7 @@ def clusters(hosts: list[Host]) -> set[str]:
 
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_b1_no_cluster_with_one_or_two_and_one_with_three(seed: int) -> None:
+def test_no_cluster_with_one_or_two_and_one_with_three(seed: int) -> None:
     """B1: expect 3: nothing with one, nothing with two, and with three one cluster of three [BootstrapExpect]."""
     net = Net(seed, loss=0.05 if seed % 2 else 0.0)
     peers = [address(name) for name in "abc"]
@@ -61,7 +61,7 @@ def test_b1_no_cluster_with_one_or_two_and_one_with_three(seed: int) -> None:
 
 
 @pytest.mark.parametrize("size", [2, 5, 9])
-def test_b1_any_number(size: int) -> None:
+def test_any_number(size: int) -> None:
     """B1: two, five and nine, started at the same time, are one cluster within a second or two."""
     net = Net(size)
     hosts = equals(net, "abcdefghi"[:size], size)
@@ -87,7 +87,7 @@ def test_founders_begin_at_the_level_that_all_know(said: int, level: int, monkey
     assert {found.level for host in hosts[:2] for found in founded(host)} == {level}
 
 
-def test_b2_a_fourth_joins_and_founds_nothing() -> None:
+def test_a_fourth_joins_and_founds_nothing() -> None:
     """B2: with the same option it finds that there is a cluster, and joins."""
     net = Net(1)
     hosts = equals(net, "abc")
@@ -100,7 +100,7 @@ def test_b2_a_fourth_joins_and_founds_nothing() -> None:
     assert len(clusters(hosts)) == 1
 
 
-def test_b2_a_fourth_that_is_early_waits_and_joins() -> None:
+def test_a_fourth_that_is_early_waits_and_joins() -> None:
     """B2: it is in nobody's set, so the three found without it."""
     net = Net(2)
     late = net.add("d", peers=[address(name) for name in "abc"], expect=3)
@@ -112,7 +112,7 @@ def test_b2_a_fourth_that_is_early_waits_and_joins() -> None:
     assert "no cluster is started" not in late.notes()
 
 
-def test_b3_different_numbers_start_nothing_and_both_say_so() -> None:
+def test_different_numbers_start_nothing_and_both_say_so() -> None:
     """B3: expect 2 and expect 3 [BadExpect]."""
     net = Net(3)
     one = net.add("a", peers=[address("b")], expect=2)
@@ -126,7 +126,7 @@ def test_b3_different_numbers_start_nothing_and_both_say_so() -> None:
 
 
 @pytest.mark.parametrize("names_itself", [True, False])
-def test_b3_more_servers_than_expected_found_one_cluster_together(names_itself: bool) -> None:
+def test_more_servers_than_expected_found_one_cluster_together(names_itself: bool) -> None:
     """B3: four are named and three expected: nobody chooses three of them, so all four have to answer."""
     net = Net(3)
     peers = {name: [address(peer) for peer in "abcd" if names_itself or peer != name] for name in "abcd"}
@@ -140,7 +140,7 @@ def test_b3_more_servers_than_expected_found_one_cluster_together(names_itself: 
     assert {len(found.voters) for host in hosts for found in founded(host)} == {4}
 
 
-def test_b5_without_the_option_nothing_is_founded() -> None:
+def test_without_the_option_nothing_is_founded() -> None:
     """B5: a server that was started to join waits for a cluster, and the others are told."""
     net = Net(4)
     joiner = net.add("a", peers=[address("b")])
@@ -151,7 +151,7 @@ def test_b5_without_the_option_nothing_is_founded() -> None:
     assert "a at a:7946 was started without --bootstrap-expect" in other.notes()
 
 
-def test_b7_a_server_with_data_ignores_it() -> None:
+def test_a_server_with_data_ignores_it() -> None:
     """B7: it looks for the cluster it knew, and founds nothing."""
     net = Net(5)
     hosts = equals(net, "abc")
@@ -167,7 +167,7 @@ def test_b7_a_server_with_data_ignores_it() -> None:
     assert all(len(founded(host)) <= 1 for host in hosts)
 
 
-def test_b8_a_peer_that_has_a_cluster_lets_the_others_in() -> None:
+def test_a_peer_that_has_a_cluster_lets_the_others_in() -> None:
     """B8: it takes no part, so nobody founds; and it answers those that ask to join."""
     net = Net(6)
     old = net.add("a", cluster_id="c0")
@@ -178,7 +178,7 @@ def test_b8_a_peer_that_has_a_cluster_lets_the_others_in() -> None:
     assert not any(founded(host) for host in hosts)
 
 
-def test_b9_a_peer_that_cannot_be_reached_is_asked_again() -> None:
+def test_a_peer_that_cannot_be_reached_is_asked_again() -> None:
     """B9: for as long as it takes; nothing is founded meanwhile."""
     net = Net(7)
     hosts = equals(net, "abc")
@@ -190,7 +190,7 @@ def test_b9_a_peer_that_cannot_be_reached_is_asked_again() -> None:
     assert net.until(lambda: net.agree(hosts), 20)
 
 
-def test_b9_a_word_that_is_lost_is_said_again() -> None:
+def test_a_word_that_is_lost_is_said_again() -> None:
     """B9: one has founded and the others have not heard that all are ready: they join it, or found the same."""
     net = Net(8)
     hosts = equals(net, "abc")
@@ -205,7 +205,7 @@ def test_b9_a_word_that_is_lost_is_said_again() -> None:
     assert len(clusters(hosts)) == 1
 
 
-def test_b11_two_groups_that_meet_stay_two_and_say_so() -> None:
+def test_two_groups_that_meet_stay_two_and_say_so() -> None:
     """B11: two groups that do not name each other both found; nothing ever merges them."""
     net = Net(9)
     one, other = equals(net, "ab", 2), equals(net, "cd", 2)
@@ -236,7 +236,7 @@ def test_a_peer_that_is_this_server_by_another_name() -> None:
 
 @pytest.mark.slow_after(8)
 @pytest.mark.parametrize("seed", range(60))
-def test_b11_sets_that_are_founded_share_no_server(seed: int) -> None:
+def test_sets_that_are_founded_share_no_server(seed: int) -> None:
     """B11: whatever is named, lost, cut off and started again (actors/gossip/bootstrap.py, rule 3)."""
     net = Net(seed, loss=0.1)
     rng = random.Random(f"muster/{seed}")

@@ -167,7 +167,7 @@ def test_no_rogue_place_breaks_it(answers: list[tuple[Coordinate, float]]) -> No
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf"), 3e38, -3e38, 101.0])
 @pytest.mark.parametrize("at", range(DIMENSIONS + 3))
-def test_40_nan_defense(value: float, at: int) -> None:
+def test_nan_defense(value: float, at: int) -> None:
     """NaN, infinity and places that no server can have, in every position: refused, and nothing moves (S40)."""
     numbers = [0.0] * DIMENSIONS + [1.0, 0.0, 0.001]
     numbers[at] = value
@@ -187,7 +187,7 @@ def test_a_round_trip_that_cannot_be_is_refused(rtt_s: float) -> None:
     assert coordinates.own == ORIGIN
 
 
-def test_40_nan_defense_of_the_own_place() -> None:
+def test_nan_defense_of_the_own_place() -> None:
     """A height that explodes beside somebody who is almost at the same place (S40, NaN_Defense)."""
     coordinates = Coordinates(random.Random(1))
     coordinates.own = Coordinate(vector=(2e-6,) + (0.0,) * 7, height=0.5)

@@ -79,8 +79,8 @@ def test_an_answer_after_a_stall_does_not() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"x", pack(ORIGIN)[:-1], b"\xff" * len(pack(ORIGIN))])
-def test_40_ping_delegate_rogue_coordinate(data: bytes) -> None:
-    """Counted, nothing moves, and the answer is an answer."""
+def test_ping_delegate_rogue_coordinate(data: bytes) -> None:
+    """S40: counted, nothing moves, and the answer is an answer."""
     lone = Lone("a", "b", "c")
     name, ping = probed(lone)
     lone.get(Ack(ping.sequence, ping.target, [], coordinate=data), name)

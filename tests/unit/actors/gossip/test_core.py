@@ -285,8 +285,11 @@ def test_force_leave_of_a_living_server(seed: int) -> None:
     assert net.took(lambda: net.agree(hosts), 20) < 8.0
 
 
-def test_34_a_pruned_server_is_forgotten_everywhere_and_may_come_back(seed: int) -> None:
-    """One member forgets nothing because it was away: it hears of it when it is back. The pruned one joins anew."""
+def test_a_pruned_server_is_forgotten_everywhere_and_may_come_back(seed: int) -> None:
+    """One member forgets nothing because it was away: it hears of it when it is back. The pruned one joins anew.
+
+    S34.
+    """
     net = Net(seed)
     hosts = net.cluster(5)
     pruned, away = hosts[4], hosts[3]

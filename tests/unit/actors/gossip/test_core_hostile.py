@@ -91,10 +91,8 @@ def test_every_message_is_heard() -> None:
 @pytest.mark.parametrize("cluster_id", ["c0", ""])
 @settings(max_examples=50)
 @given(messages=st.lists(st.tuples(TEXTS, MESSAGES, st.sampled_from([0.0, 0.01, 1.0, 30.0])), max_size=12))
-def test_28_the_core_survives_any_message_at_any_time(
-    cluster_id: str, messages: list[tuple[str, object, float]]
-) -> None:
-    """Whatever comes, the core goes on, and what it wants sent can be sent."""
+def test_the_core_survives_any_message_at_any_time(cluster_id: str, messages: list[tuple[str, object, float]]) -> None:
+    """S28: whatever comes, the core goes on, and what it wants sent can be sent."""
     lone = Lone("a", "b", cluster_id=cluster_id)
     lone.core.join(lone.now, ["x:1"])
     for sender, message, pause_s in messages:

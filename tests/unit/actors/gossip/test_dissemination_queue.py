@@ -25,13 +25,13 @@ def heads(broadcasts: Broadcasts, times: int = 1) -> list[list[str]]:
     return [[said.name for said in broadcasts.take(0.0)] for _ in range(times)]
 
 
-def test_29_transmit_limited_newest_first() -> None:
-    """What came last goes first."""
+def test_transmit_limited_newest_first() -> None:
+    """S29: what came last goes first."""
     assert heads(queue("a", "b", "c")) == [["c", "b", "a"]]
 
 
-def test_29_transmit_limited_fewest_sends_first() -> None:
-    """What was sent less often goes before what was sent more often."""
+def test_transmit_limited_fewest_sends_first() -> None:
+    """S29: what was sent less often goes before what was sent more often."""
     broadcasts = queue("a", "b")
     broadcasts.take(0.0)
     broadcasts.add("id-a")
@@ -39,8 +39,8 @@ def test_29_transmit_limited_fewest_sends_first() -> None:
     assert heads(broadcasts) == [["a", "b"]]
 
 
-def test_29_transmit_limited_bytes() -> None:
-    """No message holds more than fits; the rest goes with the next."""
+def test_transmit_limited_bytes() -> None:
+    """S29: no message holds more than fits; the rest goes with the next."""
     names = [f"a-rather-long-name-{number}" for number in range(60)]
     broadcasts = queue(*names)
 
@@ -50,8 +50,8 @@ def test_29_transmit_limited_bytes() -> None:
     assert not {*first} & {*second}
 
 
-def test_29_transmit_limited_count() -> None:
-    """Each is sent as often as the formula says, then it is done."""
+def test_transmit_limited_count() -> None:
+    """S29: each is sent as often as the formula says, then it is done."""
     broadcasts = queue("a", "b")
 
     told = heads(broadcasts, LAN.retransmit_limit(3) + 1)
@@ -60,8 +60,8 @@ def test_29_transmit_limited_count() -> None:
     assert len(broadcasts) == 0
 
 
-def test_29_newest_replaces_same_subject() -> None:
-    """A member that changes again is told from the beginning, with what is known now."""
+def test_newest_replaces_same_subject() -> None:
+    """S29: a member that changes again is told from the beginning, with what is known now."""
     broadcasts = queue("a")
     heads(broadcasts, 3)
 

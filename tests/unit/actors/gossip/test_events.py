@@ -127,8 +127,8 @@ def test_what_is_heard_before_one_speaks_has_an_earlier_time() -> None:
     assert times == sorted(set(times))
 
 
-def test_37_a_newcomer_does_not_hear_what_was_before_it() -> None:
-    """Join_IgnoreOld: nothing old, and everything from then on."""
+def test_a_newcomer_does_not_hear_what_was_before_it() -> None:
+    """S37: Join_IgnoreOld: nothing old, and everything from then on."""
     net = Net(2)
     hosts = net.cluster(3)
     fire(hosts[0], "old")
@@ -142,8 +142,8 @@ def test_37_a_newcomer_does_not_hear_what_was_before_it() -> None:
     assert all(heard(host) == ["old", "new"] for host in hosts)
 
 
-def test_37_a_newcomer_that_asks_for_them_hears_the_latest() -> None:
-    """start --replay: as many as are kept, in their order, and nobody else hears one again."""
+def test_a_newcomer_that_asks_for_them_hears_the_latest() -> None:
+    """S37: start --replay: as many as are kept, in their order, and nobody else hears one again."""
     net = Net(3)
     hosts = net.cluster(3)
     for number in range(5):
@@ -214,8 +214,11 @@ def test_what_only_a_dead_run_has_said_does_not_hide_what_others_say() -> None:
     assert [effect.missing for _, effect in hosts[1].effects if isinstance(effect, QueryDone)] == [[]]
 
 
-def test_37_events_of_one_time_are_told_apart_by_what_they_say() -> None:
-    """SameClock and OldMessage: same time and another name or payload are two events; the same is one; old is none."""
+def test_events_of_one_time_are_told_apart_by_what_they_say() -> None:
+    """SameClock and OldMessage: same time and another name or payload are two events; the same is one; old is none.
+
+    S37.
+    """
     me = Lone("peer")
     same = [UserEvent(7, "a", b"1"), UserEvent(7, "a", b"2"), UserEvent(7, "b", b"1")]
     effects = me.get(Gossip([], events=[*same, *same]))

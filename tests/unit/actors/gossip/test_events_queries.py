@@ -95,7 +95,7 @@ def test_all_acknowledge_and_those_who_can_answer() -> None:
     assert all(questions(host) == 1 for host in hosts)
 
 
-def test_38_an_internal_query_passes_by_the_handlers() -> None:
+def test_an_internal_query_passes_by_the_handlers() -> None:
     """S38, Passthrough: no handler hears of an internal query; one that is not known is nobody's."""
     net = Net(2)
     hosts = net.cluster(4)
@@ -140,8 +140,8 @@ def test_the_timeout_is_serfs(config: GossipConfig, n: int, seconds: float) -> N
         (wanted("q", tags={"nothing": ".*"}), []),
     ],
 )
-def test_38_filters(query: SendQuery, meant: list[str]) -> None:
-    """Any of the names, and all of the tags, whose patterns stand for the whole value."""
+def test_filters(query: SendQuery, meant: list[str]) -> None:
+    """S38: any of the names, and all of the tags, whose patterns stand for the whole value."""
     tags = {"n1": {"role": "db", "zone": "a"}, "n2": {"role": "cache", "zone": "a"}, "n3": {"role": "web"}}
     asked = []
     for name in ("n1", "n2", "n3"):
@@ -166,8 +166,8 @@ def test_the_asker_knows_whom_its_filters_mean() -> None:
     assert [effect for effect in effects if isinstance(effect, QueryDone)] == [QueryDone(asked.id, [])]
 
 
-def test_38_a_query_is_asked_once() -> None:
-    """Deduplicate: however often it comes, also after its time; two of one time and other ids are two."""
+def test_a_query_is_asked_once() -> None:
+    """S38: Deduplicate: however often it comes, also after its time; two of one time and other ids are two."""
     me = Lone("peer")
     query = Query(5, 9, "id-peer", "q", b"", 1.0)
     effects = [*me.get(Gossip([], queries=[query, query])), *me.wait(30), *me.get(Gossip([], queries=[query]))]
@@ -219,8 +219,11 @@ def test_no_ack_waits_for_answers_alone() -> None:
     assert replies(hosts[0], is_ack=False) == [("n1", b"yes")]
 
 
-def test_38_size_limits() -> None:
-    """Of a question it is said before it is sent; in place of an answer that is too long the asker gets the reason."""
+def test_size_limits() -> None:
+    """Of a question it is said before it is sent; in place of an answer that is too long the asker gets the reason.
+
+    S38.
+    """
     me = Lone("peer")
     with pytest.raises(DispatchError, match="at most 1024"):
         me.core.ask_query(me.now, wanted("q", b"x" * QUERY_BYTES_MAX))

@@ -42,8 +42,8 @@ def test_a_round_probes_everybody_once() -> None:
         assert max(later - earlier for earlier, later in pairwise(at)) <= 2 * len(names) - 1
 
 
-def test_15_an_answer_by_way_of_a_relay_counts() -> None:
-    """The direct way is broken, a relay reaches the member: it is not suspected."""
+def test_an_answer_by_way_of_a_relay_counts() -> None:
+    """S15: the direct way is broken, a relay reaches the member: it is not suspected."""
     lone = Lone("a", "b", "c")
     lone.silent = {"a", "b", "c"}
     (address, request), *_ = until_relays_are_asked(lone)
@@ -54,8 +54,8 @@ def test_15_an_answer_by_way_of_a_relay_counts() -> None:
     assert changes(effects) == []
 
 
-def test_16_awareness_degrades_by_silent_relays() -> None:
-    """No answer and no nacks: it is this server that hears badly, so it grows patient."""
+def test_awareness_degrades_by_silent_relays() -> None:
+    """S16: no answer and no nacks: it is this server that hears badly, so it grows patient."""
     lone = Lone("a", "b", "c", "d")
     lone.silent = {"a", "b", "c", "d"}
     until_relays_are_asked(lone)
@@ -65,8 +65,8 @@ def test_16_awareness_degrades_by_silent_relays() -> None:
     assert health(lone) >= 3
 
 
-def test_16_awareness_missed_nack() -> None:
-    """Each relay that sends no nack counts, each that sends one does not."""
+def test_awareness_missed_nack() -> None:
+    """S16: each relay that sends no nack counts, each that sends one does not."""
     lone = Lone("a", "b", "c", "d")
     lone.silent = {"a", "b", "c", "d"}
     requests = until_relays_are_asked(lone)
@@ -80,8 +80,8 @@ def test_16_awareness_missed_nack() -> None:
     assert [new for _, _, new in changes(effects)] == ["suspect"]
 
 
-def test_16_awareness_improves() -> None:
-    """An answered probe makes it better."""
+def test_awareness_improves() -> None:
+    """S16: an answered probe makes it better."""
     lone = Lone("a", "b", "c")
     lone.hear(record("me", 20, liveness=SUSPECT, accusers=("a",)))
     assert health(lone) == 1
@@ -91,8 +91,8 @@ def test_16_awareness_improves() -> None:
     assert health(lone) == 0
 
 
-def test_16_an_ill_server_probes_slowly_and_waits_longer() -> None:
-    """Interval and timeout both grow with the score (Lifeguard, LHA-Probe)."""
+def test_an_ill_server_probes_slowly_and_waits_longer() -> None:
+    """S16: interval and timeout both grow with the score (Lifeguard, LHA-Probe)."""
     lone = Lone("a", "b", "c")
     lone.silent = {"a", "b", "c"}
     lone.core.observe_lag(4 * LAN.stall_s)
@@ -116,8 +116,8 @@ def test_a_late_event_loop_is_ill_as_long_as_it_is_late() -> None:
     assert health(lone) == 0
 
 
-def test_17_probe_node_buddy() -> None:
-    """A suspect hears of the suspicion with the ping itself, and its ack brings the objection."""
+def test_probe_node_buddy() -> None:
+    """S17: a suspect hears of the suspicion with the ping itself, and its ack brings the objection."""
     lone = Lone("a", "b")
     lone.hear(record("a", liveness=SUSPECT, accusers=("b",)))
 
@@ -127,8 +127,8 @@ def test_17_probe_node_buddy() -> None:
     assert pings[0].records[0].liveness is SUSPECT
 
 
-def test_17_ack_carries_the_objection() -> None:
-    """The other side of it."""
+def test_ack_carries_the_objection() -> None:
+    """S17: the other side of it."""
     lone = Lone("a", "b")
     accused = record("me", lone.incarnation("me"), liveness=SUSPECT, accusers=("b",))
 
@@ -138,8 +138,8 @@ def test_17_ack_carries_the_objection() -> None:
     assert [said.incarnation for said in ack.records if said.name == "me"] == [accused.incarnation + 1]
 
 
-def test_18_handle_ping_wrong_node() -> None:
-    """A ping for another id is not acknowledged: that server does not live here any more."""
+def test_handle_ping_wrong_node() -> None:
+    """S18: a ping for another id is not acknowledged: that server does not live here any more."""
     lone = Lone("a")
 
     effects = lone.get(Ping(7, "id-former", []), "a")
@@ -148,8 +148,8 @@ def test_18_handle_ping_wrong_node() -> None:
     assert sent(effects, Stranger) == [("a:1", Stranger(7, "id-former"))]
 
 
-def test_18_a_stranger_at_the_address_is_evidence() -> None:
-    """A server that answers from another's address says that the other is gone; one member's word, so far."""
+def test_a_stranger_at_the_address_is_evidence() -> None:
+    """S18: a server that answers from another's address says that the other is gone; one member's word, so far."""
     lone = Lone("a", "b", "c")
     lone.silent = {"a", "b", "c"}
     (address, ping), *_ = sent(lone.wait(LAN.probe_interval_s), Ping)
@@ -161,8 +161,8 @@ def test_18_a_stranger_at_the_address_is_evidence() -> None:
     assert "its address belongs to another server now" in lone.why(name)
 
 
-def test_19_handle_indirect_ping() -> None:
-    """A relay pings and passes the answer on."""
+def test_handle_indirect_ping() -> None:
+    """S19: a relay pings and passes the answer on."""
     lone = Lone("a", "b")
     ((address, ping),) = sent(lone.get(PingRequest(5, "id-b", "b:1", 0.4), "a"), Ping)
     assert address == "b:1"
@@ -173,8 +173,8 @@ def test_19_handle_indirect_ping() -> None:
     assert (asker, ack.sequence, ack.target) == ("a:1", 5, "id-b")
 
 
-def test_19_nack() -> None:
-    """A relay without an answer says so in time."""
+def test_nack() -> None:
+    """S19: a relay without an answer says so in time."""
     lone = Lone("a", "b")
     lone.silent = {"b"}
     lone.get(PingRequest(5, "id-b", "b:1", 0.4), "a")
@@ -184,8 +184,8 @@ def test_19_nack() -> None:
     assert sent(effects, Nack) == [("a:1", Nack(5, "id-b"))]
 
 
-def test_19_a_relay_passes_on_that_a_stranger_answers() -> None:
-    """So the asker learns more than silence."""
+def test_a_relay_passes_on_that_a_stranger_answers() -> None:
+    """S19: so the asker learns more than silence."""
     lone = Lone("a", "b")
     ((_, ping),) = sent(lone.get(PingRequest(5, "id-b", "b:1", 0.4), "a"), Ping)
 
@@ -195,8 +195,8 @@ def test_19_a_relay_passes_on_that_a_stranger_answers() -> None:
 
 
 @pytest.mark.parametrize("wait_s", [0.0, -1.0, nan, 1e9])
-def test_19_a_senseless_request_is_dropped(wait_s: float) -> None:
-    """No relay keeps a request for ever."""
+def test_a_senseless_request_is_dropped(wait_s: float) -> None:
+    """S19: no relay keeps a request for ever."""
     lone = Lone("a", "b")
 
     assert lone.get(PingRequest(5, "id-b", "b:1", wait_s), "a") == []
@@ -248,8 +248,11 @@ def test_why_tells_who_probed_and_who_relayed() -> None:
     assert "accused by me: no answer to a probe" in why
 
 
-def test_20_failed_remote() -> None:
-    """What this server's own links could not send is its own trouble; a refused connection tells of the other side."""
+def test_failed_remote() -> None:
+    """What this server's own links could not send is its own trouble; a refused connection tells of the other side.
+
+    S20.
+    """
     lone = Lone("a", "b", "c")
 
     lone.do(lone.core.undelivered(lone.now, "a:1"))
@@ -260,8 +263,11 @@ def test_20_failed_remote() -> None:
 
 
 @pytest.mark.parametrize(("members", "wanted", "found"), [(0, 3, 0), (1, 3, 1), (2, 3, 2), (5, 3, 3), (200, 3, 3)])
-def test_23_k_random_nodes(members: int, wanted: int, found: int) -> None:
-    """Different ones, none of them this server, and those alone that fit; in a large cluster too, and when few do."""
+def test_k_random_nodes(members: int, wanted: int, found: int) -> None:
+    """Different ones, none of them this server, and those alone that fit; in a large cluster too, and when few do.
+
+    S23.
+    """
     roster = Roster(record("me"), random.Random(members))
     for number in range(members):
         roster.put(record(f"m{number}"), 0.0)

@@ -31,8 +31,8 @@ def test_a_chain_of_peers(seed: int) -> None:
     assert "has not joined a cluster itself yet" in "".join(host.notes() for host in hosts)
 
 
-def test_24_join_dead_node(seed: int) -> None:
-    """A peer that takes everything and says nothing holds up a join only for a bounded time."""
+def test_join_dead_node(seed: int) -> None:
+    """S24: a peer that takes everything and says nothing holds up a join only for a bounded time."""
     net = Net(seed)
     silent = net.add("silent", cluster_id="c0")
     silent.is_paused = True

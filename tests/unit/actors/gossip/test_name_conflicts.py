@@ -44,8 +44,8 @@ def bearers(net: Net, name: str) -> list[Host]:
     return [host for host in net.up() if host.name == name]
 
 
-def test_39_a_second_live_server_of_a_name_is_refused(seed: int) -> None:
-    """It ends within seconds, with one line that says what to do; the member that refused it says the same."""
+def test_a_second_live_server_of_a_name_is_refused(seed: int) -> None:
+    """S39: it ends within seconds, with one line that says what to do; the member that refused it says the same."""
     net = Net(seed)
     hosts = net.cluster(3)
 
@@ -64,8 +64,8 @@ def test_39_a_second_live_server_of_a_name_is_refused(seed: int) -> None:
 
 
 @pytest.mark.parametrize("status", ["failed", "left"])
-def test_4_the_name_of_one_that_is_gone_is_free(status: str, seed: int) -> None:
-    """At once, and the newcomer is another member."""
+def test_the_name_of_one_that_is_gone_is_free(status: str, seed: int) -> None:
+    """S4: at once, and the newcomer is another member."""
     net = Net(seed)
     hosts = net.cluster(3)
     if status == "left":

@@ -31,8 +31,8 @@ def force(lone: Lone, name: str) -> str:
     return str(member.status)
 
 
-def test_31_leave_intent_buffer_early() -> None:
-    """A leave that is heard before the member itself holds when the older join comes."""
+def test_leave_intent_buffer_early() -> None:
+    """S31: a leave that is heard before the member itself holds when the older join comes."""
     lone = Lone("b")
     lone.hear(record("a", lamport=5, intent=LEAVING))
 
@@ -41,8 +41,8 @@ def test_31_leave_intent_buffer_early() -> None:
     assert lone.status("a") == "leaving"
 
 
-def test_31_join_intent_buffer_early() -> None:
-    """And a join that is heard first is not undone by an older leave."""
+def test_join_intent_buffer_early() -> None:
+    """S31: and a join that is heard first is not undone by an older leave."""
     lone = Lone("b")
     lone.hear(record("a", lamport=6))
 
@@ -51,8 +51,8 @@ def test_31_join_intent_buffer_early() -> None:
     assert lone.status("a") == "alive"
 
 
-def test_32_join_intent_reset_leaving() -> None:
-    """A newer join cancels leaving: the member stays after all."""
+def test_join_intent_reset_leaving() -> None:
+    """S32: a newer join cancels leaving: the member stays after all."""
     lone = Lone("a", "b")
     lone.hear(record("a", lamport=5, intent=LEAVING))
 
@@ -61,8 +61,8 @@ def test_32_join_intent_reset_leaving() -> None:
     assert changes(effects) == [("a", "leaving", "alive")]
 
 
-def test_33_avoid_infinite_leave_rebroadcast() -> None:
-    """Two leaves out of order, again and again: each is told once, then there is silence (consul#8179, #7960)."""
+def test_avoid_infinite_leave_rebroadcast() -> None:
+    """S33: two leaves out of order, again and again: each is told once, then there is silence (consul#8179, #7960)."""
     lone = Lone("a", "b")
     older, newer = record("a", lamport=5, intent=LEAVING), record("a", lamport=7, intent=LEFT)
     lone.hear(newer)
@@ -74,8 +74,8 @@ def test_33_avoid_infinite_leave_rebroadcast() -> None:
     assert lone.status("a") == "left"
 
 
-def test_34_force_leave_failed() -> None:
-    """A failed member has left then, and others hear it."""
+def test_force_leave_failed() -> None:
+    """S34: a failed member has left then, and others hear it."""
     lone = Lone("a", "b", "c")
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
 
@@ -84,16 +84,16 @@ def test_34_force_leave_failed() -> None:
     assert told(lone.wait(1), "a")[0].intent is LEAVING
 
 
-def test_34_force_leave_leaving() -> None:
-    """A member that is leaving goes on leaving."""
+def test_force_leave_leaving() -> None:
+    """S34: a member that is leaving goes on leaving."""
     lone = Lone("a", "b")
     lone.hear(record("a", lamport=5, intent=LEAVING))
 
     assert force(lone, "a") == "leaving"
 
 
-def test_34_force_leave_left() -> None:
-    """A member that has left has left."""
+def test_force_leave_left() -> None:
+    """S34: a member that has left has left."""
     lone = Lone("a", "b")
     lone.hear(record("a", lamport=5, intent=LEFT))
 
@@ -107,8 +107,11 @@ def test_34_force_leave_left() -> None:
         ((record("a", liveness=SUSPECT, accusers=("b",)),), "a is suspect: try again when that is settled"),
     ],
 )
-def test_34_force_leave_alive(records: tuple[MemberRecord, ...], why: str) -> None:
-    """One that lives would be shown as leaving until it objects (serf#359), and lose its vote meanwhile: refused."""
+def test_force_leave_alive(records: tuple[MemberRecord, ...], why: str) -> None:
+    """One that lives would be shown as leaving until it objects (serf#359), and lose its vote meanwhile: refused.
+
+    S34.
+    """
     lone = Lone("a", "b", "c")
     lone.hear(*records)
 
@@ -119,7 +122,7 @@ def test_34_force_leave_alive(records: tuple[MemberRecord, ...], why: str) -> No
     assert all(said.intent is Intent.JOIN for said in told(lone.wait(1), "a"))
 
 
-def test_34_force_leave_of_one_that_lives_after_all() -> None:
+def test_force_leave_of_one_that_lives_after_all() -> None:
     """It had failed for one member, which declared it left. It objects with a later join, and is alive to all again."""
     lone = Lone("a", "b", "c")
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
@@ -131,8 +134,8 @@ def test_34_force_leave_of_one_that_lives_after_all() -> None:
 
 
 @pytest.mark.parametrize("status", ["failed", "left"])
-def test_34_remove_failed_node_prune(status: str) -> None:
-    """Forgotten at once, here and by all that hear it; the rest of this server is told so, and the disk."""
+def test_remove_failed_node_prune(status: str) -> None:
+    """S34: forgotten at once, here and by all that hear it; the rest of this server is told so, and the disk."""
     lone = Lone("a", "b", "c")
     gone = record("a", lamport=5, intent=LEFT) if status == "left" else record("a", liveness=DEAD, accusers=("b", "c"))
     lone.hear(gone)
@@ -153,7 +156,7 @@ def test_34_remove_failed_node_prune(status: str) -> None:
     assert other.status("a") == ""
 
 
-def test_34_stale_news_does_not_bring_a_pruned_member_back() -> None:
+def test_stale_news_does_not_bring_a_pruned_member_back() -> None:
     """What is kept of it, for as long as of one that left, stands against it; after that nobody knows it any more."""
     lone = Lone("a", "b", "c", config=evolve(LAN, left_reap_s=60.0))
     dead = record("a", liveness=DEAD, accusers=("b", "c"))
@@ -167,7 +170,7 @@ def test_34_stale_news_does_not_bring_a_pruned_member_back() -> None:
     assert lone.core.report.pruned(lone.now) == []
 
 
-def test_34_a_pruned_member_that_comes_back_is_new() -> None:
+def test_a_pruned_member_that_comes_back_is_new() -> None:
     """It hears that it was sent away, and objects."""
     lone = Lone("a", "b", "c")
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
@@ -176,7 +179,7 @@ def test_34_a_pruned_member_that_comes_back_is_new() -> None:
     assert changes(lone.hear(record("a", 2, lamport=100))) == [("a", "", "alive")]
 
 
-def test_34_force_leave_of_this_server_by_another() -> None:
+def test_force_leave_of_this_server_by_another() -> None:
     """The objection itself: a join with a later Lamport time."""
     lone = Lone("a", "b")
 
@@ -187,15 +190,15 @@ def test_34_force_leave_of_this_server_by_another() -> None:
 
 
 @pytest.mark.parametrize(("name", "line"), [("me", "is this server itself"), ("nobody", "no member is named nobody")])
-def test_34_remove_failed_node_ourself(name: str, line: str) -> None:
-    """This server leaves, it is not forced; and a name that nobody has is an error."""
+def test_remove_failed_node_ourself(name: str, line: str) -> None:
+    """S34: this server leaves, it is not forced; and a name that nobody has is an error."""
     lone = Lone("a")
 
     with pytest.raises(ForceLeaveError, match=line):
         lone.core.force_leave(lone.now, name)
 
 
-def test_34_two_failed_members_of_one_name() -> None:
+def test_two_failed_members_of_one_name() -> None:
     """The name says not enough then; the id does."""
     lone = Lone("b", "c")
     dead = record("a", liveness=DEAD, accusers=("b", "c"))
@@ -227,8 +230,8 @@ def test_a_leaver_under_suspicion_is_shown_as_leaving() -> None:
     assert changes(lone.hear(record("a", lamport=5, intent=LEAVING, liveness=SUSPECT, accusers=("b",)))) == []
 
 
-def test_35_reconnect() -> None:
-    """A failed member is asked to meet again, for ever, ever more rarely up to the limit."""
+def test_reconnect() -> None:
+    """S35: a failed member is asked to meet again, for ever, ever more rarely up to the limit."""
     lone = Lone("a", "b", "c")
     lone.silent = {"a"}
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
@@ -241,8 +244,8 @@ def test_35_reconnect() -> None:
     assert len(first) > len(later) >= 60 / (1.5 * LAN.join_retry_max_s + LAN.join_timeout_s)
 
 
-def test_35_reconnect_ends_when_it_is_back() -> None:
-    """Its objection is enough."""
+def test_reconnect_ends_when_it_is_back() -> None:
+    """S35: its objection is enough."""
     lone = Lone("a", "b", "c")
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     lone.wait(5)
@@ -253,8 +256,8 @@ def test_35_reconnect_ends_when_it_is_back() -> None:
     assert sent(lone.wait(600), Join) == []
 
 
-def test_35_reconnect_same_ip() -> None:
-    """Several servers of one host differ by their ports: each is looked for at its own until it is back."""
+def test_reconnect_same_ip() -> None:
+    """S35: several servers of one host differ by their ports: each is looked for at its own until it is back."""
     lone = Lone("b", "c", "d")
     for port in (1, 2):
         lone.hear(record(f"m{port}", address=f"host:{port}"))
@@ -268,8 +271,8 @@ def test_35_reconnect_same_ip() -> None:
     assert {address for address, _ in sent(lone.wait(3 * LAN.join_retry_max_s), Join)} == {"host:2"}
 
 
-def test_36_leave_rejoin_different_role() -> None:
-    """Back after a leave with other tags, another name and another address: that is what it is shown with."""
+def test_leave_rejoin_different_role() -> None:
+    """S36: back after a leave with other tags, another name and another address: that is what it is shown with."""
     lone = Lone("a", "b")
     lone.hear(record("a", 1, lamport=5, intent=LEFT, tags={"role": "web"}))
 
@@ -280,8 +283,8 @@ def test_36_leave_rejoin_different_role() -> None:
     assert (member.tags, member.address) == ({"role": "db"}, "new:1")
 
 
-def test_36_join_leave_join() -> None:
-    """A member that left and is back is alive, with what it says of itself now."""
+def test_join_leave_join() -> None:
+    """S36: a member that left and is back is alive, with what it says of itself now."""
     lone = Lone("a", "b")
     lone.hear(record("a", 3, lamport=5, intent=LEFT))
 
@@ -361,8 +364,8 @@ def test_a_server_that_stays_after_all() -> None:
     assert sent(lone.wait(10), Ping)
 
 
-def test_22_gossip_to_dead() -> None:
-    """A failed member is told what is new for a while, then no more."""
+def test_gossip_to_dead() -> None:
+    """S22: a failed member is told what is new for a while, then no more."""
     lone = Lone("a", "b", "c")
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")))
     assert "a:1" in [address for address, _ in sent(lone.wait(1), Gossip)]
@@ -373,8 +376,8 @@ def test_22_gossip_to_dead() -> None:
     assert "a:1" not in [address for address, _ in sent(lone.wait(5), Gossip)]
 
 
-def test_23_reaping() -> None:
-    """Who has left is forgotten after a while, who failed later; the rest of the server hears it."""
+def test_reaping() -> None:
+    """S23: who has left is forgotten after a while, who failed later; the rest of the server hears it."""
     config = GossipConfig(left_reap_s=60, failed_reap_s=180)
     lone = Lone("a", "b", "c", config=config)
     lone.hear(record("a", liveness=DEAD, accusers=("b", "c")), record("b", lamport=9, intent=LEFT))
@@ -388,8 +391,8 @@ def test_23_reaping() -> None:
     assert lone.status("a") == ""
 
 
-def test_23_a_forgotten_member_does_not_come_back() -> None:
-    """Its age travels with the record, so no two servers keep it alive for each other."""
+def test_a_forgotten_member_does_not_come_back() -> None:
+    """S23: its age travels with the record, so no two servers keep it alive for each other."""
     lone = Lone("b")
 
     lone.hear(record("a", lamport=9, intent=LEFT, age_s=int(LAN.left_reap_s)))

@@ -12,8 +12,8 @@ from actors.gossip.state import CLOCK_RESERVE
 from tests.unit.actors.gossip.core_harness import DEAD, LEFT, ME, SUSPECT, Lone, changes, notes, record, sent, told
 
 
-def test_1_alive_node_idempotent() -> None:
-    """The same record twice: no event, and it is not told again."""
+def test_alive_node_idempotent() -> None:
+    """S1: the same record twice: no event, and it is not told again."""
     lone = Lone("a", "b")
     lone.wait(5)
 
@@ -23,8 +23,8 @@ def test_1_alive_node_idempotent() -> None:
     assert told(effects, "a") == []
 
 
-def test_2_alive_node_change_meta() -> None:
-    """A higher incarnation with other tags is one update, and told."""
+def test_alive_node_change_meta() -> None:
+    """S2: a higher incarnation with other tags is one update, and told."""
     lone = Lone("a", "b")
 
     effects = lone.hear(record("a", 2, tags={"role": "db"}))
@@ -34,8 +34,8 @@ def test_2_alive_node_change_meta() -> None:
     assert told(effects, "a")[0].tags == {"role": "db"}
 
 
-def test_3_alive_node_refute() -> None:
-    """Somebody says of this server what it does not say of itself: it speaks up with a higher incarnation."""
+def test_alive_node_refute() -> None:
+    """S3: somebody says of this server what it does not say of itself: it speaks up with a higher incarnation."""
     lone = Lone("a")
     before = lone.incarnation("me")
 
@@ -45,8 +45,8 @@ def test_3_alive_node_refute() -> None:
     assert told(effects, "me")[0].tags == {}
 
 
-def test_4_alive_node_conflict() -> None:
-    """Two live servers with one name are two members; both are shown, and the log says what to do."""
+def test_alive_node_conflict() -> None:
+    """S4: two live servers with one name are two members; both are shown, and the log says what to do."""
     lone = Lone("a", "b")
 
     effects = lone.hear(replace(record("a", address="elsewhere:1"), id="id-other"))
@@ -55,8 +55,11 @@ def test_4_alive_node_conflict() -> None:
     assert "two live servers are named a" in notes(effects)
 
 
-def test_4_a_moved_server_is_the_same_member() -> None:
-    """Another address with a higher incarnation is an update once the old one had time to object, not a conflict."""
+def test_a_moved_server_is_the_same_member() -> None:
+    """Another address with a higher incarnation is an update once the old one had time to object, not a conflict.
+
+    S4.
+    """
     lone = Lone("a", "b")
 
     move = record("a", 2, address="new:1")
@@ -68,8 +71,8 @@ def test_4_a_moved_server_is_the_same_member() -> None:
     assert [member.address for member in lone.core.report.named(lone.now, "a")] == ["new:1"]
 
 
-def test_5_suspect_node_no_node_and_dead_node_no_node() -> None:
-    """Evidence against an address that nobody has is ignored; a record tells all that is known of a stranger."""
+def test_suspect_node_no_node_and_dead_node_no_node() -> None:
+    """S5: evidence against an address that nobody has is ignored; a record tells all that is known of a stranger."""
     lone = Lone("a")
 
     effects = lone.evidence("nobody:1")
@@ -79,8 +82,8 @@ def test_5_suspect_node_no_node_and_dead_node_no_node() -> None:
     assert changes(effects) == [("x", "", "suspect"), ("y", "", "failed")]
 
 
-def test_6_old_suspect_and_old_dead() -> None:
-    """Records about a lower incarnation are ignored."""
+def test_old_suspect_and_old_dead() -> None:
+    """S6: records about a lower incarnation are ignored."""
     lone = Lone("b", "c")
     lone.hear(record("a", 5))
 
@@ -91,8 +94,8 @@ def test_6_old_suspect_and_old_dead() -> None:
     assert lone.status("a") == "alive"
 
 
-def test_7_double_suspect() -> None:
-    """A suspicion from the same source changes nothing the second time, and is not told again."""
+def test_double_suspect() -> None:
+    """S7: a suspicion from the same source changes nothing the second time, and is not told again."""
     lone = Lone("a", "b", "c")
     suspect = record("a", liveness=SUSPECT, accusers=("b",))
     lone.hear(suspect)
@@ -103,8 +106,11 @@ def test_7_double_suspect() -> None:
     assert effects == []
 
 
-def test_8_suspect_node_refute() -> None:
-    """A suspicion of this server is refuted at once, with a higher incarnation; and it may well be its own fault."""
+def test_suspect_node_refute() -> None:
+    """A suspicion of this server is refuted at once, with a higher incarnation; and it may well be its own fault.
+
+    S8.
+    """
     lone = Lone("a", "b")
     before = lone.incarnation("me")
 
@@ -116,8 +122,8 @@ def test_8_suspect_node_refute() -> None:
     assert "refuted by peer: was said to be suspect; accusers: a" in lone.why("me").replace("id-peer", "peer")
 
 
-def test_8_dead_node_refute() -> None:
-    """So is the report that it is dead, though two members say so."""
+def test_dead_node_refute() -> None:
+    """S8: so is the report that it is dead, though two members say so."""
     lone = Lone("a", "b")
 
     lone.hear(record("me", 15, liveness=DEAD, accusers=("a", "b")))
@@ -125,8 +131,8 @@ def test_8_dead_node_refute() -> None:
     assert (lone.status("me"), lone.incarnation("me")) == ("alive", 16)
 
 
-def test_9_dead_node_alive_replay() -> None:
-    """Alive at the same incarnation after dead stays dead: only the member itself can object."""
+def test_dead_node_alive_replay() -> None:
+    """S9: alive at the same incarnation after dead stays dead: only the member itself can object."""
     lone = Lone("a", "b", "c")
     lone.hear(record("a", 3, liveness=DEAD, accusers=("b", "c")))
 
@@ -137,8 +143,8 @@ def test_9_dead_node_alive_replay() -> None:
     assert lone.status("a") == "alive"
 
 
-def test_10_dead_node_left() -> None:
-    """A member that has left frees its name and its address at once."""
+def test_dead_node_left() -> None:
+    """S10: a member that has left frees its name and its address at once."""
     lone = Lone("a", "b")
     lone.hear(record("a", lamport=9, intent=LEFT))
 
@@ -148,8 +154,8 @@ def test_10_dead_node_left() -> None:
     assert notes(effects) == ""
 
 
-def test_11_merge_state() -> None:
-    """Dead in a state exchange becomes suspect: it may be news from the other side of a partition."""
+def test_merge_state() -> None:
+    """S11: dead in a state exchange becomes suspect: it may be news from the other side of a partition."""
     lone = Lone("a", "b", "c")
 
     lone.get(Sync([record("a", liveness=DEAD, accusers=("b", "c"))], reply=False), sender="b")

@@ -21,7 +21,7 @@ OTHERS = [(f"o{i}", f"o{i}", f"127.0.0.1:{i + 2}") for i in range(3)]
 
 
 @story
-async def test_b10_a_server_in_use_founds_nothing(tmp_path: Path) -> None:
+async def test_a_server_in_use_founds_nothing(tmp_path: Path) -> None:
     """B10: another cluster is refused; its own again changes nothing, whatever configuration comes with it."""
     async with house(tmp_path) as built:
         raft = built.stage.system.ref("raft")

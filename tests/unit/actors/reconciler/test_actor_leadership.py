@@ -92,7 +92,7 @@ def lead(system: System, *, ready: bool = True, is_me: bool = True) -> None:
 
 
 @story
-async def test_e1_flaps_of_leadership_leave_one_set() -> None:
+async def test_flaps_of_leadership_leave_one_set() -> None:
     """E1: gained, lost, gained again at once: the passes of either leadership come to the same configuration."""
     async with System() as system:
         world = World(Stage("a"))
@@ -109,7 +109,7 @@ async def test_e1_flaps_of_leadership_leave_one_set() -> None:
 
 
 @story
-async def test_e1_who_does_not_lead_changes_nothing() -> None:
+async def test_who_does_not_lead_changes_nothing() -> None:
     """E1, R6: neither events nor the timer make a pass on a follower."""
     async with System() as system:
         world = World(Stage("a"), leads=False)
@@ -123,7 +123,7 @@ async def test_e1_who_does_not_lead_changes_nothing() -> None:
 
 
 @story
-async def test_e2_nothing_before_an_entry_of_the_term_is_committed() -> None:
+async def test_nothing_before_an_entry_of_the_term_is_committed() -> None:
     """E2: a leader that is not ready makes no pass, however long that lasts; ready, it makes one at once."""
     async with System() as system:
         world = World(Stage("a"))
@@ -139,7 +139,7 @@ async def test_e2_nothing_before_an_entry_of_the_term_is_committed() -> None:
 
 
 @story
-async def test_e3_a_change_that_raft_refuses_is_tried_again() -> None:
+async def test_a_change_that_raft_refuses_is_tried_again() -> None:
     """E3: the next pass, a few seconds later, looks again."""
     async with System() as system:
         world = World(Stage("a"), refuses="another change is not committed yet")
@@ -168,7 +168,7 @@ def full_cluster() -> Stage:
 FULL = f"refused: a configuration holds at most {SERVERS_MAX} servers"
 
 
-def test_e3_a_change_that_raft_refuses_holds_up_no_other() -> None:
+def test_a_change_that_raft_refuses_holds_up_no_other() -> None:
     """E3: a server that finds no room in the configuration is told so, and a lost voter is replaced all the same."""
     stage = full_cluster()
 
@@ -179,7 +179,7 @@ def test_e3_a_change_that_raft_refuses_holds_up_no_other() -> None:
     assert not stage.plan().look_again, "and not all the time"
 
 
-def test_e3_a_change_that_was_refused_is_made_once_it_can_be() -> None:
+def test_a_change_that_was_refused_is_made_once_it_can_be() -> None:
     """E3: somebody leaves, and the next passes take him out and the newcomer in."""
     stage = full_cluster()
     for _ in range(10):
@@ -189,7 +189,7 @@ def test_e3_a_change_that_was_refused_is_made_once_it_can_be() -> None:
     assert [stage.step() for _ in range(2)] == ["remove z", "add_standby Z"]
 
 
-def test_e3_refused_changes_are_retried_round_robin() -> None:
+def test_refused_changes_are_retried_round_robin() -> None:
     """E3: of two that are refused neither keeps the other from being tried."""
     stage = full_cluster()
     stage.become("alive", "c")
@@ -202,7 +202,7 @@ def test_e3_refused_changes_are_retried_round_robin() -> None:
 
 
 @story
-async def test_e3_a_change_that_raft_refuses_is_told_once() -> None:
+async def test_a_change_that_raft_refuses_is_told_once() -> None:
     """E3, R8: among the changes that are made meanwhile, each with the reason it is made for."""
     async with System() as system:
         world = World(full_cluster())
@@ -222,7 +222,7 @@ async def test_e3_a_change_that_raft_refuses_is_told_once() -> None:
 
 
 @story
-async def test_e4_losing_a_leadership_three_times_does_no_harm() -> None:
+async def test_losing_a_leadership_three_times_does_no_harm() -> None:
     """E4: the same news again and again; afterwards no reason of the old leadership is shown."""
     async with System() as system:
         world = World(Stage("ab"))
@@ -240,7 +240,7 @@ async def test_e4_losing_a_leadership_three_times_does_no_harm() -> None:
 
 
 @story
-async def test_e6_a_pass_that_fails_loses_no_event() -> None:
+async def test_a_pass_that_fails_loses_no_event() -> None:
     """E6: Raft does not answer, a member leaves meanwhile: the next pass sees it, without another event."""
     async with System() as system:
         world = World(Stage("abc"), is_mute=True)
@@ -257,7 +257,7 @@ async def test_e6_a_pass_that_fails_loses_no_event() -> None:
 
 
 @story
-async def test_e8_a_restarted_reconciler_goes_on() -> None:
+async def test_a_restarted_reconciler_goes_on() -> None:
     """E8: its server leads as before, so nothing happens that would tell; somebody joins."""
     async with System() as system:
         world = World(Stage("a"))
@@ -275,7 +275,7 @@ async def test_e8_a_restarted_reconciler_goes_on() -> None:
 
 
 @story
-async def test_j13_a_thousand_events_are_one_look() -> None:
+async def test_a_thousand_events_are_one_look() -> None:
     """J13: events only wake it, so none can be lost and none can be too many."""
     async with System() as system:
         world = World(Stage("a"))
@@ -290,7 +290,7 @@ async def test_j13_a_thousand_events_are_one_look() -> None:
 
 
 @story
-async def test_j13_whatever_wakes_it_while_something_waits_is_one_look() -> None:
+async def test_whatever_wakes_it_while_something_waits_is_one_look() -> None:
     """J13: while an address waits for its owner to go it looks ten times a second, and not more with each event."""
     async with System() as system:
         world = World(Stage("ab"))
@@ -308,7 +308,7 @@ async def test_j13_whatever_wakes_it_while_something_waits_is_one_look() -> None
 
 
 @story
-async def test_r8_every_decision_is_told_once() -> None:
+async def test_every_decision_is_told_once() -> None:
     """R8: changes with their reasons, and a refusal when it is new, not with every pass."""
     async with System() as system:
         world = World(Stage("abc"))

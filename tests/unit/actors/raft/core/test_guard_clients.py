@@ -25,8 +25,8 @@ class Bomb:
         return pytest.fail, ("an entry was unpickled",)
 
 
-def test_row_18_backlog_is_applied_in_bounded_steps() -> None:
-    """However much is committed, one step is as large as its caller says."""
+def test_backlog_is_applied_in_bounded_steps() -> None:
+    """Defect 18: however much is committed, one step is as large as its caller says."""
     stage = Stage(voters=1)
     stage.elect("s0")
     core = stage["s0"].core
@@ -44,8 +44,8 @@ def test_row_18_backlog_is_applied_in_bounded_steps() -> None:
     assert [index for _, index, _ in core.committed(5)] == [8, 9, 10, 11, 12]
 
 
-def test_row_18_engine_applies_nothing() -> None:
-    """Pickled commands of every kind the engine knows pass through it untouched; ours alone are decoded."""
+def test_engine_applies_nothing() -> None:
+    """Defect 18: pickled commands of every kind the engine knows pass through it untouched; ours alone are decoded."""
     stage = Stage(voters=1)
     stage.elect("s0")
     core = stage["s0"].core
@@ -65,8 +65,8 @@ def test_row_18_engine_applies_nothing() -> None:
     assert core.state.engine.raftLastApplied == 1
 
 
-def test_row_18_failing_command_is_an_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """A command that raises, and an entry that nobody knows, stop no server: the next command is applied."""
+def test_failing_command_is_an_answer(caplog: pytest.LogCaptureFixture) -> None:
+    """Defect 18: a command that raises, and an entry that nobody knows, stop no server: the next command is applied."""
 
     class Failing(KeyValueStore):
         def apply(self, command: bytes) -> bytes:
@@ -93,8 +93,8 @@ def test_row_18_failing_command_is_an_answer(caplog: pytest.LogCaptureFixture) -
 # --- row 19: what is answered to whom --------------------------------------------------------------------------------
 
 
-def test_row_19_follower_forwards_nothing() -> None:
-    """A proposal on a follower is refused on the spot; not one message leaves."""
+def test_follower_forwards_nothing() -> None:
+    """Defect 19: a proposal on a follower is refused on the spot; not one message leaves."""
     stage = Stage()
     stage.elect("s0")
 
@@ -104,8 +104,11 @@ def test_row_19_follower_forwards_nothing() -> None:
     assert not stage.mail
 
 
-def test_row_19_answers_are_keyed_by_index_and_term() -> None:
-    """Another leader's entry at the index a client waits for is not the client's: 'not applied', never success."""
+def test_answers_are_keyed_by_index_and_term() -> None:
+    """Another leader's entry at the index a client waits for is not the client's: 'not applied', never success.
+
+    Defect 19.
+    """
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s0")
@@ -123,8 +126,11 @@ def test_row_19_answers_are_keyed_by_index_and_term() -> None:
     assert len(stage["s0"].values) == 1
 
 
-def test_row_19_proposal_that_was_replaced_here_may_still_be_applied() -> None:
-    """Raft, figure 8: s0 has other entries where its client's were, and s1, which kept the client's, commits them."""
+def test_proposal_that_was_replaced_here_may_still_be_applied() -> None:
+    """Raft, figure 8: s0 has other entries where its client's were, and s1, which kept the client's, commits them.
+
+    Defect 19.
+    """
     stage = Stage(voters=5)
     stage.elect("s0")
     stage.propose("s0", 4)
@@ -161,8 +167,8 @@ def test_row_19_proposal_that_was_replaced_here_may_still_be_applied() -> None:
     assert mine not in stage.judge.ledger.rejected
 
 
-def test_row_19_replaced_proposal_is_answered_as_unknown() -> None:
-    """And one whose index has another term's entry applied, as certainly not applied."""
+def test_replaced_proposal_is_answered_as_unknown() -> None:
+    """Defect 19: and one whose index has another term's entry applied, as certainly not applied."""
     applier = Applier(KeyValueStore())
     applier.expect(5, 1, [10])
     applier.expect(6, 1, [11])
@@ -174,8 +180,8 @@ def test_row_19_replaced_proposal_is_answered_as_unknown() -> None:
     assert applier.take_answers() == [(10, "not_leader", b"")]
 
 
-def test_row_19_late_answer_of_an_earlier_run_answers_no_read() -> None:
-    """The leader's answer to the first read before a restart does not answer the first read after it."""
+def test_late_answer_of_an_earlier_run_answers_no_read() -> None:
+    """Defect 19: the leader's answer to the first read before a restart does not answer the first read after it."""
     stage = Stage()
     stage.elect("s0")
     stage.read("s1")
@@ -195,8 +201,8 @@ def test_row_19_late_answer_of_an_earlier_run_answers_no_read() -> None:
 # --- row 20: reads ---------------------------------------------------------------------------------------------------
 
 
-def test_row_20_read_waits_for_a_round_of_heartbeats() -> None:
-    """Only answers to heartbeats sent after the read arrived confirm it."""
+def test_read_waits_for_a_round_of_heartbeats() -> None:
+    """Defect 20: only answers to heartbeats sent after the read arrived confirm it."""
     stage = Stage()
     stage.elect("s0")
     stage["s0"].core.leader.heartbeat()
@@ -216,8 +222,11 @@ def test_row_20_read_waits_for_a_round_of_heartbeats() -> None:
     assert stage["s0"].reads_answered == 1
 
 
-def test_row_20_read_asks_a_bare_majority_and_everybody_when_that_is_slow() -> None:
-    """The voter heard last is asked, and no standby; where its answer is lost, the others are asked soon after."""
+def test_read_asks_a_bare_majority_and_everybody_when_that_is_slow() -> None:
+    """The voter heard last is asked, and no standby; where its answer is lost, the others are asked soon after.
+
+    Defect 20.
+    """
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.beat("s0")  # this one is not answered, the next one is
@@ -241,8 +250,8 @@ def test_row_20_read_asks_a_bare_majority_and_everybody_when_that_is_slow() -> N
     assert stage["s0"].reads_answered == 1
 
 
-def test_row_20_only_voters_confirm_a_read() -> None:
-    """A standby's heartbeat answers say nothing about who leads."""
+def test_only_voters_confirm_a_read() -> None:
+    """Defect 20: a standby's heartbeat answers say nothing about who leads."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.cut_off.update(("s1", "s2"))
@@ -253,8 +262,8 @@ def test_row_20_only_voters_confirm_a_read() -> None:
     assert stage["s0"].reads_answered == 0
 
 
-def test_row_20_follower_reads_through_the_leader() -> None:
-    """It asks for an index, applies up to it, and answers."""
+def test_follower_reads_through_the_leader() -> None:
+    """Defect 20: it asks for an index, applies up to it, and answers."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0")
@@ -268,8 +277,8 @@ def test_row_20_follower_reads_through_the_leader() -> None:
     assert len(stage["s2"].values) == 1
 
 
-def test_row_20_no_read_before_an_entry_of_the_term_is_committed() -> None:
-    """A new leader does not know what is committed."""
+def test_no_read_before_an_entry_of_the_term_is_committed() -> None:
+    """Defect 20: a new leader does not know what is committed."""
     stage = Stage()
     stage.call_election("s0")
     while not stage["s0"].leads:
@@ -284,8 +293,8 @@ def test_row_20_no_read_before_an_entry_of_the_term_is_committed() -> None:
     assert stage["s0"].reads_answered == 1
 
 
-def test_row_20_deposed_leader_answers_no_read() -> None:
-    """Cut off, it cannot confirm; back, it fails the read, which may be tried again."""
+def test_deposed_leader_answers_no_read() -> None:
+    """Defect 20: cut off, it cannot confirm; back, it fails the read, which may be tried again."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s0")

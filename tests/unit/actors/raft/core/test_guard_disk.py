@@ -6,8 +6,8 @@ from actors.raft.core.messages import Append, AppendReply, Heartbeat, VoteReply,
 from tests.unit.actors.raft.core_harness import Letter, Stage
 
 
-def test_row_22_acknowledgement_waits_for_the_disk() -> None:
-    """A follower acknowledges entries once they are on its disk, and the leader commits them then."""
+def test_acknowledgement_waits_for_the_disk() -> None:
+    """Defect 22: a follower acknowledges entries once they are on its disk, and the leader commits them then."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.update(("s1", "s2"))
@@ -23,8 +23,8 @@ def test_row_22_acknowledgement_waits_for_the_disk() -> None:
     assert stage.commit("s0") == 3
 
 
-def test_row_22_vote_waits_for_the_disk() -> None:
-    """Neither the request for a vote nor the vote leaves before it would survive a crash."""
+def test_vote_waits_for_the_disk() -> None:
+    """Defect 22: neither the request for a vote nor the vote leaves before it would survive a crash."""
     stage = Stage()
     stage.slow_disks.update(("s0", "s1"))
     stage.call_election("s0")
@@ -42,8 +42,8 @@ def test_row_22_vote_waits_for_the_disk() -> None:
     assert [reply.granted for reply in stage.letters(VoteReply, source="s1")] == [True]
 
 
-def test_row_22_leader_counts_its_own_disk() -> None:
-    """With one follower's acknowledgement and a slow disk of its own, a leader of three has no majority."""
+def test_leader_counts_its_own_disk() -> None:
+    """Defect 22: with one follower's acknowledgement and a slow disk of its own, a leader of three has no majority."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -58,8 +58,8 @@ def test_row_22_leader_counts_its_own_disk() -> None:
     assert stage.commit("s0") == 3
 
 
-def test_row_22_lone_server_commits_what_is_on_disk() -> None:
-    """A cluster of one counts itself at once; it commits when the disk has it."""
+def test_lone_server_commits_what_is_on_disk() -> None:
+    """Defect 22: a cluster of one counts itself at once; it commits when the disk has it."""
     stage = Stage(voters=1)
     stage.elect("s0")
     stage.slow_disks.add("s0")
@@ -71,8 +71,8 @@ def test_row_22_lone_server_commits_what_is_on_disk() -> None:
     assert stage.commit("s0") == 3
 
 
-def test_row_22_entries_leave_while_the_leader_writes() -> None:
-    """An append promises nothing: followers get it while the leader's own disk works."""
+def test_entries_leave_while_the_leader_writes() -> None:
+    """Defect 22: an append promises nothing: followers get it while the leader's own disk works."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s0")
@@ -82,8 +82,8 @@ def test_row_22_entries_leave_while_the_leader_writes() -> None:
     assert len(stage.letters(Append, source="s0")) == 2
 
 
-def test_row_22_nothing_is_said_in_a_term_that_is_not_on_disk() -> None:
-    """A follower that has just learned a term speaks in it when its disk knows it too."""
+def test_nothing_is_said_in_a_term_that_is_not_on_disk() -> None:
+    """Defect 22: a follower that has just learned a term speaks in it when its disk knows it too."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s1")
@@ -96,8 +96,11 @@ def test_row_22_nothing_is_said_in_a_term_that_is_not_on_disk() -> None:
     assert len(stage.mail) == 1
 
 
-def test_row_22_count_ends_at_an_entry_of_this_term() -> None:
-    """A leader's disk has the last term's entry and not its own no-op yet: nothing is committed (Raft, figure 8)."""
+def test_count_ends_at_an_entry_of_this_term() -> None:
+    """A leader's disk has the last term's entry and not its own no-op yet: nothing is committed (Raft, figure 8).
+
+    Defect 22.
+    """
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -120,8 +123,8 @@ def test_row_22_count_ends_at_an_entry_of_this_term() -> None:
     assert stage.commit("s2") == 4
 
 
-def test_row_22_crash_forgets_what_was_not_written() -> None:
-    """An entry that never reached the disk is gone after a restart, and was never acknowledged."""
+def test_crash_forgets_what_was_not_written() -> None:
+    """Defect 22: an entry that never reached the disk is gone after a restart, and was never acknowledged."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s1")
@@ -134,8 +137,8 @@ def test_row_22_crash_forgets_what_was_not_written() -> None:
     assert not stage.letters(AppendReply, source="s1")
 
 
-def test_row_22_truncation_takes_back_what_counted_as_durable() -> None:
-    """Entries on disk that are truncated do not vouch for those that replace them."""
+def test_truncation_takes_back_what_counted_as_durable() -> None:
+    """Defect 22: entries on disk that are truncated do not vouch for those that replace them."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 3)

@@ -27,8 +27,8 @@ def candidate_stage(voters: int, strangers: int = 0) -> Stage:
 # --- row 7: whose votes count ----------------------------------------------------------------------------------------
 
 
-def test_row_07_one_vote_a_voter() -> None:
-    """The same vote twice is one vote: of five voters two are no majority."""
+def test_one_vote_a_voter() -> None:
+    """Defect 7: the same vote twice is one vote: of five voters two are no majority."""
     stage = candidate_stage(voters=5)
     stage.lose()
     vote = VoteReply(term=1, request_term=1, pre=False, granted=True)
@@ -41,8 +41,8 @@ def test_row_07_one_vote_a_voter() -> None:
     assert stage["s0"].core.role == "leader"
 
 
-def test_row_07_only_voters_count() -> None:
-    """Neither a server outside the configuration nor a vote of another term makes a leader."""
+def test_only_voters_count() -> None:
+    """Defect 7: neither a server outside the configuration nor a vote of another term makes a leader."""
     stage = candidate_stage(voters=3, strangers=1)
     stage.lose()
 
@@ -56,8 +56,8 @@ def test_row_07_only_voters_count() -> None:
     assert stage["s0"].core.role == "leader"
 
 
-def test_row_07_pre_votes_are_counted_by_voter_too() -> None:
-    """A pre-vote said twice is one, and starts no election."""
+def test_pre_votes_are_counted_by_voter_too() -> None:
+    """Defect 7: a pre-vote said twice is one, and starts no election."""
     stage = Stage(voters=5, strangers=1)
     stage.call_election("s0")
     stage.lose()
@@ -68,8 +68,8 @@ def test_row_07_pre_votes_are_counted_by_voter_too() -> None:
     assert (stage["s0"].core.role, stage.term("s0")) == ("follower", 0)
 
 
-def test_row_07_one_vote_a_term() -> None:
-    """A voter that has voted in a term refuses everybody else in it, and says the same to the same again."""
+def test_one_vote_a_term() -> None:
+    """Defect 7: a voter that has voted in a term refuses everybody else in it, and says the same to the same again."""
     stage = candidate_stage(voters=3)
     stage.deliver(lambda letter: letter.target == "s1")
     stage.lose()
@@ -85,8 +85,8 @@ def test_row_07_one_vote_a_term() -> None:
 # --- row 8: pre-vote and stickiness ----------------------------------------------------------------------------------
 
 
-def test_row_08_server_that_was_cut_off_deposes_nobody() -> None:
-    """A server comes back after ten election timeouts: its term has not moved, and the leader leads on."""
+def test_server_that_was_cut_off_deposes_nobody() -> None:
+    """Defect 8: a server comes back after ten election timeouts: its term has not moved, and the leader leads on."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -100,8 +100,11 @@ def test_row_08_server_that_was_cut_off_deposes_nobody() -> None:
     assert [stage.term(id_) for id_ in stage.servers] == [1, 1, 1]
 
 
-def test_row_08_vote_request_moves_nobody_that_hears_a_leader() -> None:
-    """A real vote request of a higher term neither gets a vote nor moves the term, at the leader and at followers."""
+def test_vote_request_moves_nobody_that_hears_a_leader() -> None:
+    """A real vote request of a higher term neither gets a vote nor moves the term, at the leader and at followers.
+
+    Defect 8.
+    """
     stage = Stage()
     stage.elect("s0")
 
@@ -112,8 +115,8 @@ def test_row_08_vote_request_moves_nobody_that_hears_a_leader() -> None:
     assert (stage.term("s0"), stage.term("s1"), stage["s0"].leads) == (1, 1, True)
 
 
-def test_row_08_no_pre_vote_while_a_leader_is_heard() -> None:
-    """A server that hears the leader does not help to replace it; an election timeout later it does."""
+def test_no_pre_vote_while_a_leader_is_heard() -> None:
+    """Defect 8: a server that hears the leader does not help to replace it; an election timeout later it does."""
     stage = Stage()
     stage.elect("s0")
     request = VoteRequest(2, 2, 1, pre=True, transfer=False)
@@ -125,8 +128,8 @@ def test_row_08_no_pre_vote_while_a_leader_is_heard() -> None:
     assert [reply.granted for reply in stage.letters(VoteReply, target="s2")] == [False, True]
 
 
-def test_row_08_pre_vote_looks_at_the_log() -> None:
-    """Who lacks entries gets no pre-vote, and so starts no election that it cannot win."""
+def test_pre_vote_looks_at_the_log() -> None:
+    """Defect 8: who lacks entries gets no pre-vote, and so starts no election that it cannot win."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -144,8 +147,8 @@ def test_row_08_pre_vote_looks_at_the_log() -> None:
     assert stage["s1"].leads
 
 
-def test_row_08_granting_does_not_look_at_the_configuration() -> None:
-    """A voter that has not seen the entry that added the candidate votes for it (thesis §4.1)."""
+def test_granting_does_not_look_at_the_configuration() -> None:
+    """Defect 8: a voter that has not seen the entry that added the candidate votes for it (thesis §4.1)."""
     stage = Stage(voters=1, strangers=1)
     candidate = "s1"
 
@@ -156,8 +159,11 @@ def test_row_08_granting_does_not_look_at_the_configuration() -> None:
     assert [reply.granted for reply in stage.letters(VoteReply, target=candidate)] == [True, True]
 
 
-def test_row_08_server_that_lags_in_term_is_told() -> None:
-    """A server that is refused for its term learns the newer one by it, else it would stay out for ever (row 2)."""
+def test_server_that_lags_in_term_is_told() -> None:
+    """A server that is refused for its term learns the newer one by it, else it would stay out for ever (row 2).
+
+    Defect 8.
+    """
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -186,8 +192,8 @@ def idle_engine() -> Engine:
     return engine
 
 
-def test_row_09_engine_never_calls_an_election_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A year later it is still a follower: its timers are never due."""
+def test_engine_never_calls_an_election_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Defect 9: a year later it is still a follower: its timers are never due."""
     engine = idle_engine()
     monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 50.0 + 365 * 24 * 3600)
 
@@ -196,8 +202,8 @@ def test_row_09_engine_never_calls_an_election_of_its_own(monkeypatch: pytest.Mo
     assert (engine.role, engine.term) == ("follower", 0)
 
 
-def test_row_09_campaign_is_disarmed() -> None:
-    """An election called under a leader is over with it: later ticks call none."""
+def test_campaign_is_disarmed() -> None:
+    """Defect 9: an election called under a leader is over with it: later ticks call none."""
     engine = idle_engine()
     engine.campaign()
     assert (engine.role, engine.term) == ("candidate", 1)
@@ -208,8 +214,8 @@ def test_row_09_campaign_is_disarmed() -> None:
     assert (engine.role, engine.term) == ("follower", 1)
 
 
-def test_row_09_campaign_needs_no_connected_peer() -> None:
-    """The engine would put an election off until somebody is connected; nobody ever is, as it sees it."""
+def test_campaign_needs_no_connected_peer() -> None:
+    """Defect 9: the engine would put an election off until somebody is connected; nobody ever is, as it sees it."""
     engine = idle_engine()
     assert not engine._SyncObj__connectedNodes
 
@@ -221,8 +227,11 @@ def test_row_09_campaign_needs_no_connected_peer() -> None:
 # --- row 10: check-quorum --------------------------------------------------------------------------------------------
 
 
-def test_row_10_leader_without_a_quorum_steps_down() -> None:
-    """A leader that nobody answers leads no longer after one election timeout, and takes nothing any more."""
+def test_leader_without_a_quorum_steps_down() -> None:
+    """A leader that nobody answers leads no longer after one election timeout, and takes nothing any more.
+
+    Defect 10.
+    """
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s0")
@@ -235,8 +244,8 @@ def test_row_10_leader_without_a_quorum_steps_down() -> None:
     assert not stage["s0"].propose(stage.now, b"lost")
 
 
-def test_row_10_leader_with_a_quorum_stays() -> None:
-    """One of three servers being away is no reason."""
+def test_leader_with_a_quorum_stays() -> None:
+    """Defect 10: one of three servers being away is no reason."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -250,8 +259,8 @@ def test_row_10_leader_with_a_quorum_stays() -> None:
 # --- row 11: transfer ------------------------------------------------------------------------------------------------
 
 
-def test_row_11_transfer_waits_for_entries_in_flight() -> None:
-    """Proposals stop, the target gets what is in flight, takes over at once, and nothing is lost."""
+def test_transfer_waits_for_entries_in_flight() -> None:
+    """Defect 11: proposals stop, the target gets what is in flight, takes over at once, and nothing is lost."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 3)
@@ -267,8 +276,8 @@ def test_row_11_transfer_waits_for_entries_in_flight() -> None:
     assert len(stage.judge.ledger.acknowledged) == 3
 
 
-def test_row_11_stickiness_is_waived_for_the_target() -> None:
-    """The target is voted for although everybody has just heard the old leader."""
+def test_stickiness_is_waived_for_the_target() -> None:
+    """Defect 11: the target is voted for although everybody has just heard the old leader."""
     stage = Stage()
     stage.elect("s0")
     now = stage.now
@@ -282,8 +291,8 @@ def test_row_11_stickiness_is_waived_for_the_target() -> None:
     assert stage.term("s2") == 2
 
 
-def test_row_11_transfer_is_given_up() -> None:
-    """A target that does not answer costs one election timeout; then the leader takes proposals again."""
+def test_transfer_is_given_up() -> None:
+    """Defect 11: a target that does not answer costs one election timeout; then the leader takes proposals again."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -297,8 +306,8 @@ def test_row_11_transfer_is_given_up() -> None:
     assert stage["s0"].propose(stage.now, b"goes on")
 
 
-def test_row_11_transfer_to_a_dead_process_ends_at_once() -> None:
-    """The leader serves on, and picks somebody else the next time; when nobody answers it does not begin."""
+def test_transfer_to_a_dead_process_ends_at_once() -> None:
+    """Defect 11: the leader serves on, and picks somebody else the next time; when nobody answers it does not begin."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off |= {"s1", "s2"}
@@ -312,8 +321,8 @@ def test_row_11_transfer_to_a_dead_process_ends_at_once() -> None:
     assert leader.transfer(stage.now, "") == "no other voter answers"
 
 
-def test_row_11_timeout_now_counts_only_from_the_leader() -> None:
-    """Of another server, or another term, it starts nothing."""
+def test_timeout_now_counts_only_from_the_leader() -> None:
+    """Defect 11: of another server, or another term, it starts nothing."""
     stage = Stage()
     stage.elect("s0")
 
@@ -324,8 +333,8 @@ def test_row_11_timeout_now_counts_only_from_the_leader() -> None:
     assert (stage["s1"].core.role, stage.term("s1")) == ("follower", 1)
 
 
-def test_row_11_standby_is_no_target() -> None:
-    """Only another voter can lead; the best one is picked when none is named."""
+def test_standby_is_no_target() -> None:
+    """Defect 11: only another voter can lead; the best one is picked when none is named."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.cut_off.add("s1")

@@ -22,8 +22,11 @@ def led_stage() -> Stage:
 # --- row 1: a late frame truncates what matches ----------------------------------------------------------------------
 
 
-def test_row_01_late_append_truncates_nothing() -> None:
-    """An append that comes again, late, leaves the entries after its own alone and acknowledges just its own."""
+def test_late_append_truncates_nothing() -> None:
+    """An append that comes again, late, leaves the entries after its own alone and acknowledges just its own.
+
+    Defect 1.
+    """
     stage = led_stage()
     stage.propose("s0")
     (late,) = stage.letters(Append, target="s1")
@@ -39,8 +42,8 @@ def test_row_01_late_append_truncates_nothing() -> None:
     assert (reply.success, reply.match) == (True, 3)
 
 
-def test_row_01_part_that_matches_is_cut_off() -> None:
-    """Of an append that overlaps the log only the new end is written."""
+def test_part_that_matches_is_cut_off() -> None:
+    """Defect 1: of an append that overlaps the log only the new end is written."""
     stage = led_stage()
     stage.propose("s0", 2)
     first, second = stage.letters(Append, target="s1")
@@ -54,8 +57,11 @@ def test_row_01_part_that_matches_is_cut_off() -> None:
     assert stage.state("s1").journal[-2] is kept
 
 
-def test_row_01_commit_goes_no_further_than_what_was_compared() -> None:
-    """A follower with a tail of an older term does not commit that tail when its new leader's frame says 'commit 4'."""
+def test_commit_goes_no_further_than_what_was_compared() -> None:
+    """A follower with a tail of an older term does not commit that tail when its new leader's frame says 'commit 4'.
+
+    Defect 1.
+    """
     stage = led_stage()
     stage.propose("s0", 2)
     stage.deliver(lambda letter: letter.target == "s1")
@@ -70,8 +76,8 @@ def test_row_01_commit_goes_no_further_than_what_was_compared() -> None:
     assert stage.commit("s1") == 2
 
 
-def test_row_01_conflict_truncates() -> None:
-    """An entry of another term at the same index replaces it and what follows."""
+def test_conflict_truncates() -> None:
+    """Defect 1: an entry of another term at the same index replaces it and what follows."""
     stage = led_stage()
     stage.propose("s0", 3)
     stage.deliver(lambda letter: letter.target == "s1")
@@ -83,8 +89,8 @@ def test_row_01_conflict_truncates() -> None:
     assert stage["s1"].disk.term_of(3) == 2
 
 
-def test_row_01_committed_entry_is_never_truncated(caplog: pytest.LogCaptureFixture) -> None:
-    """A leader that asks to replace a committed entry breaks Raft and gets no answer."""
+def test_committed_entry_is_never_truncated(caplog: pytest.LogCaptureFixture) -> None:
+    """Defect 1: a leader that asks to replace a committed entry breaks Raft and gets no answer."""
     stage = led_stage()
     stage.propose("s0")
     stage.settle()
@@ -99,8 +105,8 @@ def test_row_01_committed_entry_is_never_truncated(caplog: pytest.LogCaptureFixt
     assert "asks to replace committed entry 3" in caplog.text
 
 
-def test_row_01_a_log_without_a_committed_entry_gets_no_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """An answer would make its leader ask again at once, for ever; once a term this server says so."""
+def test_a_log_without_a_committed_entry_gets_no_answer(caplog: pytest.LogCaptureFixture) -> None:
+    """Defect 1: an answer would make its leader ask again at once, for ever; once a term this server says so."""
     stage = led_stage()
     stage.propose("s0")
     stage.settle()
@@ -129,8 +135,11 @@ def test_append_that_is_no_run_of_indexes_is_dropped() -> None:
 # --- row 2: whose answers count --------------------------------------------------------------------------------------
 
 
-def test_row_02_answer_of_an_older_term_does_not_count() -> None:
-    """An acknowledgement of 499 from a term long gone moves nothing; nor does one beyond the log or of a stranger."""
+def test_answer_of_an_older_term_does_not_count() -> None:
+    """An acknowledgement of 499 from a term long gone moves nothing; nor does one beyond the log or of a stranger.
+
+    Defect 2.
+    """
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     stage.propose("s0")
@@ -146,8 +155,11 @@ def test_row_02_answer_of_an_older_term_does_not_count() -> None:
     assert stage.commit("s0") == 2
 
 
-def test_row_02_frame_of_a_lower_term_is_answered_with_ours() -> None:
-    """A deposed leader hears of the new term, and of nothing that it could take for an answer to a frame of its own."""
+def test_frame_of_a_lower_term_is_answered_with_ours() -> None:
+    """A deposed leader hears of the new term, and of nothing that it could take for an answer to a frame of its own.
+
+    Defect 2.
+    """
     stage = led_stage()
     stage.propose("s0")
     (old,) = stage.letters(Append, target="s1")
@@ -167,8 +179,8 @@ def test_row_02_frame_of_a_lower_term_is_answered_with_ours() -> None:
     assert (stage["s0"].core.role, stage.term("s0"), stage.state("s0").leader) == ("follower", 2, None)
 
 
-def test_row_02_heartbeat_of_an_earlier_leadership_confirms_no_read() -> None:
-    """A heartbeat of term 1, answered in term 3, is no answer to the round of the same number in term 3."""
+def test_heartbeat_of_an_earlier_leadership_confirms_no_read() -> None:
+    """Defect 2: a heartbeat of term 1, answered in term 3, is no answer to the round of the same number in term 3."""
     stage = led_stage()
     stage.cut_off.add("s0")
     stage.elect("s1")
@@ -190,8 +202,8 @@ def test_row_02_heartbeat_of_an_earlier_leadership_confirms_no_read() -> None:
 # --- rows 3 and 4: what is sent again --------------------------------------------------------------------------------
 
 
-def test_row_03_acknowledgement_sends_nothing_again() -> None:
-    """While five appends are in flight, the answer to the first leaves the next index where it was."""
+def test_acknowledgement_sends_nothing_again() -> None:
+    """Defect 3: while five appends are in flight, the answer to the first leaves the next index where it was."""
     stage = led_stage()
     stage.propose("s0", 5)
     appends = [letter for letter in stage.mail if letter.target == "s1"]
@@ -205,8 +217,8 @@ def test_row_03_acknowledgement_sends_nothing_again() -> None:
     assert not stage.letters(Append, source="s0", target="s1")
 
 
-def test_row_04_one_resend_a_gap() -> None:
-    """One of six appends is lost: the five mismatches that follow cause one re-send, not five."""
+def test_one_resend_a_gap() -> None:
+    """Defect 4: one of six appends is lost: the five mismatches that follow cause one re-send, not five."""
     stage = led_stage()
     stage.propose("s0", 6)
     appends = [letter for letter in stage.mail if letter.target == "s1"]
@@ -226,8 +238,11 @@ def test_row_04_one_resend_a_gap() -> None:
 # --- row 5: a diverged follower --------------------------------------------------------------------------------------
 
 
-def test_row_05_diverged_follower_is_repaired_in_few_rounds() -> None:
-    """A follower with 200 entries of a lost term has its new leader's log after two mismatches, not after 200."""
+def test_diverged_follower_is_repaired_in_few_rounds() -> None:
+    """A follower with 200 entries of a lost term has its new leader's log after two mismatches, not after 200.
+
+    Defect 5.
+    """
     stage = led_stage()
     stage.cut_off.update(("s1", "s2"))
     stage.propose("s0", 200)
@@ -254,8 +269,8 @@ def test_row_05_diverged_follower_is_repaired_in_few_rounds() -> None:
 
 
 @pytest.mark.parametrize("size", [65_535, 65_536, 65_537, 131_072, COMMAND_BYTES_MAX])
-def test_row_06_large_entries_are_replicated(size: int) -> None:
-    """Entries at and above 64 KiB, where the engine's own framing breaks, reach the followers whole."""
+def test_large_entries_are_replicated(size: int) -> None:
+    """Defect 6: entries at and above 64 KiB, where the engine's own framing breaks, reach the followers whole."""
     stage = led_stage()
     data = encode_commands([b"x" * size])
 
@@ -266,8 +281,8 @@ def test_row_06_large_entries_are_replicated(size: int) -> None:
     assert stage.state("s2").journal[-1][0] == data
 
 
-def test_row_06_entry_beyond_the_limit_is_refused() -> None:
-    """What the engine would frame wrongly never gets into the log."""
+def test_entry_beyond_the_limit_is_refused() -> None:
+    """Defect 6: what the engine would frame wrongly never gets into the log."""
     stage = led_stage()
 
     with pytest.raises(EntryTooLargeError, match="more than"):

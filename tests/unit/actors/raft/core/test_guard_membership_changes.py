@@ -18,8 +18,8 @@ def voters(stage: Stage, id_: str) -> list[str]:
 # --- row 12: one change at a time ------------------------------------------------------------------------------------
 
 
-def test_row_12_one_uncommitted_change() -> None:
-    """While a change is not committed the next one is refused; afterwards it is made."""
+def test_one_uncommitted_change() -> None:
+    """Defect 12: while a change is not committed the next one is refused; afterwards it is made."""
     stage = Stage(voters=3, strangers=2)
     stage.elect("s0")
     assert stage.change("s0", "add_standby", "s3") == ""
@@ -30,8 +30,8 @@ def test_row_12_one_uncommitted_change() -> None:
     assert stage.change("s0", "add_standby", "s4") == ""
 
 
-def test_row_12_no_change_before_an_entry_of_the_term() -> None:
-    """A new leader changes nothing before its own no-op is committed."""
+def test_no_change_before_an_entry_of_the_term() -> None:
+    """Defect 12: a new leader changes nothing before its own no-op is committed."""
     stage = Stage(voters=3, strangers=1)
     stage.call_election("s0")
     while not stage["s0"].leads:
@@ -43,8 +43,8 @@ def test_row_12_no_change_before_an_entry_of_the_term() -> None:
     assert stage.change("s0", "add_standby", "s3") == ""
 
 
-def test_row_12_change_of_an_old_view_is_refused() -> None:
-    """The configuration has moved since the change was thought up: think again."""
+def test_change_of_an_old_view_is_refused() -> None:
+    """Defect 12: the configuration has moved since the change was thought up: think again."""
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     stage.change("s0", "add_standby", "s3")
@@ -74,8 +74,11 @@ def test_no_change_while_leadership_is_handed_over() -> None:
     assert stage.change("s1", "add_standby", "s3") == "this server is not the leader"
 
 
-def test_row_12_a_new_leader_finds_out_who_answers_before_it_changes_anything() -> None:
-    """It takes everybody for heard at first, and the reconciler would count on the vote of a server that is dead."""
+def test_a_new_leader_finds_out_who_answers_before_it_changes_anything() -> None:
+    """It takes everybody for heard at first, and the reconciler would count on the vote of a server that is dead.
+
+    Defect 12.
+    """
     stage = Stage(voters=3)
     stage.cut_off = {"s2"}
     stage.elect("s0")
@@ -94,8 +97,8 @@ def test_row_12_a_new_leader_finds_out_who_answers_before_it_changes_anything() 
 # --- row 13: the configuration is a function of snapshot and log -----------------------------------------------------
 
 
-def test_row_13_change_takes_effect_when_appended() -> None:
-    """Added, a voter is replicated to and counted before the change is committed."""
+def test_change_takes_effect_when_appended() -> None:
+    """Defect 13: added, a voter is replicated to and counted before the change is committed."""
     stage = Stage(voters=1, standbys=1)
     stage.elect("s0")
 
@@ -108,8 +111,8 @@ def test_row_13_change_takes_effect_when_appended() -> None:
     assert stage.commit("s0") == stage.last_index("s0")
 
 
-def test_row_13_change_falls_back_when_truncated() -> None:
-    """A change that a new leader does not have is gone, on the servers that had it, in the engine too."""
+def test_change_falls_back_when_truncated() -> None:
+    """Defect 13: a change that a new leader does not have is gone, on the servers that had it, in the engine too."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     assert stage.change("s0", "promote", "s3") == ""
@@ -123,10 +126,11 @@ def test_row_13_change_falls_back_when_truncated() -> None:
     assert len(stage.state("s1").engine.otherNodes) == 2
 
 
-def test_row_13_first_leader_says_the_first_configuration() -> None:
+def test_first_leader_says_the_first_configuration() -> None:
     """A server that joined instead of founding learns it from the first entry. Else it could not stand, nor vote.
 
     With an entry that the leader forgot in a crash it would have the longer log, and no configuration to stand by.
+    Defect 13.
     """
     stage = Stage()
     stage.cut_off = {"s2"}
@@ -147,8 +151,8 @@ def test_row_13_first_leader_says_the_first_configuration() -> None:
     assert voters(stage, "s1") == ["s0", "s1", "s2"]
 
 
-def test_row_13_restart_finds_the_same_configuration() -> None:
-    """Added and removed again, a server stays removed after a restart: nothing is replayed."""
+def test_restart_finds_the_same_configuration() -> None:
+    """Defect 13: added and removed again, a server stays removed after a restart: nothing is replayed."""
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     for kind in ("add_standby", "promote", "remove"):
@@ -167,8 +171,8 @@ def test_row_13_restart_finds_the_same_configuration() -> None:
     assert stage["s1"].core.applied_index == stage.last_index("s1")
 
 
-def test_row_13_restart_finds_an_uncommitted_change() -> None:
-    """What is in the log counts, committed or not."""
+def test_restart_finds_an_uncommitted_change() -> None:
+    """Defect 13: what is in the log counts, committed or not."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.change("s0", "promote", "s3")
@@ -179,8 +183,8 @@ def test_row_13_restart_finds_an_uncommitted_change() -> None:
     assert voters(stage, "s0") == ["s0", "s1", "s2", "s3"]
 
 
-def test_row_13_applying_a_change_does_nothing() -> None:
-    """The state machine and the configuration are the same before and after."""
+def test_applying_a_change_does_nothing() -> None:
+    """Defect 13: the state machine and the configuration are the same before and after."""
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     stage.change("s0", "add_standby", "s3")
@@ -195,8 +199,8 @@ def test_row_13_applying_a_change_does_nothing() -> None:
 # --- row 15: standbys ------------------------------------------------------------------------------------------------
 
 
-def test_row_15_standby_follows_and_does_not_count() -> None:
-    """A standby gets every entry, and neither commits nor elects."""
+def test_standby_follows_and_does_not_count() -> None:
+    """Defect 15: a standby gets every entry, and neither commits nor elects."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.cut_off.update(("s1", "s2"))
@@ -210,8 +214,8 @@ def test_row_15_standby_follows_and_does_not_count() -> None:
     assert stage["s3"].core.role == "standby"
 
 
-def test_row_15_standby_never_campaigns() -> None:
-    """Without any leader it asks nobody for a vote, and says that it hears none."""
+def test_standby_never_campaigns() -> None:
+    """Defect 15: without any leader it asks nobody for a vote, and says that it hears none."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
 
@@ -222,8 +226,8 @@ def test_row_15_standby_never_campaigns() -> None:
     assert (stage["s3"].core.role, stage.term("s3"), stage.state("s3").leader) == ("standby", 1, None)
 
 
-def test_row_15_standby_becomes_voter_and_back() -> None:
-    """Promoted it counts, demoted it does not, and the engine ticks on through both (row 15's KeyError)."""
+def test_standby_becomes_voter_and_back() -> None:
+    """Defect 15: promoted it counts, demoted it does not, and the engine ticks on through both (row 15's KeyError)."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     assert stage.change("s0", "promote", "s3") == ""
@@ -243,8 +247,8 @@ def test_row_15_standby_becomes_voter_and_back() -> None:
     assert voters(stage, "s3") == ["s0", "s1", "s2"]
 
 
-def test_row_15_promotion_keeps_what_is_known_of_a_standby() -> None:
-    """A standby that has everything is not asked again when it gets its vote."""
+def test_promotion_keeps_what_is_known_of_a_standby() -> None:
+    """Defect 15: a standby that has everything is not asked again when it gets its vote."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.settle()

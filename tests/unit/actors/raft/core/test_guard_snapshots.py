@@ -23,8 +23,8 @@ from tests.unit.actors.raft.core_harness import (
 # --- row 16 ----------------------------------------------------------------------------------------------------------
 
 
-def test_row_16_lagging_server_gets_a_snapshot_and_goes_on() -> None:
-    """Whole, and followed by entries; it is said to be installed once it is on disk."""
+def test_lagging_server_gets_a_snapshot_and_goes_on() -> None:
+    """Defect 16: whole, and followed by entries; it is said to be installed once it is on disk."""
     stage = lagging_stage()
     stage.slow_disks.add("s2")
 
@@ -41,8 +41,8 @@ def test_row_16_lagging_server_gets_a_snapshot_and_goes_on() -> None:
     assert stage["s2"].disk.snapshot.index == 32
 
 
-def test_row_16_half_a_snapshot_is_not_installed() -> None:
-    """Without its last chunk nothing happens to log, commit index or state."""
+def test_half_a_snapshot_is_not_installed() -> None:
+    """Defect 16: without its last chunk nothing happens to log, commit index or state."""
     stage = lagging_stage()
 
     for chunk in chunks_for(stage)[:-1]:
@@ -51,8 +51,8 @@ def test_row_16_half_a_snapshot_is_not_installed() -> None:
     assert (stage.commit("s2"), stage.last_index("s2"), stage["s2"].values) == (2, 2, [])
 
 
-def test_row_16_broken_chunk_is_not_taken() -> None:
-    """A chunk whose checksum is wrong, or that is none of the snapshot, does not count."""
+def test_broken_chunk_is_not_taken() -> None:
+    """Defect 16: a chunk whose checksum is wrong, or that is none of the snapshot, does not count."""
     stage = lagging_stage()
     chunks = chunks_for(stage)
 
@@ -67,8 +67,8 @@ def test_row_16_broken_chunk_is_not_taken() -> None:
     assert stage.commit("s2") == 32
 
 
-def test_row_16_snapshot_of_an_older_term_is_refused() -> None:
-    """A deposed leader's snapshot changes nothing."""
+def test_snapshot_of_an_older_term_is_refused() -> None:
+    """Defect 16: a deposed leader's snapshot changes nothing."""
     stage = lagging_stage()
     chunks = chunks_for(stage)
     stage.cut_off.add("s0")
@@ -85,8 +85,8 @@ def test_row_16_snapshot_of_an_older_term_is_refused() -> None:
     assert all(reply == SnapshotReply(2, 0, 0, False) for reply in stage.letters(SnapshotReply, source="s2"))
 
 
-def test_row_16_chunk_of_a_newer_term_is_heard_of_first() -> None:
-    """Who hears of a new leader by a chunk has its term on disk before it answers (Raft §5.1)."""
+def test_chunk_of_a_newer_term_is_heard_of_first() -> None:
+    """Defect 16: who hears of a new leader by a chunk has its term on disk before it answers (Raft §5.1)."""
     stage = lagging_stage()
     stage.slow_disks.add("s2")
 
@@ -99,8 +99,8 @@ def test_row_16_chunk_of_a_newer_term_is_heard_of_first() -> None:
     assert stage.letters(SnapshotReply) == [SnapshotReply(2, 32, 1, False)]
 
 
-def test_row_16_late_snapshot_cuts_nothing() -> None:
-    """A snapshot of what is committed here is said to be there, and is not installed again."""
+def test_late_snapshot_cuts_nothing() -> None:
+    """Defect 16: a snapshot of what is committed here is said to be there, and is not installed again."""
     stage = lagging_stage()
     chunks = chunks_for(stage)
     stage.propose("s0", 3)
@@ -118,8 +118,8 @@ def test_row_16_late_snapshot_cuts_nothing() -> None:
     assert all(reply.installed and reply.index == 32 for reply in replies)
 
 
-def test_row_16_matching_tail_stays() -> None:
-    """A follower that has the snapshot's last entry, uncommitted, keeps what follows it (Raft §7)."""
+def test_matching_tail_stays() -> None:
+    """Defect 16: a follower that has the snapshot's last entry, uncommitted, keeps what follows it (Raft §7)."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -143,8 +143,8 @@ def test_row_16_matching_tail_stays() -> None:
     assert stage.last_index("s1") == 14
 
 
-def test_row_16_tail_that_does_not_match_goes() -> None:
-    """A diverged log is replaced by the snapshot, in memory and on disk."""
+def test_tail_that_does_not_match_goes() -> None:
+    """Defect 16: a diverged log is replaced by the snapshot, in memory and on disk."""
     stage = Stage(voters=5)
     stage.elect("s0")
     stage.propose("s0", 40)
@@ -166,8 +166,8 @@ def test_row_16_tail_that_does_not_match_goes() -> None:
     assert stage["s4"].values == stage["s1"].values
 
 
-def test_row_16_engine_never_sends_or_gets_a_dump(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not one message with ``serialized`` passes through the engine while a snapshot is installed."""
+def test_engine_never_sends_or_gets_a_dump(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Defect 16: not one message with ``serialized`` passes through the engine while a snapshot is installed."""
     seen: list[dict[str, Any]] = []
     receive: Any = Engine._SyncObj__onMessageReceived
 
@@ -272,8 +272,8 @@ def test_older_snapshot_does_not_interrupt_a_newer_one() -> None:
 # --- row 17 ----------------------------------------------------------------------------------------------------------
 
 
-def test_row_17_restart_keeps_the_log_around_a_snapshot() -> None:
-    """A log that begins before its snapshot, and goes on behind it, is all there after a restart."""
+def test_restart_keeps_the_log_around_a_snapshot() -> None:
+    """Defect 17: a log that begins before its snapshot, and goes on behind it, is all there after a restart."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 20)
@@ -293,8 +293,8 @@ def test_row_17_restart_keeps_the_log_around_a_snapshot() -> None:
     assert stage["s0"].values == stage["s1"].values[: len(stage["s0"].values)]
 
 
-def test_row_17_snapshot_and_truncation_are_one_write() -> None:
-    """No crash leaves one without the other."""
+def test_snapshot_and_truncation_are_one_write() -> None:
+    """Defect 17: no crash leaves one without the other."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 20)
@@ -313,8 +313,11 @@ def test_row_17_snapshot_and_truncation_are_one_write() -> None:
     assert stage.last_index("s0") == 22
 
 
-def test_row_17_snapshot_of_entries_that_are_not_on_disk_yet() -> None:
-    """A follower may apply, and cut, what its own slow disk does not have: the write says where the log goes on."""
+def test_snapshot_of_entries_that_are_not_on_disk_yet() -> None:
+    """A follower may apply, and cut, what its own slow disk does not have: the write says where the log goes on.
+
+    Defect 17.
+    """
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s1")

@@ -90,8 +90,8 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
                 refused += 1
             else:
                 why = socket_error_text(error)
-    except OSError as error:
-        return NoAnswer(error.strerror or str(error))
+    except OSError as failure:
+        return NoAnswer(failure.strerror or str(failure))
     if refused == len(targets):
         return NoAnswer(CONNECTION_REFUSED, is_refused=True)
     return second or NoAnswer(why)

@@ -291,13 +291,13 @@ class GossipActor(Actor):
                 self.context.spawn(self._found(effect), name="found")
 
     def _tell_change(self, change: messages.MemberChanged) -> None:
-        self._log_change(change)
+        self._add_step(change)
         if change.forgotten:
             self._stops.pop(change.member.id, None)
         for listener in self._listeners:
             listener.tell(change)
 
-    def _log_change(self, change: messages.MemberChanged) -> None:
+    def _add_step(self, change: messages.MemberChanged) -> None:
         member = change.member
         status = "forgotten" if change.forgotten else member.status
         if status == Status.FAILED and self._has_announced_stop(member):

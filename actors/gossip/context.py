@@ -245,7 +245,7 @@ class Shared:
         changes, self._changes = self._changes, []
         return changes
 
-    def log_change(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
+    def add_step(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
         self.timelines[member_id].append(Step(now, event, by, detail))
 
     def take(self) -> list[Effect]:

@@ -167,7 +167,7 @@ class Prober:
         # It has come up with a newer incarnation meanwhile: it spoke to somebody after this probe had begun.
         if known is None or known.incarnation > probe.target.incarnation:
             return
-        self._shared.log_change(now, known.id, "probed", self._account(probe))
+        self._shared.add_step(now, known.id, "probed", self._account(probe))
         self._states.accuse(now, known.id, SILENT)
 
     def _account(self, probe: Probe) -> str:

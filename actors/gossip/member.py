@@ -98,7 +98,7 @@ class MemberRecord(Struct, frozen=True, array_like=True):
     def status(self) -> Status:
         """How the two parts are shown together.
 
-        A member that is leaving and dead has left, it has not failed. So a failed member is declared left by the record
+        A member that is leaving and dead has left, it has not failed. So a failed member is declared left by the report
         that it is leaving; should it live after all, it is only leaving, and objects.
         """
         if self.intent >= Intent.LEFT:

@@ -92,7 +92,8 @@ class NameConflicts:
         if other is not None and record.is_live:
             self._shared.note_once(
                 WARNING,
-                f"two live servers are named {record.name}: {_place(other)} and {_place(record)}; one of them will yield",
+                f"two live servers are named {record.name}: {_place(other)} and {_place(record)}; "
+                "one of them will yield",
             )
 
     def on_ask(self, now: float, source: Source, ask: NameAsk) -> None:

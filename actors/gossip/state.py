@@ -116,7 +116,7 @@ class MemberStates:
             liveness = max(record.liveness, Liveness.SUSPECT)
             known = replace(record, incarnation=max(0, record.incarnation - 1), liveness=liveness, accusers=(me,))
             self._roster.put(known, now)
-            self._shared.log_change(now, record.id, known.status.value, REMEMBERED)
+            self._shared.add_step(now, record.id, known.status.value, REMEMBERED)
         for record in sound:
             known_now = self._roster.get(record.id)
             if known_now is not None:
@@ -163,7 +163,7 @@ class MemberStates:
             self._shared.note_once(WARNING, f"more than {MEMBERS_MAX} members are known: new ones are not let in")
             return
         if record.intent is not Intent.PRUNED:
-            self._shared.log_change(now, record.id, "met", first_seen(record.status, record.address), by=teller)
+            self._shared.add_step(now, record.id, "met", first_seen(record.status, record.address), by=teller)
         self._put(now, None, replace(record, age_s=0), since=now - record.age_s, tell=tell)
 
     def _settle(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str, *, tell: bool = True) -> None:
@@ -279,10 +279,10 @@ class MemberStates:
         for accusation in merged.accusers if merged.liveness is not Liveness.ALIVE else ():
             if accusation not in known.accusers or merged.incarnation > known.incarnation:
                 accuser = "" if accusation.by == self._roster.own_id else accusation.by
-                self._shared.log_change(now, merged.id, "accused", accusation.evidence, by=accuser)
+                self._shared.add_step(now, merged.id, "accused", accusation.evidence, by=accuser)
         if merged.status is not known.status or merged.incarnation > known.incarnation:
             event = merged.status.value
-            self._shared.log_change(now, merged.id, event, self._reason(now, known, merged), by=by)
+            self._shared.add_step(now, merged.id, event, self._reason(now, known, merged), by=by)
 
     def _reason(self, now: float, known: MemberRecord, merged: MemberRecord) -> str:
         if merged.liveness is Liveness.ALIVE and merged.incarnation > known.incarnation:
@@ -461,7 +461,7 @@ class LocalMember:
 
     def _note_refutation(self, now: float, teller: str, what: str) -> None:
         self.refutations += 1
-        self._shared.log_change(now, self.record.id, "refuted", f"was said to be {what}", by=teller)
+        self._shared.add_step(now, self.record.id, "refuted", f"was said to be {what}", by=teller)
 
     def _raise(self, now: float, incarnation: int) -> None:
         self._wanted = max(self._wanted, incarnation)

@@ -249,7 +249,7 @@ class Batch:
     ) -> dict[Call, Question | None]:
         """Run each call once, and add those that finish to `done`; returns the others, each with what it missed."""
         stopped: dict[Call, Question | None] = {}
-        chained: Question | None = None
+        dependent_miss: Question | None = None
         calls = iter(waiting)
         # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
         may_prefetch = len(self._calls) > 1
@@ -272,16 +272,16 @@ class Batch:
             if call.is_over:
                 continue
             missed, earlier = self._snapshot.missed[-1], waiting[call]
-            is_chained = call.transaction.saw_pending
+            is_dependent = call.transaction.saw_pending
             # A key made of the time or of chance is another one in each run, so no fetch ever satisfies the call.
             if is_long_scan(missed) or (call.trail.is_in_vain and earlier and earlier not in self._snapshot.used):
                 self._snapshot.missed.pop()
                 call.end_as_long()
                 continue
-            stopped[call] = None if is_chained else missed
-            if is_chained and missed == chained:
+            stopped[call] = None if is_dependent else missed
+            if is_dependent and missed == dependent_miss:
                 return stopped | dict.fromkeys(calls)  # they would most likely stop at the same row
-            chained = missed if is_chained else None
+            dependent_miss = missed if is_dependent else None
         return stopped
 
     def _run(self, call: Call, pending: Pending) -> bool:

@@ -26,7 +26,7 @@ class Bomb:
 
 
 def test_backlog_is_applied_in_bounded_steps() -> None:
-    """Defect 18: however much is committed, one step is as large as its caller says."""
+    """Row 18: however much is committed, one step is as large as its caller says."""
     stage = Stage(voters=1)
     stage.elect("s0")
     core = stage["s0"].core
@@ -45,7 +45,7 @@ def test_backlog_is_applied_in_bounded_steps() -> None:
 
 
 def test_engine_applies_nothing() -> None:
-    """Defect 18: pickled commands of every kind the engine knows pass through it untouched; ours alone are decoded."""
+    """Row 18: pickled commands of every kind the engine knows pass through it untouched; ours alone are decoded."""
     stage = Stage(voters=1)
     stage.elect("s0")
     core = stage["s0"].core
@@ -66,7 +66,7 @@ def test_engine_applies_nothing() -> None:
 
 
 def test_failing_command_is_an_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """Defect 18: a command that raises, and an entry that nobody knows, stop no server: the next command is applied."""
+    """Row 18: a command that raises, and an entry that nobody knows, stop no server: the next command is applied."""
 
     class Failing(KeyValueStore):
         def apply(self, command: bytes) -> bytes:
@@ -94,7 +94,7 @@ def test_failing_command_is_an_answer(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_follower_forwards_nothing() -> None:
-    """Defect 19: a proposal on a follower is refused on the spot; not one message leaves."""
+    """Row 19: a proposal on a follower is refused on the spot; not one message leaves."""
     stage = Stage()
     stage.elect("s0")
 
@@ -107,7 +107,7 @@ def test_follower_forwards_nothing() -> None:
 def test_answers_are_keyed_by_index_and_term() -> None:
     """Another leader's entry at the index a client waits for is not the client's: 'not applied', never success.
 
-    Defect 19.
+    Row 19.
     """
     stage = Stage()
     stage.elect("s0")
@@ -129,7 +129,7 @@ def test_answers_are_keyed_by_index_and_term() -> None:
 def test_proposal_that_was_replaced_here_may_still_be_applied() -> None:
     """Raft, figure 8: s0 has other entries where its client's were, and s1, which kept the client's, commits them.
 
-    Defect 19.
+    Row 19.
     """
     stage = Stage(voters=5)
     stage.elect("s0")
@@ -168,7 +168,7 @@ def test_proposal_that_was_replaced_here_may_still_be_applied() -> None:
 
 
 def test_replaced_proposal_is_answered_as_unknown() -> None:
-    """Defect 19: and one whose index has another term's entry applied, as certainly not applied."""
+    """Row 19: and one whose index has another term's entry applied, as certainly not applied."""
     applier = Applier(KeyValueStore())
     applier.expect(5, 1, [10])
     applier.expect(6, 1, [11])
@@ -181,7 +181,7 @@ def test_replaced_proposal_is_answered_as_unknown() -> None:
 
 
 def test_late_answer_of_an_earlier_run_answers_no_read() -> None:
-    """Defect 19: the leader's answer to the first read before a restart does not answer the first read after it."""
+    """Row 19: the leader's answer to the first read before a restart does not answer the first read after it."""
     stage = Stage()
     stage.elect("s0")
     stage.read("s1")
@@ -202,7 +202,7 @@ def test_late_answer_of_an_earlier_run_answers_no_read() -> None:
 
 
 def test_read_waits_for_a_round_of_heartbeats() -> None:
-    """Defect 20: only answers to heartbeats sent after the read arrived confirm it."""
+    """Row 20: only answers to heartbeats sent after the read arrived confirm it."""
     stage = Stage()
     stage.elect("s0")
     stage["s0"].core.leader.heartbeat()
@@ -225,7 +225,7 @@ def test_read_waits_for_a_round_of_heartbeats() -> None:
 def test_read_asks_a_bare_majority_and_everybody_when_that_is_slow() -> None:
     """The voter heard last is asked, and no standby; where its answer is lost, the others are asked soon after.
 
-    Defect 20.
+    Row 20.
     """
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
@@ -251,7 +251,7 @@ def test_read_asks_a_bare_majority_and_everybody_when_that_is_slow() -> None:
 
 
 def test_only_voters_confirm_a_read() -> None:
-    """Defect 20: a standby's heartbeat answers say nothing about who leads."""
+    """Row 20: a standby's heartbeat answers say nothing about who leads."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.cut_off.update(("s1", "s2"))
@@ -263,7 +263,7 @@ def test_only_voters_confirm_a_read() -> None:
 
 
 def test_follower_reads_through_the_leader() -> None:
-    """Defect 20: it asks for an index, applies up to it, and answers."""
+    """Row 20: it asks for an index, applies up to it, and answers."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0")
@@ -278,7 +278,7 @@ def test_follower_reads_through_the_leader() -> None:
 
 
 def test_no_read_before_an_entry_of_the_term_is_committed() -> None:
-    """Defect 20: a new leader does not know what is committed."""
+    """Row 20: a new leader does not know what is committed."""
     stage = Stage()
     stage.call_election("s0")
     while not stage["s0"].leads:
@@ -294,7 +294,7 @@ def test_no_read_before_an_entry_of_the_term_is_committed() -> None:
 
 
 def test_deposed_leader_answers_no_read() -> None:
-    """Defect 20: cut off, it cannot confirm; back, it fails the read, which may be tried again."""
+    """Row 20: cut off, it cannot confirm; back, it fails the read, which may be tried again."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s0")

@@ -7,7 +7,7 @@ from tests.unit.actors.raft.core_harness import Letter, Stage
 
 
 def test_acknowledgement_waits_for_the_disk() -> None:
-    """Defect 22: a follower acknowledges entries once they are on its disk, and the leader commits them then."""
+    """Row 22: a follower acknowledges entries once they are on its disk, and the leader commits them then."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.update(("s1", "s2"))
@@ -24,7 +24,7 @@ def test_acknowledgement_waits_for_the_disk() -> None:
 
 
 def test_vote_waits_for_the_disk() -> None:
-    """Defect 22: neither the request for a vote nor the vote leaves before it would survive a crash."""
+    """Row 22: neither the request for a vote nor the vote leaves before it would survive a crash."""
     stage = Stage()
     stage.slow_disks.update(("s0", "s1"))
     stage.call_election("s0")
@@ -43,7 +43,7 @@ def test_vote_waits_for_the_disk() -> None:
 
 
 def test_leader_counts_its_own_disk() -> None:
-    """Defect 22: with one follower's acknowledgement and a slow disk of its own, a leader of three has no majority."""
+    """Row 22: with one follower's acknowledgement and a slow disk of its own, a leader of three has no majority."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -59,7 +59,7 @@ def test_leader_counts_its_own_disk() -> None:
 
 
 def test_lone_server_commits_what_is_on_disk() -> None:
-    """Defect 22: a cluster of one counts itself at once; it commits when the disk has it."""
+    """Row 22: a cluster of one counts itself at once; it commits when the disk has it."""
     stage = Stage(voters=1)
     stage.elect("s0")
     stage.slow_disks.add("s0")
@@ -72,7 +72,7 @@ def test_lone_server_commits_what_is_on_disk() -> None:
 
 
 def test_entries_leave_while_the_leader_writes() -> None:
-    """Defect 22: an append promises nothing: followers get it while the leader's own disk works."""
+    """Row 22: an append promises nothing: followers get it while the leader's own disk works."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s0")
@@ -83,7 +83,7 @@ def test_entries_leave_while_the_leader_writes() -> None:
 
 
 def test_nothing_is_said_in_a_term_that_is_not_on_disk() -> None:
-    """Defect 22: a follower that has just learned a term speaks in it when its disk knows it too."""
+    """Row 22: a follower that has just learned a term speaks in it when its disk knows it too."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s1")
@@ -99,7 +99,7 @@ def test_nothing_is_said_in_a_term_that_is_not_on_disk() -> None:
 def test_count_ends_at_an_entry_of_this_term() -> None:
     """A leader's disk has the last term's entry and not its own no-op yet: nothing is committed (Raft, figure 8).
 
-    Defect 22.
+    Row 22.
     """
     stage = Stage()
     stage.elect("s0")
@@ -124,7 +124,7 @@ def test_count_ends_at_an_entry_of_this_term() -> None:
 
 
 def test_crash_forgets_what_was_not_written() -> None:
-    """Defect 22: an entry that never reached the disk is gone after a restart, and was never acknowledged."""
+    """Row 22: an entry that never reached the disk is gone after a restart, and was never acknowledged."""
     stage = Stage()
     stage.elect("s0")
     stage.slow_disks.add("s1")
@@ -138,7 +138,7 @@ def test_crash_forgets_what_was_not_written() -> None:
 
 
 def test_truncation_takes_back_what_counted_as_durable() -> None:
-    """Defect 22: entries on disk that are truncated do not vouch for those that replace them."""
+    """Row 22: entries on disk that are truncated do not vouch for those that replace them."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 3)

@@ -28,7 +28,7 @@ def candidate_stage(voters: int, strangers: int = 0) -> Stage:
 
 
 def test_one_vote_a_voter() -> None:
-    """Defect 7: the same vote twice is one vote: of five voters two are no majority."""
+    """Row 7: the same vote twice is one vote: of five voters two are no majority."""
     stage = candidate_stage(voters=5)
     stage.lose()
     vote = VoteReply(term=1, request_term=1, pre=False, granted=True)
@@ -42,7 +42,7 @@ def test_one_vote_a_voter() -> None:
 
 
 def test_only_voters_count() -> None:
-    """Defect 7: neither a server outside the configuration nor a vote of another term makes a leader."""
+    """Row 7: neither a server outside the configuration nor a vote of another term makes a leader."""
     stage = candidate_stage(voters=3, strangers=1)
     stage.lose()
 
@@ -57,7 +57,7 @@ def test_only_voters_count() -> None:
 
 
 def test_pre_votes_are_counted_by_voter_too() -> None:
-    """Defect 7: a pre-vote said twice is one, and starts no election."""
+    """Row 7: a pre-vote said twice is one, and starts no election."""
     stage = Stage(voters=5, strangers=1)
     stage.call_election("s0")
     stage.lose()
@@ -69,7 +69,7 @@ def test_pre_votes_are_counted_by_voter_too() -> None:
 
 
 def test_one_vote_a_term() -> None:
-    """Defect 7: a voter that has voted in a term refuses everybody else in it, and says the same to the same again."""
+    """Row 7: a voter that has voted in a term refuses everybody else in it, and says the same to the same again."""
     stage = candidate_stage(voters=3)
     stage.deliver(lambda letter: letter.target == "s1")
     stage.lose()
@@ -86,7 +86,7 @@ def test_one_vote_a_term() -> None:
 
 
 def test_server_that_was_cut_off_deposes_nobody() -> None:
-    """Defect 8: a server comes back after ten election timeouts: its term has not moved, and the leader leads on."""
+    """Row 8: a server comes back after ten election timeouts: its term has not moved, and the leader leads on."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -103,7 +103,7 @@ def test_server_that_was_cut_off_deposes_nobody() -> None:
 def test_vote_request_moves_nobody_that_hears_a_leader() -> None:
     """A real vote request of a higher term neither gets a vote nor moves the term, at the leader and at followers.
 
-    Defect 8.
+    Row 8.
     """
     stage = Stage()
     stage.elect("s0")
@@ -116,7 +116,7 @@ def test_vote_request_moves_nobody_that_hears_a_leader() -> None:
 
 
 def test_no_pre_vote_while_a_leader_is_heard() -> None:
-    """Defect 8: a server that hears the leader does not help to replace it; an election timeout later it does."""
+    """Row 8: a server that hears the leader does not help to replace it; an election timeout later it does."""
     stage = Stage()
     stage.elect("s0")
     request = VoteRequest(2, 2, 1, pre=True, transfer=False)
@@ -129,7 +129,7 @@ def test_no_pre_vote_while_a_leader_is_heard() -> None:
 
 
 def test_pre_vote_looks_at_the_log() -> None:
-    """Defect 8: who lacks entries gets no pre-vote, and so starts no election that it cannot win."""
+    """Row 8: who lacks entries gets no pre-vote, and so starts no election that it cannot win."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s2")
@@ -148,7 +148,7 @@ def test_pre_vote_looks_at_the_log() -> None:
 
 
 def test_granting_does_not_look_at_the_configuration() -> None:
-    """Defect 8: a voter that has not seen the entry that added the candidate votes for it (thesis §4.1)."""
+    """Row 8: a voter that has not seen the entry that added the candidate votes for it (thesis §4.1)."""
     stage = Stage(voters=1, strangers=1)
     candidate = "s1"
 
@@ -162,7 +162,7 @@ def test_granting_does_not_look_at_the_configuration() -> None:
 def test_server_that_lags_in_term_is_told() -> None:
     """A server that is refused for its term learns the newer one by it, else it would stay out for ever (row 2).
 
-    Defect 8.
+    Row 8.
     """
     stage = Stage()
     stage.elect("s0")
@@ -193,7 +193,7 @@ def idle_engine() -> Engine:
 
 
 def test_engine_never_calls_an_election_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Defect 9: a year later it is still a follower: its timers are never due."""
+    """Row 9: a year later it is still a follower: its timers are never due."""
     engine = idle_engine()
     monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 50.0 + 365 * 24 * 3600)
 
@@ -203,7 +203,7 @@ def test_engine_never_calls_an_election_of_its_own(monkeypatch: pytest.MonkeyPat
 
 
 def test_campaign_is_disarmed() -> None:
-    """Defect 9: an election called under a leader is over with it: later ticks call none."""
+    """Row 9: an election called under a leader is over with it: later ticks call none."""
     engine = idle_engine()
     engine.campaign()
     assert (engine.role, engine.term) == ("candidate", 1)
@@ -215,7 +215,7 @@ def test_campaign_is_disarmed() -> None:
 
 
 def test_campaign_needs_no_connected_peer() -> None:
-    """Defect 9: the engine would put an election off until somebody is connected; nobody ever is, as it sees it."""
+    """Row 9: the engine would put an election off until somebody is connected; nobody ever is, as it sees it."""
     engine = idle_engine()
     assert not engine._SyncObj__connectedNodes
 
@@ -230,7 +230,7 @@ def test_campaign_needs_no_connected_peer() -> None:
 def test_leader_without_a_quorum_steps_down() -> None:
     """A leader that nobody answers leads no longer after one election timeout, and takes nothing any more.
 
-    Defect 10.
+    Row 10.
     """
     stage = Stage()
     stage.elect("s0")
@@ -245,7 +245,7 @@ def test_leader_without_a_quorum_steps_down() -> None:
 
 
 def test_leader_with_a_quorum_stays() -> None:
-    """Defect 10: one of three servers being away is no reason."""
+    """Row 10: one of three servers being away is no reason."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -260,7 +260,7 @@ def test_leader_with_a_quorum_stays() -> None:
 
 
 def test_transfer_waits_for_entries_in_flight() -> None:
-    """Defect 11: proposals stop, the target gets what is in flight, takes over at once, and nothing is lost."""
+    """Row 11: proposals stop, the target gets what is in flight, takes over at once, and nothing is lost."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 3)
@@ -277,7 +277,7 @@ def test_transfer_waits_for_entries_in_flight() -> None:
 
 
 def test_stickiness_is_waived_for_the_target() -> None:
-    """Defect 11: the target is voted for although everybody has just heard the old leader."""
+    """Row 11: the target is voted for although everybody has just heard the old leader."""
     stage = Stage()
     stage.elect("s0")
     now = stage.now
@@ -292,7 +292,7 @@ def test_stickiness_is_waived_for_the_target() -> None:
 
 
 def test_transfer_is_given_up() -> None:
-    """Defect 11: a target that does not answer costs one election timeout; then the leader takes proposals again."""
+    """Row 11: a target that does not answer costs one election timeout; then the leader takes proposals again."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -307,7 +307,7 @@ def test_transfer_is_given_up() -> None:
 
 
 def test_transfer_to_a_dead_process_ends_at_once() -> None:
-    """Defect 11: the leader serves on, and picks somebody else the next time; when nobody answers it does not begin."""
+    """Row 11: the leader serves on, and picks somebody else the next time; when nobody answers it does not begin."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off |= {"s1", "s2"}
@@ -322,7 +322,7 @@ def test_transfer_to_a_dead_process_ends_at_once() -> None:
 
 
 def test_timeout_now_counts_only_from_the_leader() -> None:
-    """Defect 11: of another server, or another term, it starts nothing."""
+    """Row 11: of another server, or another term, it starts nothing."""
     stage = Stage()
     stage.elect("s0")
 
@@ -334,7 +334,7 @@ def test_timeout_now_counts_only_from_the_leader() -> None:
 
 
 def test_standby_is_no_target() -> None:
-    """Defect 11: only another voter can lead; the best one is picked when none is named."""
+    """Row 11: only another voter can lead; the best one is picked when none is named."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.cut_off.add("s1")

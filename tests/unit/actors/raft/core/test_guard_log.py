@@ -25,7 +25,7 @@ def led_stage() -> Stage:
 def test_late_append_truncates_nothing() -> None:
     """An append that comes again, late, leaves the entries after its own alone and acknowledges just its own.
 
-    Defect 1.
+    Row 1.
     """
     stage = led_stage()
     stage.propose("s0")
@@ -43,7 +43,7 @@ def test_late_append_truncates_nothing() -> None:
 
 
 def test_part_that_matches_is_cut_off() -> None:
-    """Defect 1: of an append that overlaps the log only the new end is written."""
+    """Row 1: of an append that overlaps the log only the new end is written."""
     stage = led_stage()
     stage.propose("s0", 2)
     first, second = stage.letters(Append, target="s1")
@@ -60,7 +60,7 @@ def test_part_that_matches_is_cut_off() -> None:
 def test_commit_goes_no_further_than_what_was_compared() -> None:
     """A follower with a tail of an older term does not commit that tail when its new leader's frame says 'commit 4'.
 
-    Defect 1.
+    Row 1.
     """
     stage = led_stage()
     stage.propose("s0", 2)
@@ -77,7 +77,7 @@ def test_commit_goes_no_further_than_what_was_compared() -> None:
 
 
 def test_conflict_truncates() -> None:
-    """Defect 1: an entry of another term at the same index replaces it and what follows."""
+    """Row 1: an entry of another term at the same index replaces it and what follows."""
     stage = led_stage()
     stage.propose("s0", 3)
     stage.deliver(lambda letter: letter.target == "s1")
@@ -90,7 +90,7 @@ def test_conflict_truncates() -> None:
 
 
 def test_committed_entry_is_never_truncated(caplog: pytest.LogCaptureFixture) -> None:
-    """Defect 1: a leader that asks to replace a committed entry breaks Raft and gets no answer."""
+    """Row 1: a leader that asks to replace a committed entry breaks Raft and gets no answer."""
     stage = led_stage()
     stage.propose("s0")
     stage.settle()
@@ -106,7 +106,7 @@ def test_committed_entry_is_never_truncated(caplog: pytest.LogCaptureFixture) ->
 
 
 def test_a_log_without_a_committed_entry_gets_no_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """Defect 1: an answer would make its leader ask again at once, for ever; once a term this server says so."""
+    """Row 1: an answer would make its leader ask again at once, for ever; once a term this server says so."""
     stage = led_stage()
     stage.propose("s0")
     stage.settle()
@@ -138,7 +138,7 @@ def test_append_that_is_no_run_of_indexes_is_dropped() -> None:
 def test_answer_of_an_older_term_does_not_count() -> None:
     """An acknowledgement of 499 from a term long gone moves nothing; nor does one beyond the log or of a stranger.
 
-    Defect 2.
+    Row 2.
     """
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
@@ -158,7 +158,7 @@ def test_answer_of_an_older_term_does_not_count() -> None:
 def test_frame_of_a_lower_term_is_answered_with_ours() -> None:
     """A deposed leader hears of the new term, and of nothing that it could take for an answer to a frame of its own.
 
-    Defect 2.
+    Row 2.
     """
     stage = led_stage()
     stage.propose("s0")
@@ -180,7 +180,7 @@ def test_frame_of_a_lower_term_is_answered_with_ours() -> None:
 
 
 def test_heartbeat_of_an_earlier_leadership_confirms_no_read() -> None:
-    """Defect 2: a heartbeat of term 1, answered in term 3, is no answer to the round of the same number in term 3."""
+    """Row 2: a heartbeat of term 1, answered in term 3, is no answer to the round of the same number in term 3."""
     stage = led_stage()
     stage.cut_off.add("s0")
     stage.elect("s1")
@@ -203,7 +203,7 @@ def test_heartbeat_of_an_earlier_leadership_confirms_no_read() -> None:
 
 
 def test_acknowledgement_sends_nothing_again() -> None:
-    """Defect 3: while five appends are in flight, the answer to the first leaves the next index where it was."""
+    """Row 3: while five appends are in flight, the answer to the first leaves the next index where it was."""
     stage = led_stage()
     stage.propose("s0", 5)
     appends = [letter for letter in stage.mail if letter.target == "s1"]
@@ -218,7 +218,7 @@ def test_acknowledgement_sends_nothing_again() -> None:
 
 
 def test_one_resend_a_gap() -> None:
-    """Defect 4: one of six appends is lost: the five mismatches that follow cause one re-send, not five."""
+    """Row 4: one of six appends is lost: the five mismatches that follow cause one re-send, not five."""
     stage = led_stage()
     stage.propose("s0", 6)
     appends = [letter for letter in stage.mail if letter.target == "s1"]
@@ -241,7 +241,7 @@ def test_one_resend_a_gap() -> None:
 def test_diverged_follower_is_repaired_in_few_rounds() -> None:
     """A follower with 200 entries of a lost term has its new leader's log after two mismatches, not after 200.
 
-    Defect 5.
+    Row 5.
     """
     stage = led_stage()
     stage.cut_off.update(("s1", "s2"))
@@ -270,7 +270,7 @@ def test_diverged_follower_is_repaired_in_few_rounds() -> None:
 
 @pytest.mark.parametrize("size", [65_535, 65_536, 65_537, 131_072, COMMAND_BYTES_MAX])
 def test_large_entries_are_replicated(size: int) -> None:
-    """Defect 6: entries at and above 64 KiB, where the engine's own framing breaks, reach the followers whole."""
+    """Row 6: entries at and above 64 KiB, where the engine's own framing breaks, reach the followers whole."""
     stage = led_stage()
     data = encode_commands([b"x" * size])
 
@@ -282,7 +282,7 @@ def test_large_entries_are_replicated(size: int) -> None:
 
 
 def test_entry_beyond_the_limit_is_refused() -> None:
-    """Defect 6: what the engine would frame wrongly never gets into the log."""
+    """Row 6: what the engine would frame wrongly never gets into the log."""
     stage = led_stage()
 
     with pytest.raises(EntryTooLargeError, match="more than"):

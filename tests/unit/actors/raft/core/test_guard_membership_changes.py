@@ -19,7 +19,7 @@ def voters(stage: Stage, id_: str) -> list[str]:
 
 
 def test_one_uncommitted_change() -> None:
-    """Defect 12: while a change is not committed the next one is refused; afterwards it is made."""
+    """Row 12: while a change is not committed the next one is refused; afterwards it is made."""
     stage = Stage(voters=3, strangers=2)
     stage.elect("s0")
     assert stage.change("s0", "add_standby", "s3") == ""
@@ -31,7 +31,7 @@ def test_one_uncommitted_change() -> None:
 
 
 def test_no_change_before_an_entry_of_the_term() -> None:
-    """Defect 12: a new leader changes nothing before its own no-op is committed."""
+    """Row 12: a new leader changes nothing before its own no-op is committed."""
     stage = Stage(voters=3, strangers=1)
     stage.call_election("s0")
     while not stage["s0"].leads:
@@ -44,7 +44,7 @@ def test_no_change_before_an_entry_of_the_term() -> None:
 
 
 def test_change_of_an_old_view_is_refused() -> None:
-    """Defect 12: the configuration has moved since the change was thought up: think again."""
+    """Row 12: the configuration has moved since the change was thought up: think again."""
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     stage.change("s0", "add_standby", "s3")
@@ -77,7 +77,7 @@ def test_no_change_while_leadership_is_handed_over() -> None:
 def test_a_new_leader_finds_out_who_answers_before_it_changes_anything() -> None:
     """It takes everybody for heard at first, and the reconciler would count on the vote of a server that is dead.
 
-    Defect 12.
+    Row 12.
     """
     stage = Stage(voters=3)
     stage.cut_off = {"s2"}
@@ -98,7 +98,7 @@ def test_a_new_leader_finds_out_who_answers_before_it_changes_anything() -> None
 
 
 def test_change_takes_effect_when_appended() -> None:
-    """Defect 13: added, a voter is replicated to and counted before the change is committed."""
+    """Row 13: added, a voter is replicated to and counted before the change is committed."""
     stage = Stage(voters=1, standbys=1)
     stage.elect("s0")
 
@@ -112,7 +112,7 @@ def test_change_takes_effect_when_appended() -> None:
 
 
 def test_change_falls_back_when_truncated() -> None:
-    """Defect 13: a change that a new leader does not have is gone, on the servers that had it, in the engine too."""
+    """Row 13: a change that a new leader does not have is gone, on the servers that had it, in the engine too."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     assert stage.change("s0", "promote", "s3") == ""
@@ -130,7 +130,7 @@ def test_first_leader_says_the_first_configuration() -> None:
     """A server that joined instead of founding learns it from the first entry. Else it could not stand, nor vote.
 
     With an entry that the leader forgot in a crash it would have the longer log, and no configuration to stand by.
-    Defect 13.
+    Row 13.
     """
     stage = Stage()
     stage.cut_off = {"s2"}
@@ -152,7 +152,7 @@ def test_first_leader_says_the_first_configuration() -> None:
 
 
 def test_restart_finds_the_same_configuration() -> None:
-    """Defect 13: added and removed again, a server stays removed after a restart: nothing is replayed."""
+    """Row 13: added and removed again, a server stays removed after a restart: nothing is replayed."""
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     for kind in ("add_standby", "promote", "remove"):
@@ -172,7 +172,7 @@ def test_restart_finds_the_same_configuration() -> None:
 
 
 def test_restart_finds_an_uncommitted_change() -> None:
-    """Defect 13: what is in the log counts, committed or not."""
+    """Row 13: what is in the log counts, committed or not."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.change("s0", "promote", "s3")
@@ -184,7 +184,7 @@ def test_restart_finds_an_uncommitted_change() -> None:
 
 
 def test_applying_a_change_does_nothing() -> None:
-    """Defect 13: the state machine and the configuration are the same before and after."""
+    """Row 13: the state machine and the configuration are the same before and after."""
     stage = Stage(voters=3, strangers=1)
     stage.elect("s0")
     stage.change("s0", "add_standby", "s3")
@@ -200,7 +200,7 @@ def test_applying_a_change_does_nothing() -> None:
 
 
 def test_standby_follows_and_does_not_count() -> None:
-    """Defect 15: a standby gets every entry, and neither commits nor elects."""
+    """Row 15: a standby gets every entry, and neither commits nor elects."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.cut_off.update(("s1", "s2"))
@@ -215,7 +215,7 @@ def test_standby_follows_and_does_not_count() -> None:
 
 
 def test_standby_never_campaigns() -> None:
-    """Defect 15: without any leader it asks nobody for a vote, and says that it hears none."""
+    """Row 15: without any leader it asks nobody for a vote, and says that it hears none."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
 
@@ -227,7 +227,7 @@ def test_standby_never_campaigns() -> None:
 
 
 def test_standby_becomes_voter_and_back() -> None:
-    """Defect 15: promoted it counts, demoted it does not, and the engine ticks on through both (row 15's KeyError)."""
+    """Row 15: promoted it counts, demoted it does not, and the engine ticks on through both (row 15's KeyError)."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     assert stage.change("s0", "promote", "s3") == ""
@@ -248,7 +248,7 @@ def test_standby_becomes_voter_and_back() -> None:
 
 
 def test_promotion_keeps_what_is_known_of_a_standby() -> None:
-    """Defect 15: a standby that has everything is not asked again when it gets its vote."""
+    """Row 15: a standby that has everything is not asked again when it gets its vote."""
     stage = Stage(voters=3, standbys=1)
     stage.elect("s0")
     stage.settle()

@@ -24,7 +24,7 @@ from tests.unit.actors.raft.core_harness import (
 
 
 def test_lagging_server_gets_a_snapshot_and_goes_on() -> None:
-    """Defect 16: whole, and followed by entries; it is said to be installed once it is on disk."""
+    """Row 16: whole, and followed by entries; it is said to be installed once it is on disk."""
     stage = lagging_stage()
     stage.slow_disks.add("s2")
 
@@ -42,7 +42,7 @@ def test_lagging_server_gets_a_snapshot_and_goes_on() -> None:
 
 
 def test_half_a_snapshot_is_not_installed() -> None:
-    """Defect 16: without its last chunk nothing happens to log, commit index or state."""
+    """Row 16: without its last chunk nothing happens to log, commit index or state."""
     stage = lagging_stage()
 
     for chunk in chunks_for(stage)[:-1]:
@@ -52,7 +52,7 @@ def test_half_a_snapshot_is_not_installed() -> None:
 
 
 def test_broken_chunk_is_not_taken() -> None:
-    """Defect 16: a chunk whose checksum is wrong, or that is none of the snapshot, does not count."""
+    """Row 16: a chunk whose checksum is wrong, or that is none of the snapshot, does not count."""
     stage = lagging_stage()
     chunks = chunks_for(stage)
 
@@ -68,7 +68,7 @@ def test_broken_chunk_is_not_taken() -> None:
 
 
 def test_snapshot_of_an_older_term_is_refused() -> None:
-    """Defect 16: a deposed leader's snapshot changes nothing."""
+    """Row 16: a deposed leader's snapshot changes nothing."""
     stage = lagging_stage()
     chunks = chunks_for(stage)
     stage.cut_off.add("s0")
@@ -86,7 +86,7 @@ def test_snapshot_of_an_older_term_is_refused() -> None:
 
 
 def test_chunk_of_a_newer_term_is_heard_of_first() -> None:
-    """Defect 16: who hears of a new leader by a chunk has its term on disk before it answers (Raft §5.1)."""
+    """Row 16: who hears of a new leader by a chunk has its term on disk before it answers (Raft §5.1)."""
     stage = lagging_stage()
     stage.slow_disks.add("s2")
 
@@ -100,7 +100,7 @@ def test_chunk_of_a_newer_term_is_heard_of_first() -> None:
 
 
 def test_late_snapshot_cuts_nothing() -> None:
-    """Defect 16: a snapshot of what is committed here is said to be there, and is not installed again."""
+    """Row 16: a snapshot of what is committed here is said to be there, and is not installed again."""
     stage = lagging_stage()
     chunks = chunks_for(stage)
     stage.propose("s0", 3)
@@ -119,7 +119,7 @@ def test_late_snapshot_cuts_nothing() -> None:
 
 
 def test_matching_tail_stays() -> None:
-    """Defect 16: a follower that has the snapshot's last entry, uncommitted, keeps what follows it (Raft §7)."""
+    """Row 16: a follower that has the snapshot's last entry, uncommitted, keeps what follows it (Raft §7)."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s1")
@@ -144,7 +144,7 @@ def test_matching_tail_stays() -> None:
 
 
 def test_tail_that_does_not_match_goes() -> None:
-    """Defect 16: a diverged log is replaced by the snapshot, in memory and on disk."""
+    """Row 16: a diverged log is replaced by the snapshot, in memory and on disk."""
     stage = Stage(voters=5)
     stage.elect("s0")
     stage.propose("s0", 40)
@@ -167,7 +167,7 @@ def test_tail_that_does_not_match_goes() -> None:
 
 
 def test_engine_never_sends_or_gets_a_dump(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Defect 16: not one message with ``serialized`` passes through the engine while a snapshot is installed."""
+    """Row 16: not one message with ``serialized`` passes through the engine while a snapshot is installed."""
     seen: list[dict[str, Any]] = []
     receive: Any = Engine._SyncObj__onMessageReceived
 
@@ -273,7 +273,7 @@ def test_older_snapshot_does_not_interrupt_a_newer_one() -> None:
 
 
 def test_restart_keeps_the_log_around_a_snapshot() -> None:
-    """Defect 17: a log that begins before its snapshot, and goes on behind it, is all there after a restart."""
+    """Row 17: a log that begins before its snapshot, and goes on behind it, is all there after a restart."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 20)
@@ -294,7 +294,7 @@ def test_restart_keeps_the_log_around_a_snapshot() -> None:
 
 
 def test_snapshot_and_truncation_are_one_write() -> None:
-    """Defect 17: no crash leaves one without the other."""
+    """Row 17: no crash leaves one without the other."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 20)
@@ -316,7 +316,7 @@ def test_snapshot_and_truncation_are_one_write() -> None:
 def test_snapshot_of_entries_that_are_not_on_disk_yet() -> None:
     """A follower may apply, and cut, what its own slow disk does not have: the write says where the log goes on.
 
-    Defect 17.
+    Row 17.
     """
     stage = Stage()
     stage.elect("s0")

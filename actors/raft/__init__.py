@@ -7,6 +7,8 @@
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns
 - recovery.py: when a majority is lost for good
+- backup_source.py: what backups read of the applied state
+- bootstrap.py: a new cluster's id and first configuration
 - restoring.py: refusing clients until founders have restored their backup
 - status.py: what people see
 - apply/: from committed entries to the state machine

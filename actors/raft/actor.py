@@ -3,7 +3,8 @@
 The core (actors/raft/core/core.py) decides, and this actor carries it out: it hands the core what arrives, and after
 each batch of messages it sends, writes, applies and answers, in the order of turn.py. A proposal that finds the server
 idle is so appended at once, and while a turn runs the next batch gathers. Snapshots take longer than a turn
-(snapshot_tasks.py).
+(snapshot_tasks.py). Requests about backups and a new cluster only pass through: see backup_source.py, bootstrap.py and
+restoring.py.
 """
 
 import gc
@@ -15,19 +16,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from actors.app import STORE
 from actors.config import NodeConfig
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
-from actors.raft.apply.backups import Views
-from actors.raft.apply.changes import Cut, CutNow, CutRequest, Tap
+from actors.raft.apply.changes import CutRequest
 from actors.raft.apply.comparison import Comparison
 from actors.raft.apply.differences import Compare, CompareWanted, Digests, Keep, RefillWanted, Verdict, Verify
 from actors.raft.apply.loading import Loading
 from actors.raft.apply.own_machine import WAY_OUT, EntryMark, OwnMachines
 from actors.raft.apply.replays import Replays, StateLostError
-from actors.raft.core.configuration import Configuration, Server
+from actors.raft.backup_source import BackupSource
+from actors.raft.bootstrap import adopt_cluster, bootstrap, bootstrap_alone
 from actors.raft.core.core import RaftCore
 from actors.raft.core.messages import (
     Append,
@@ -81,7 +81,6 @@ from actors.raft.status import RaftStatus, raft_status, raft_view, with_comparis
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
-from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
     DiskErrorReport,
@@ -94,7 +93,6 @@ from storage.kv.state.history import Retention
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.pages import this_thread
 from storage.kv.store import KeyValueStore
-from storage.levels import LEVEL
 from storage.quota import Quota, with_quota, without_additions
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
@@ -103,7 +101,6 @@ from transport.telemetry.logs import logger
 from transport.wire import Json
 
 LOAD_TIMEOUT_S = 120.0
-RESTORING_FROM_LEVEL = 4
 
 APPLY_ENTRIES_PER_TURN = 64
 APPLY_TURN_S = 0.02
@@ -147,7 +144,7 @@ class RaftActor(Actor):
     _proposals: Proposals
     _loading: Loading | None
     _restoring: Restoring
-    _tap: Tap
+    _backups: BackupSource
 
     def __init__(
         self,
@@ -174,7 +171,6 @@ class RaftActor(Actor):
         self._quota = Quota(config.quota)
         self._retention = Retention(round(config.history_age * 1000), config.history_bytes)
         self._set_retention()
-        self._views = Views()
         self._preloader = Preloader(context, self._go_on)
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
@@ -247,7 +243,16 @@ class RaftActor(Actor):
         self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
         self._wall_clock = WallClock(self._core, self._applier, lambda: time.time_ns() // 1_000_000, self.context.now)
         self._identity.time_of_day = lambda: time.time() - self._wall_clock.error_s()
-        self._tap = Tap(self._identity.time_of_day, lambda: self.context.ref("shipper").tell(CutNow()))
+        self._backups = BackupSource(
+            self.context,
+            self._identity,
+            self._core,
+            self._applier,
+            keyspace=self._keyspace,
+            comparison=self._comparison,
+            restoring=self._restoring,
+            restorer=self._restorer,
+        )
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
         self._guard = MemoryGuard(self._core, self._config, self._loaded_keyspace, self._send, self.context.now)
@@ -263,12 +268,9 @@ class RaftActor(Actor):
             answer=self._answer,
         )
         # An earlier incarnation may have taken gossip's Adopt, and ended before its first write.
-        self._adopt(loaded.cluster_id or self._identity.cluster_id)
-        if self._found_cluster and self._core.state.is_fresh:
-            own = Server(self._identity.id, self._identity.name, self._identity.address, voter=True)
-            self._core.found(now, Configuration((own,), LEVEL, restoring=self._has_target))
-            # The first configuration is in no entry yet.  After a restart its level comes with the snapshot.
-            self._applier.enter(LEVEL)
+        adopt_cluster(self._core, self._identity, loaded.cluster_id or self._identity.cluster_id)
+        if self._found_cluster:
+            bootstrap_alone(self._core, self._identity, self._applier, now, has_target=self._has_target)
         self.context.me.tell(Tick())
 
     def _is_cleared(self) -> bool:
@@ -368,24 +370,9 @@ class RaftActor(Actor):
         differs = self._identity.id in self._comparison.differences
         return answer_local(read, self._core, self._applier, differs=differs)
 
-    @handles(FoundingStep)
-    def _on_founding_step(self, msg: FoundingStep, sender: Sender) -> Json | None:
-        if not (sender.is_local and self._restoring.is_led_in(msg.term)):
-            return Json(None)
-        self._proposals.waiting.append(self._restoring.proposal_of(msg, sender))
-        return None
-
-    @handles(EndRestore)
-    def _on_end_restore(self, msg: EndRestore, sender: Sender) -> Json:
-        if not (sender.is_local and self._restoring.is_led_in(msg.term)):
-            return Json(None)
-        reason = self._core.changes.end_restore()
-        return Json({"ok": not reason, "reason": reason})
-
-    @handles(StoreRequest)
-    def _on_store_request(self, msg: StoreRequest, sender: Sender) -> Json:
-        keys = self._keyspace()
-        return Json(None if keys is None else {"revision": keys.revision, "leases": [one.id for one in keys.leases]})
+    @handles(FoundingStep, EndRestore)
+    def _on_restore_step(self, msg: FoundingStep | EndRestore, sender: Sender) -> Json | None:
+        return self._restoring.take_step(msg, sender, self._proposals.waiting.append)
 
     @handles(Follow)
     def _on_follow(self, msg: Follow, sender: Sender) -> None:
@@ -429,8 +416,7 @@ class RaftActor(Actor):
         self._guard.look()
         self._comparison.tick()
         self._drive_comparison()
-        if self._views.open:
-            self._views.expire(self.context.now())
+        self._backups.tick()
 
     @handles(Continue)
     def _on_continue(self, msg: Continue, sender: Sender) -> None:
@@ -468,25 +454,11 @@ class RaftActor(Actor):
 
     @handles(Adopt)
     def _on_adopt(self, msg: Adopt, sender: Sender) -> None:
-        self._adopt(msg.cluster_id)
-
-    def _adopt(self, cluster_id: str) -> bool:
-        """Take a cluster's id, in memory and with the next write.  Returns False if this server has another."""
-        is_own = self._identity.adopt_cluster(cluster_id)
-        if is_own:
-            self._core.adopt_cluster(cluster_id)
-        return is_own
+        adopt_cluster(self._core, self._identity, msg.cluster_id)
 
     @handles(FoundCluster)
     def _on_found(self, msg: FoundCluster, sender: Sender) -> Json:
-        # If entries have arrived already, others have founded the cluster, and this server has joined them.
-        if self._adopt(msg.cluster_id) and self._core.state.is_fresh:
-            voters = tuple(Server(*voter, voter=True) for voter in msg.voters)
-            # Releases before 0.4.0 would pass over `restoring`, and serve an empty store: the level keeps them out.
-            level = max(msg.level, RESTORING_FROM_LEVEL) if self._has_target else msg.level
-            first = Configuration(voters, level, restoring=self._has_target)
-            self._core.found(self.context.now(), first)
-        return Json({"ok": self._identity.cluster_id == msg.cluster_id})
+        return Json({"ok": bootstrap(self._core, self._identity, msg, self.context.now(), has_target=self._has_target)})
 
     @handles(WhoLeads)
     def _on_who_leads(self, msg: WhoLeads, sender: Sender) -> None:
@@ -516,40 +488,9 @@ class RaftActor(Actor):
         keys = self._keyspace()
         return status if keys is None else self._guard.report(with_store(status, keys, self._quota))
 
-    @handles(BackupRequest)
-    def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:
-        if self._restoring.refuses_clients():
-            return Json({"ok": False, "reason": NOT_RESTORED})
-        if msg.of != "keys":
-            is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
-            return Json(None if is_unfit else self._views.state_page(self.context.now(), msg, self._applier))
-        keys = None if self._core.state.why_no_reads or self._applier.holds_reads else self._keyspace()
-        return Json(self._views.page(self.context.now(), msg.view, msg.start, keys, keep=msg.keep) if keys else None)
-
-    @handles(CutRequest)
-    def _on_cut(self, msg: CutRequest, sender: Sender) -> Json:
-        state, keys = self._core.state, self._keyspace()
-        ships = sender.is_local and self._identity.app == STORE and state.cluster_level >= SHIPS_FROM_LEVEL
-        if not ships or keys is None or self._applier.holds_reads or self._restoring.refuses_clients():
-            return Json(Cut(ships, is_loading=self._applier.holds_reads))
-        term = state.engine.term
-        cut = Cut(
-            ships=True,
-            serves=True,
-            cluster_id=self._identity.cluster_id,
-            term=term,
-            leads=self._core.leader.is_established and state.journal.term_at(self._applier.applied) == term,
-            is_sealed=bool(state.configuration.seal),
-            doubt=self._comparison.doubt or state.why_no_reads,
-            differences=self._tap.differences,
-            revision=keys.revision,
-            frames=self._tap.cut(keys, msg),
-            at=self._identity.time_of_day(),
-            applied_index=self._applier.applied,
-            is_behind=state.engine.is_leader and self._core.leader.announcements.floor() > self._applier.applied,
-            is_loading=bool(self._loading or state.loads_until),
-        )
-        return Json(cut)
+    @handles(BackupRequest, CutRequest, StoreRequest)
+    def _on_backup(self, msg: BackupRequest | CutRequest | StoreRequest, sender: Sender) -> Json:
+        return self._backups.answer(msg, sender, is_loading=self._loading is not None)
 
     def _keyspace(self) -> Keyspace | None:
         """The state of the key-value store; None for another state machine."""
@@ -609,7 +550,7 @@ class RaftActor(Actor):
 
     def _drive_comparison(self) -> None:
         """Have a tick come for the next step of a digest, and a quarantine put on disk."""
-        self._tap.compared(differs=bool(self._comparison.differences or self._core.state.dispute))
+        self._backups.compared()
         if self._comparison.digester.due_at < self._armed_for:
             self._arm(self._comparison.digester.due_at)
         if self._core.state.quarantine.is_evidence_due:

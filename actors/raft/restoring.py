@@ -11,7 +11,7 @@ from typing import Final
 from actors.raft.apply.applier import Answer, Applier
 from actors.raft.core.core import RaftCore
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
-from actors.raft.core.messages import FoundingStep
+from actors.raft.core.messages import EndRestore, FoundingStep
 from actors.raft.proposals import Proposal
 from actors.runtime.actor import Sender
 from storage.envelope import RESTORE
@@ -49,11 +49,19 @@ class Restoring:
         engine, configuration = self._core.state.engine, self._core.state.configuration
         return engine.is_leader and engine.term == term and configuration.restoring and not configuration.seal
 
-    def proposal_of(self, msg: FoundingStep, sender: Sender) -> Proposal:
-        """The step as a proposal, whose answer goes to its sender."""
+    def take_step(
+        self, msg: FoundingStep | EndRestore, sender: Sender, propose: Callable[[Proposal], None]
+    ) -> Json | None:
+        """Propose a step, or end the restore.  Returns the answer, or None for a step that `answer` will answer."""
+        if not (sender.is_local and self.is_led_in(msg.term)):
+            return Json(None)
+        if isinstance(msg, EndRestore):
+            reason = self._core.changes.end_restore()
+            return Json({"ok": not reason, "reason": reason})
         key = next(self._keys)
         self.askers[key] = sender
-        return key, RESTORE + msg.step
+        propose((key, RESTORE + msg.step))
+        return None
 
     def answer(self, answers: list[Answer]) -> list[Answer]:
         """Answer the steps among these; returns the others."""

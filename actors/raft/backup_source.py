@@ -1,0 +1,93 @@
+"""What backups read of the applied state: the pages of a whole backup, and the changes to ship.
+
+The raft actor owns the state machine, so it passes these requests on between two commands.
+"""
+
+from collections.abc import Callable
+
+from actors.app import STORE
+from actors.identity import Identity
+from actors.raft.apply.applier import Applier
+from actors.raft.apply.backups import Views
+from actors.raft.apply.changes import Cut, CutNow, CutRequest, Tap
+from actors.raft.apply.comparison import Comparison
+from actors.raft.core.core import RaftCore
+from actors.raft.core.messages import BackupRequest, StoreRequest
+from actors.raft.restoring import NOT_RESTORED, Restoring
+from actors.raft.snapshot_tasks import SnapshotRestorer
+from actors.runtime.actor import Context, Sender
+from storage.backup.segments import SHIPS_FROM_LEVEL
+from storage.kv.state.keyspace import Keyspace
+from transport.wire import Json
+
+
+class BackupSource:
+    """One server as the source of backups.  keyspace: returns None for a program's own state machine."""
+
+    def __init__(
+        self,
+        context: Context,
+        identity: Identity,
+        core: RaftCore,
+        applier: Applier,
+        *,
+        keyspace: Callable[[], Keyspace | None],
+        comparison: Comparison,
+        restoring: Restoring,
+        restorer: SnapshotRestorer,
+    ) -> None:
+        self._now, self._identity = context.now, identity
+        self._core, self._applier, self._keyspace = core, applier, keyspace
+        self._comparison, self._restoring, self._restorer = comparison, restoring, restorer
+        self._views = Views()
+        self._tap = Tap(identity.time_of_day, lambda: context.ref("shipper").tell(CutNow()))
+
+    def answer(self, msg: BackupRequest | CutRequest | StoreRequest, sender: Sender, *, is_loading: bool) -> Json:
+        """Answer a request.  is_loading: whether the server still applies the log that it started with."""
+        if isinstance(msg, BackupRequest):
+            return Json(self._page(msg))
+        if isinstance(msg, CutRequest):
+            return Json(self._cut(msg, sender, is_loading=is_loading))
+        keys = self._keyspace()
+        return Json(None if keys is None else {"revision": keys.revision, "leases": [one.id for one in keys.leases]})
+
+    def tick(self) -> None:
+        """Drop the views of abandoned backups."""
+        if self._views.open:
+            self._views.expire(self._now())
+
+    def compared(self) -> None:
+        """Note whether the replicas differ now, for the next cut."""
+        self._tap.compared(differs=bool(self._comparison.differences or self._core.state.dispute))
+
+    def _page(self, msg: BackupRequest) -> object:
+        if self._restoring.refuses_clients():
+            return {"ok": False, "reason": NOT_RESTORED}
+        if msg.of != "keys":
+            is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
+            return None if is_unfit else self._views.state_page(self._now(), msg, self._applier)
+        keys = None if self._core.state.why_no_reads or self._applier.holds_reads else self._keyspace()
+        return self._views.page(self._now(), msg.view, msg.start, keys, keep=msg.keep) if keys else None
+
+    def _cut(self, msg: CutRequest, sender: Sender, *, is_loading: bool) -> Cut:
+        state, keys = self._core.state, self._keyspace()
+        ships = sender.is_local and self._identity.app == STORE and state.cluster_level >= SHIPS_FROM_LEVEL
+        if not ships or keys is None or self._applier.holds_reads or self._restoring.refuses_clients():
+            return Cut(ships, is_loading=self._applier.holds_reads)
+        term = state.engine.term
+        return Cut(
+            ships=True,
+            serves=True,
+            cluster_id=self._identity.cluster_id,
+            term=term,
+            leads=self._core.leader.is_established and state.journal.term_at(self._applier.applied) == term,
+            is_sealed=bool(state.configuration.seal),
+            doubt=self._comparison.doubt or state.why_no_reads,
+            differences=self._tap.differences,
+            revision=keys.revision,
+            frames=self._tap.cut(keys, msg),
+            at=self._identity.time_of_day(),
+            applied_index=self._applier.applied,
+            is_behind=state.engine.is_leader and self._core.leader.announcements.floor() > self._applier.applied,
+            is_loading=is_loading or bool(state.loads_until),
+        )

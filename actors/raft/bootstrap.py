@@ -1,0 +1,41 @@
+"""How a server gets its cluster's id, and how a new cluster gets its first configuration."""
+
+from typing import Final
+
+from actors.gossip.messages import FoundCluster
+from actors.identity import Identity
+from actors.raft.apply.applier import Applier
+from actors.raft.core.configuration import Configuration, Server
+from actors.raft.core.core import RaftCore
+from storage.levels import LEVEL
+
+RESTORING_FROM_LEVEL: Final = 4
+
+
+def adopt_cluster(core: RaftCore, identity: Identity, cluster_id: str) -> bool:
+    """Take a cluster's id, in memory and with the next write.  Returns False if this server has another."""
+    is_own = identity.adopt_cluster(cluster_id)
+    if is_own:
+        core.adopt_cluster(cluster_id)
+    return is_own
+
+
+def bootstrap_alone(core: RaftCore, identity: Identity, applier: Applier, now: float, *, has_target: bool) -> None:
+    """Start a cluster of one, unless this server has a log."""
+    if core.state.is_fresh:
+        own = Server(identity.id, identity.name, identity.address, voter=True)
+        core.found(now, Configuration((own,), LEVEL, restoring=has_target))
+        # The first configuration is in no entry yet.  After a restart its level comes with the snapshot.
+        applier.enter(LEVEL)
+
+
+def bootstrap(core: RaftCore, identity: Identity, msg: FoundCluster, now: float, *, has_target: bool) -> bool:
+    """Start the cluster that gossip has agreed on.  Returns False if this server belongs to another."""
+    is_own = adopt_cluster(core, identity, msg.cluster_id)
+    # If entries have arrived already, others have started the cluster, and this server has joined them.
+    if is_own and core.state.is_fresh:
+        voters = tuple(Server(*voter, voter=True) for voter in msg.voters)
+        # Releases before 0.4.0 would pass over `restoring`, and serve an empty store: the level keeps them out.
+        level = max(msg.level, RESTORING_FROM_LEVEL) if has_target else msg.level
+        core.found(now, Configuration(voters, level, restoring=has_target))
+    return is_own

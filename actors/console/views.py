@@ -7,9 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from transport.util.text import amount, counted, escaped
+
+if TYPE_CHECKING:
+    from actors.backups.messages import BackupStatus
+    from actors.gateway.operations.status import ServerStatus
+    from actors.raft.status import RaftStatus
 
 ID_CHARS = 8
 """How many characters of an id are shown."""
@@ -97,54 +102,57 @@ def peers_view(peers: Sequence[Row]) -> str:
     return columns(("NAME", "ADDRESS", "STATUS", "ROLE", "VOTER", "MATCH", "LAG", "SNAPSHOT", "ID", "REASON"), rows)
 
 
-def status_view(status: Row) -> str:
+def status_view(report: Row) -> str:
     """One server's view of itself and its cluster."""
-    members = status.get("members") or {}
-    http, tls = status.get("http"), status.get("tls")
-    expiry = tls and f"{tls.get('expiring', 'the certificate')} expires at {tls['expires']}"
+    # Here, since most commands that print a table need none of the server's modules.
+    from actors.gateway.operations.status import ServerStatus
+
+    status = ServerStatus.from_json(report)
+    raft, http, tls = status.raft, status.http, status.tls
+    expiry = tls and f"{tls.expiring} expires at {tls.expires}"
     return fields(
         [
-            ("server", f"{status['node']} ({status['id'][:ID_CHARS]}) at {status.get('address', _NONE)}"),
-            ("cluster", status["cluster_id"] or _unjoined(status)),
-            *([("cluster name", status["cluster_name"])] if status.get("cluster_name") else ()),
-            ("role", status["role"]),
-            ("leader", status["leader"] or "none"),
-            ("term", status["term"]),
-            ("quorum", _quorum(status)),
-            *([("why", status["why_no_quorum"])] if status.get("why_no_quorum") else ()),
-            *([("recovery", f"FAILED: {status['recovery_fault']}")] if status.get("recovery_fault") else ()),
-            ("voters", ", ".join(status["voters"])),
-            ("standbys", ", ".join(status["standbys"])),
-            ("members", ", ".join(f"{count} {state}" for state, count in members.items())),
-            ("looking for", "; ".join(map(_seek, status.get("seeking") or ())) or "nobody"),
-            *((("turned away", _turned_away(one))) for one in status.get("turned_away") or ()),
-            ("log", f"commit {status['commit_index']}, applied {status['applied_index']}"),
-            *([("store", _store(status))] if "store_bytes" in status else ()),
-            *(("ALARM", status[alarm]) for alarm in ("store_full", "store_over_budget") if status.get(alarm)),
-            *([("mark", status["mark_error"])] if status.get("mark_error") and status["cluster_id"] else ()),
-            *([("founding", status["restored"])] if status.get("restored") else ()),
-            *([("quarantine", status["quarantine"])] if status.get("quarantine") else ()),
-            *(("replicas", line) for line in status.get("differences", ())),
-            *([("diverged", f"YES: {status['divergence']}")] if status.get("divergence") else ()),
+            ("server", f"{status.node} ({status.id[:ID_CHARS]}) at {status.address or _NONE}"),
+            ("cluster", status.cluster_id or _unjoined(status)),
+            *([("cluster name", status.cluster_name)] if status.cluster_name else ()),
+            ("role", raft.role),
+            ("leader", raft.leader or "none"),
+            ("term", raft.term),
+            ("quorum", _quorum(raft)),
+            *([("why", status.why_no_quorum)] if status.why_no_quorum else ()),
+            *([("recovery", f"FAILED: {status.recovery_fault}")] if status.recovery_fault else ()),
+            ("voters", ", ".join(raft.voters)),
+            ("standbys", ", ".join(raft.standbys)),
+            ("members", ", ".join(f"{count} {state}" for state, count in status.members.items())),
+            ("looking for", "; ".join(map(_seek, status.seeking)) or "nobody"),
+            *((("turned away", _turned_away(one))) for one in status.turned_away),
+            ("log", f"commit {raft.commit_index}, applied {raft.applied_index}"),
+            *([("store", _store(raft))] if raft.has_keys else ()),
+            *(("ALARM", alarm) for alarm in (raft.store_full, raft.store_over_budget) if alarm),
+            *([("mark", status.mark_error)] if status.mark_error and status.cluster_id else ()),
+            *([("founding", status.restored)] if status.restored else ()),
+            *([("quarantine", raft.quarantine)] if raft.quarantine else ()),
+            *(("replicas", line) for line in raft.differences),
+            *([("diverged", f"YES: {raft.divergence}")] if raft.divergence else ()),
             ("http", f"https://{http}" if http and tls else http or "off"),
-            *([("tls", tls["fault"] or expiry)] if tls else ()),
-            *([("tokens", status["http_tokens_fault"])] if status.get("http_tokens_fault") else ()),
-            *([("backups", _backups(status["backups"]))] if status.get("backups") else ()),
-            ("console", status.get("monitor_port") or "off"),
-            ("data", status.get("data_dir")),
-            ("up", _duration(status.get("uptime_s"))),
-            ("version", status.get("version")),
-            *([("level", status["level"])] if status.get("level") else ()),
-            *(_releases(status["servers"], status["upgrade"]) if "servers" in status else ()),
+            *([("tls", tls.fault or expiry)] if tls else ()),
+            *([("tokens", status.http_tokens_fault)] if status.http_tokens_fault else ()),
+            *([("backups", _backups(status.backups))] if status.backups else ()),
+            ("console", status.monitor_port or "off"),
+            ("data", status.data_dir),
+            ("up", _duration(status.uptime_s)),
+            ("version", status.version),
+            *([("level", raft.level)] if raft.level else ()),
+            *(_releases(report["servers"], report["upgrade"]) if "servers" in report else ()),
         ]
     )
 
 
-def _backups(backups: Row) -> str:
-    latest = f"the latest is {backups['latest']}" if backups["latest"] else "none is known"
-    error = backups["error"] or backups.get("ship_error")
-    shipping = f"; {_shipping(backups['unshipped_s'])}" if backups.get("ships") else ""
-    return f"FAILING: {error}; {latest}{shipping}" if error else f"to {backups['target']}; {latest}{shipping}"
+def _backups(backups: BackupStatus) -> str:
+    latest = f"the latest is {backups.latest}" if backups.latest else "none is known"
+    error = backups.error or backups.ship_error
+    shipping = f"; {_shipping(backups.unshipped_s)}" if backups.ships else ""
+    return f"FAILING: {error}; {latest}{shipping}" if error else f"to {backups.target}; {latest}{shipping}"
 
 
 def _shipping(unshipped_s: float) -> str:
@@ -152,11 +160,11 @@ def _shipping(unshipped_s: float) -> str:
     return f"the oldest write that is not shipped is {age} old" if unshipped_s else "every write is shipped"
 
 
-def _store(status: Row) -> str:
-    quota = f" of {amount(status['store_quota_bytes'])}" if status["store_quota_bytes"] else ""
-    if ratio := status.get("store_budget_ratio"):
+def _store(raft: RaftStatus) -> str:
+    quota = f" of {amount(raft.store_quota_bytes)}" if raft.store_quota_bytes else ""
+    if ratio := raft.store_budget_ratio:
         quota = f", {ratio:.0%} of its memory budget"
-    return f"{counted(status['store_keys'], 'key')}, {amount(status['store_bytes'])}{quota}"
+    return f"{counted(raft.store_keys, 'key')}, {amount(raft.store_bytes)}{quota}"
 
 
 def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tuple[str, str]]:
@@ -172,14 +180,14 @@ def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tu
         yield "upgrade", f"level {upgrade['level']} waits for {awaited}; it brings {', '.join(upgrade['brings'])}"
 
 
-def _quorum(status: Row) -> str:
-    if not status["voters"]:
+def _quorum(raft: RaftStatus) -> str:
+    if not raft.voters:
         return "NO: this server is in no Raft configuration"
-    return "yes" if status.get("quorum") else "NO: writes and linearizable reads cannot be served"
+    return "yes" if raft.quorum else "NO: writes and linearizable reads cannot be served"
 
 
-def _unjoined(status: Row) -> str:
-    mustering = "; ".join(status.get("mustering") or ())
+def _unjoined(status: ServerStatus) -> str:
+    mustering = "; ".join(status.mustering)
     return (
         f"none yet: it starts one when all are ready ({mustering})" if mustering else "none yet: it has not joined one"
     )

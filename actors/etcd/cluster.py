@@ -15,6 +15,8 @@ from actors.etcd.backend import CATCH_UP_S, Backend, number_of
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
+from actors.gateway.operations.status import ServerStatus
+from actors.raft.status import RaftStatus
 from storage.kv.messages.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
 from transport.protocol import encode_payload
 
@@ -24,14 +26,6 @@ if TYPE_CHECKING:
 API_VERSION: Final = "3.5.24"
 """The release of etcd whose API this is.  Clients choose paths and features by it: Kubernetes asks for progress
 only from 3.5.13 on."""
-
-_ALARMS: Final = {
-    "storage_error": m.AlarmType.NOSPACE,
-    "store_full": m.AlarmType.NOSPACE,
-    "divergence": m.AlarmType.CORRUPT,
-    "quarantine": m.AlarmType.CORRUPT,
-}
-"""The alarm types, by the field of `status` that raises each."""
 
 
 class Cluster:
@@ -59,28 +53,28 @@ class Cluster:
         with suppress(EtcdError, TimeoutError):
             async with asyncio.timeout(2 * CATCH_UP_S):
                 header.revision = (await self._backend.revisions()).revision
-        status = await self._backend.ask("status", {})
+        status = ServerStatus.from_json(await self._backend.ask("status", {}))
         size = int(sum(size for _, size in (await self._backend.ask("metrics", {})).get("storage_bytes", ())))
-        problems = [status[name] for name in _ALARMS if status[name]]
+        problems = [why for _, why in _alarms(status.raft)]
         return m.StatusResponse(
             header,
             version=API_VERSION,
             dbSize=size,
             dbSizeInUse=size,
-            leader=number_of(status["leader_id"]),
-            raftIndex=status["commit_index"],
-            raftTerm=status["term"],
-            raftAppliedIndex=status["applied_index"],
-            errors=problems if status["leader_id"] else [errors.NO_LEADER[1], *problems],
-            isLearner=status["node"] in status["standbys"],
+            leader=number_of(status.raft.leader_id),
+            raftIndex=status.raft.commit_index,
+            raftTerm=status.raft.term,
+            raftAppliedIndex=status.raft.applied_index,
+            errors=problems if status.raft.leader_id else [errors.NO_LEADER[1], *problems],
+            isLearner=status.node in status.raft.standbys,
         )
 
     async def alarm(self, request: m.AlarmRequest, caller: Caller) -> m.AlarmResponse:
         """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log or store."""
         if request.action is not m.AlarmAction.GET:
             caller.admit(Needs.WRITE_ALL)
-        status = await self._backend.ask("status", {})
-        raised = {kind for name, kind in _ALARMS.items() if status[name] and request.alarm in (m.AlarmType.NONE, kind)}
+        status = ServerStatus.from_json(await self._backend.ask("status", {}))
+        raised = {kind for kind, _ in _alarms(status.raft) if request.alarm in (m.AlarmType.NONE, kind)}
         if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):
             raise EtcdError(
                 errors.UNIMPLEMENTED, "quorate: an alarm begins and ends with its cause: see `quorate health`"
@@ -125,3 +119,14 @@ class Cluster:
 def _member(row: dict[str, Any]) -> m.Member:
     urls = [row["tags"][ETCD_TAG]] if ETCD_TAG in row["tags"] else []
     return m.Member(number_of(row["id"]), row["name"], [f"tcp://{row['address']}"], urls, row["role"] == "standby")
+
+
+def _alarms(raft: RaftStatus) -> list[tuple[m.AlarmType, str]]:
+    """The raised alarms, each with its cause."""
+    causes = [
+        (m.AlarmType.NOSPACE, raft.storage_error),
+        (m.AlarmType.NOSPACE, raft.store_full),
+        (m.AlarmType.CORRUPT, raft.divergence),
+        (m.AlarmType.CORRUPT, raft.quarantine),
+    ]
+    return [(kind, why) for kind, why in causes if why]

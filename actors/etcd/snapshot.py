@@ -21,6 +21,7 @@ from actors.etcd import messages as m
 from actors.etcd.backend import TIMEOUT_S, Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import PAGE_BYTES_MAX
+from actors.gateway.operations.status import ServerStatus
 from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX
 from storage.backup.file_format import BackupPage, BackupWriter, Head
 from storage.kv.messages.etcd_protocol import ResponseHeader, RevisionsRequest
@@ -54,8 +55,8 @@ class Snapshots:
         await self._catch_up()
         view = secrets.randbits(63)
         page = await self._page(caller, view, "", keep=True)
-        status = await self._backend.ask("status", {})
-        head = Head(page.revision, status["cluster_id"], time.time(), __version__, doubt=status.get("doubt", ""))
+        status = ServerStatus.from_json(await self._backend.ask("status", {}))
+        head = Head(page.revision, status.cluster_id, time.time(), __version__, doubt=status.raft.doubt)
         header, count = ResponseHeader(revision=page.revision), _Count()
         writer = BackupWriter(count, head, with_digest=True)
         while True:

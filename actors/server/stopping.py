@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.app import STORE
 from actors.backups.messages import ShipTail, Tail
 from actors.gateway.data.messages import Finish, OperatorRequest
+from actors.gateway.operations.status import ServerStatus
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
@@ -290,7 +291,7 @@ class Stopping:
                 while True:
                     answer: Response = await gateway.ask(question, timeout_s=self._patience_s)
                     if answer.code == Code.OK:
-                        leader = decode_payload(answer.payload)["leader_id"]
+                        leader = ServerStatus.from_json(decode_payload(answer.payload)).raft.leader_id
                         if leader not in ("", self._identity.id):
                             return
                     await asyncio.sleep(POLL_S)

@@ -8,8 +8,11 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
+from msgspec import convert
+
 from actors.gateway.data.local_client import Requests
 from actors.gateway.data.requests import PROPOSE, READ
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context
 from storage.kv.messages.etcd_protocol import CompactionRequest
 from storage.kv.messages.protocol import Page, decode_result, encode, list_keys
@@ -41,6 +44,6 @@ class Compactor(Actor):
                 assert isinstance(page, Page), "the answer to a query for keys"
                 revisions.append(page.revision)
                 is_due = len(revisions) > _STEPS and revisions[0] > compacted
-                if is_due and (await ask("status", {}, None))["role"] == "leader":
+                if is_due and convert(await ask("status", {}, None), RaftStatus).role == "leader":
                     await ask(PROPOSE, [encode(CompactionRequest(revisions[0]))], None)
                     compacted = revisions[0]

@@ -49,6 +49,7 @@ from actors.gateway.operations.reports import (
     with_backups,
     with_mark,
 )
+from actors.gateway.operations.status import ServerStatus
 from actors.gossip.messages import (
     ChangeTags,
     ForceLeave,
@@ -321,15 +322,17 @@ class Operations:
     # --- operations -------------------------------------------------------------------------------------------------
 
     async def _status(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        return (await self._server_status()).to_json()
+
+    async def _server_status(self) -> ServerStatus:
         gossip = await self._gossip_status()
         status, news = status_report(self._server, await self._raft(), await self._gossip(), gossip), await self._mark()
-        backups = msgspec.to_builtins(await self._backups())
-        return status | {"mark_error": news.trouble, "restored": news.restored, "backups": backups}
+        return replace(status, mark_error=news.trouble, restored=news.restored, backups=await self._backups())
 
-    async def _releases(self, arguments: NoArguments, timeout_s: float) -> Any:
+    async def _releases(self, _arguments: NoArguments, timeout_s: float) -> Any:
         """Ask every living server for its `status`, which all releases answer."""
         raft, view = await self._raft(), await self._gossip()
-        statuses = {view.local: await self._status(arguments, timeout_s)}
+        statuses = {view.local: await self._server_status()}
         others = (one.address for one in view.members if one.status in ("alive", "suspect") and one.id != view.local)
         wait_s = timeout_s / 4
         question = OperatorRequest("status", encode_payload({}), int(wait_s * 1000))
@@ -338,8 +341,8 @@ class Operations:
             for address in others:
                 answer = await _or_none(self._context.ref(self._context.name, address).ask(question, timeout_s=wait_s))
                 if answer is not None and answer.code == Code.OK:
-                    status = decoder(dict[str, Any])(answer.payload)
-                    statuses[status["id"]] = status
+                    status = ServerStatus.from_json(decoder(dict[str, Any])(answer.payload))
+                    statuses[status.id] = status
 
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*(ask_others() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)

@@ -15,6 +15,7 @@ from msgspec import structs
 
 from actors.gateway.data.histogram import BOUNDS_S
 from actors.gateway.data.leaderless import NOT_CLEARED, SEALED, why_no_quorum, why_unjoined
+from actors.gateway.operations.status import ServerStatus, TlsStatus
 from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
 from actors.raft.status import PeerStatus, RaftStatus
@@ -60,45 +61,45 @@ TOLERANT_FROM_SERVERS: Final = 3
 """A smaller cluster cannot survive a failure, and is not warned of it."""
 
 
-def status_report(server: Server, raft: RaftStatus, view: MembersView, gossip: Mapping[str, Any]) -> Json:
+def status_report(server: Server, raft: RaftStatus, view: MembersView, gossip: Mapping[str, Any]) -> ServerStatus:
     """The answer to `status`: this server, its view of the cluster, and the servers that it wants to join."""
     identity = server.identity
     unjoined = why_unjoined(identity.name, gossip)
     counts = Counter(str(member.status) for member in view.members)
-    return {
-        "cluster_id": identity.cluster_id,
-        "cluster_name": identity.cluster_name,
-        "node": identity.name,
-        "id": identity.id,
-        "address": identity.address,
-        **raft.to_json(),
-        "why_no_quorum": _why_no_quorum(identity, raft, view) if identity.cluster_id else unjoined,
-        "members": dict(sorted(counts.items())),
-        "join_state": gossip["join_state"],
-        "seeking": gossip["seeking"],
-        "mustering": gossip["mustering"],
-        "turned_away": gossip["turned_away"],
-        "http": server.config.http_address,
-        "http_tokens_fault": server.tokens.error if server.tokens else "",
-        "tls": _tls(server),
-        "memory": server.memory_report(),
-        "unshipped_max_s": server.config.ship_every + UNSHIPPED_GRACE_S if server.config.backup_to else None,
-        "starting": server.is_starting,
-        "is_replaced": bool(identity.replaced),
-        "recovering": server.survivor.is_recovering,
-        "recovery_fault": server.survivor.error,
-        "recovery_copy": server.survivor.copy,
-        "monitor_port": server.config.monitor_port or None,
-        "data_dir": str(server.config.data_dir.absolute()),
-        "uptime_s": round(server.uptime_s(), 3),
-        "loop_lag_s": round(server.system.loop_lag_s(), 4),
-        "boot": identity.boot,
-        "version": __version__,
-        "known_level": LEVEL,
-    }
+    return ServerStatus(
+        cluster_id=identity.cluster_id,
+        cluster_name=identity.cluster_name,
+        node=identity.name,
+        id=identity.id,
+        address=identity.address,
+        raft=raft,
+        why_no_quorum=_why_no_quorum(identity, raft, view) if identity.cluster_id else unjoined,
+        members=dict(sorted(counts.items())),
+        join_state=gossip["join_state"],
+        seeking=gossip["seeking"],
+        mustering=gossip["mustering"],
+        turned_away=gossip["turned_away"],
+        http=server.config.http_address,
+        http_tokens_fault=server.tokens.error if server.tokens else "",
+        tls=_tls(server),
+        memory=server.memory_report(),
+        unshipped_max_s=server.config.ship_every + UNSHIPPED_GRACE_S if server.config.backup_to else None,
+        starting=server.is_starting,
+        is_replaced=bool(identity.replaced),
+        recovering=server.survivor.is_recovering,
+        recovery_fault=server.survivor.error,
+        recovery_copy=server.survivor.copy,
+        monitor_port=server.config.monitor_port or None,
+        data_dir=str(server.config.data_dir.absolute()),
+        uptime_s=round(server.uptime_s(), 3),
+        loop_lag_s=round(server.system.loop_lag_s(), 4),
+        boot=identity.boot,
+        version=__version__,
+        known_level=LEVEL,
+    )
 
 
-def releases_report(raft: RaftStatus, statuses: Mapping[str, Json]) -> Json:
+def releases_report(raft: RaftStatus, statuses: Mapping[str, ServerStatus]) -> Json:
     """The answer to `releases`, made of the `status` of the servers that have answered, by id.
 
     `upgrade` is null at this release's level.  Below it, it says what the level brings and which servers it waits for.
@@ -107,9 +108,7 @@ def releases_report(raft: RaftStatus, statuses: Mapping[str, Json]) -> Json:
     for peer in sorted(raft.peers, key=lambda peer: peer.name):
         row: Json = {"name": peer.name, "id": peer.id, "version": None, "known_level": None}
         if status := statuses.get(peer.id):
-            # Release 0.1.0 does not say what it knows.  It has shown the cluster's level since it knows level 2.
-            known_level = status.get("known_level", 2 if "level" in status else 1)
-            row |= {"version": status["version"], "known_level": known_level}
+            row |= {"version": status.version, "known_level": status.known_level}
         servers.append(row)
     upgrade = {
         "level": LEVEL,
@@ -476,7 +475,7 @@ def _vote_check(raft: RaftStatus, why_wait: str | None) -> Json:
     return _check("vote", not why_wait, why_wait or "this server stands by")
 
 
-def _tls(server: Server) -> dict[str, str] | None:
+def _tls(server: Server) -> TlsStatus | None:
     if (tls := server.tls) is None:
         return None
-    return {"expires": tls.expires.isoformat(), "expiring": tls.earliest.what, "fault": tls.error}
+    return TlsStatus(tls.expires.isoformat(), tls.earliest.what, tls.error)

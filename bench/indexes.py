@@ -15,13 +15,13 @@ from time import process_time
 from typing import Final
 
 from storage.kv.messages.commit_protocol import Commit, Fetch, IndexFetch
-from storage.kv.messages.index_entries import Definition, Part
+from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.protocol import encode, put, put_many
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 
 TABLE: Final = "replicated/site/main/users/"
-EMAIL: Final = Definition([Part("email")])
+EMAIL: Final = Definition([IndexPart("email")])
 CALLS: Final = 3_000
 
 

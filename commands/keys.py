@@ -15,7 +15,7 @@ import click
 
 from actors.console.views import columns
 from actors.keyring.keyring import proof_of
-from actors.keyring.rotation import Done, Look, Rotation, Tell
+from actors.keyring.rotation import Done, ListKeys, Rotation, Tell
 from commands.common.atomic_file import sync_name
 from commands.common.groups import Group
 from commands.common.printing import say, say_lines
@@ -166,7 +166,7 @@ def _drive(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation
     rotation.seen(time.monotonic(), remote.ask("keys.list"))
     while not isinstance(action := rotation.next(time.monotonic()), Done):
         try:
-            if isinstance(action, Look):
+            if isinstance(action, ListKeys):
                 rotation.seen(time.monotonic(), remote.ask("keys.list"))
             elif isinstance(action, Tell):
                 _tell(remote, held, new, rotation, action)

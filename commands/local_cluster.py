@@ -105,7 +105,7 @@ class LocalServer(msgspec.Struct):
         return self.process.state if self.process else "stopped"
 
 
-class _Record(msgspec.Struct):
+class _ClusterRecord(msgspec.Struct):
     settings: Settings
     servers: list[LocalServer]
 
@@ -257,7 +257,7 @@ class LocalCluster:
         with self._folder_errors():
             recorded = path.read_bytes()
         try:
-            record = msgspec.json.decode(recorded, type=_Record)
+            record = msgspec.json.decode(recorded, type=_ClusterRecord)
         except UNDECODABLE as error:
             raise LocalClusterError(
                 f"{path} cannot be read ({error}): stop its servers by hand and remove the file"
@@ -268,7 +268,7 @@ class LocalCluster:
         path = self.folder / _RECORD
         fresh = path.with_suffix(".new")
         with self._folder_errors():
-            fresh.write_bytes(msgspec.json.format(msgspec.json.encode(_Record(self.settings, self.servers))))
+            fresh.write_bytes(msgspec.json.format(msgspec.json.encode(_ClusterRecord(self.settings, self.servers))))
             os.replace(fresh, path)
 
     @contextmanager

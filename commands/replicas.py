@@ -25,7 +25,7 @@ from storage.kv.messages.json_codec import pair_report
 from storage.kv.messages.keys import key_bytes
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
-from transport.keys import Grant, load
+from transport.keys import KeyGrant, load
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def keep(remote: Remote, name: str) -> None:
     remote.show({"kept": name, "refilled": refilled}, _keep_view)
 
 
-def _grant(remote: Remote) -> Grant | None:
+def _grant(remote: Remote) -> KeyGrant | None:
     """The limits of the key file, if it has any."""
     return load(remote.key_file).grant if remote.key_file else None
 

@@ -35,7 +35,7 @@ Json = dict[str, Any]
 
 
 @frozen
-class Look:
+class ServerSample:
     """What a server answered at one time.  at: this machine's monotonic clock, in seconds."""
 
     at: float
@@ -63,15 +63,15 @@ def top(remote: Remote) -> None:
         _live(follower, first)
 
 
-def _look(follower: Follower, *, is_table: bool = True) -> Look:
+def _look(follower: Follower, *, is_table: bool = True) -> ServerSample:
     answers = [follower.ask(op) for op in ("status", "members", "raft.peers", "requests")]
-    return Look(time.monotonic(), *(plain(answers) if is_table else answers))
+    return ServerSample(time.monotonic(), *(plain(answers) if is_table else answers))
 
 
 # --- figures ----------------------------------------------------------------------------------------------------------
 
 
-def rates(before: Look, after: Look) -> Json:
+def rates(before: ServerSample, after: ServerSample) -> Json:
     """The per-second rates between two samples, and the 99th percentile of request latency.
 
     The rates are 0 if a counter began anew with its actor.
@@ -100,12 +100,12 @@ def quantile_ms(bounds_s: Sequence[float], counts: Sequence[int], share: float) 
     return bounds_s[-1] * 1000
 
 
-def _report(before: Look, after: Look) -> Json:
+def _report(before: ServerSample, after: ServerSample) -> Json:
     servers = [dict(zip(map(str.lower, COLUMNS), row, strict=True)) for row in rows(after)]
     return {"status": after.status, "servers": servers, **rates(before, after)}
 
 
-def rows(look: Look) -> list[tuple[str, ...]]:
+def rows(look: ServerSample) -> list[tuple[str, ...]]:
     """One row per member, and one per server of the Raft configuration that is not a member."""
     peers = {peer["id"]: peer for peer in look.peers}
     known = [(member, peers.pop(member["id"], {})) for member in look.members]
@@ -120,7 +120,7 @@ def _row(member: Json, peer: Json) -> tuple[str, ...]:
     return tuple(map(cell, (*shown, peer.get("lag"), rtt)))
 
 
-def headline(look: Look) -> str:
+def headline(look: ServerSample) -> str:
     """One line about the cluster."""
     status = look.status
     quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can be written"
@@ -129,7 +129,7 @@ def headline(look: Look) -> str:
     return f"cluster {cell(status['cluster_id'])}   {leader} leads in term {status['term']}   {quorum}   {index}"
 
 
-def throughput(found: Json, look: Look) -> str:
+def throughput(found: Json, look: ServerSample) -> str:
     """One line about the rates."""
     return (
         f"{found['commits_per_s']:,.0f} entries/s committed; at {escaped(look.status['node'])}: "
@@ -142,14 +142,14 @@ def _rate(found: Json, kind: str) -> str:
     return f"{found[f'{kind}s_per_s']:,.0f} {kind}s/s" + ("" if ms is None else f" (p99 {ms:.3g} ms)")
 
 
-def _plain(before: Look, after: Look) -> str:
+def _plain(before: ServerSample, after: ServerSample) -> str:
     return "\n".join([headline(after), throughput(rates(before, after), after), "", table(COLUMNS, rows(after))])
 
 
 # --- the screen -------------------------------------------------------------------------------------------------------
 
 
-def _live(follower: Follower, before: Look) -> None:
+def _live(follower: Follower, before: ServerSample) -> None:
     from rich.console import Console
     from rich.live import Live
 
@@ -166,7 +166,7 @@ def _live(follower: Follower, before: Look) -> None:
                 last_error = escaped(str(error))
 
 
-def _screen(before: Look, after: Look, last_error: str, width: int) -> Group:
+def _screen(before: ServerSample, after: ServerSample, last_error: str, width: int) -> Group:
     from rich.cells import cell_len
     from rich.console import Group
     from rich.table import Table

@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar, cast
 
 from quorate.cleanup import Cleanup, outcome
 from quorate.errors import Compacted, Conflict, StoreFull
-from quorate.watch import Caller, Watch
+from quorate.watch import Watch, WatchClient
 from storage.kv.messages.protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
@@ -297,7 +297,7 @@ class KeyValue:
         and watch after the revision of that page.
         """
         check_key(key)
-        if not isinstance(self._machine, Caller):
+        if not isinstance(self._machine, WatchClient):
             raise TypeError("only a client can watch")
         _check_numbers(after=0 if after is None else after)
         if after:

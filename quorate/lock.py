@@ -20,7 +20,7 @@ from quorate.cleanup import cleanup_of, outcome
 from quorate.errors import Compacted, LeaseLost, LockBusy
 from quorate.lease import ENTERED_TWICE, LOOK_S, RETRY_S, Lease
 from quorate.lock_queue import LockQueue
-from quorate.watch import Caller
+from quorate.watch import WatchClient
 from storage.kv.messages.protocol import KEY_BYTES_MAX, Compare, Found, Put
 from transport.client.errors import (
     ClientError,
@@ -145,7 +145,7 @@ class Lock:
     def _may_queue_again(self) -> bool:
         """Whether to queue again.  Never if the cluster has not answered yet: its address may be wrong."""
         client = self._kv._machine
-        if not self._has_queued or not (isinstance(client, Caller) and client.is_open):
+        if not self._has_queued or not (isinstance(client, WatchClient) and client.is_open):
             return False
         deadline = self._start_timeout()
         return deadline is None or asyncio.get_running_loop().time() < deadline

@@ -22,7 +22,7 @@ from quorate.settings.destination import from_environment
 from quorate.watch import Update, Watch
 from storage.kv.messages.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
-from transport.client.blocking import Answer, BlockingClient, ClientThread
+from transport.client.blocking import BlockingClient, BlockingResult, ClientThread
 from transport.client.errors import TurnedAway
 from transport.client.held_key import held
 from transport.client.meant_cluster import MeantCluster
@@ -311,7 +311,7 @@ class _Held(Generic[H]):
         self._thread: ClientThread[Client] | None = None
         """The thread that runs the holding task, during the `with`."""
         self._release: asyncio.Event
-        self._is_over: Answer[None]
+        self._is_over: BlockingResult[None]
 
     @property
     def _is_entered(self) -> bool:
@@ -327,8 +327,8 @@ class _Held(Generic[H]):
         if self._is_entered:
             raise RuntimeError(ENTERED_TWICE)
         thread = self._client._thread()
-        self._release, self._is_over = asyncio.Event(), Answer(thread.loop)
-        has_begun: Answer[H] = Answer(thread.loop)
+        self._release, self._is_over = asyncio.Event(), BlockingResult(thread.loop)
+        has_begun: BlockingResult[H] = BlockingResult(thread.loop)
         try:
             self._thread = thread
             thread.start(partial(self._hold, thread.client, has_begun), self._is_over, has_begun)
@@ -340,7 +340,7 @@ class _Held(Generic[H]):
             raise
         return self
 
-    async def _hold(self, client: Client, has_begun: Answer[H]) -> None:
+    async def _hold(self, client: Client, has_begun: BlockingResult[H]) -> None:
         held = self._make(client)
         async with held:
             has_begun.set_result(held)

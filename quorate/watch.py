@@ -35,7 +35,7 @@ class Update(Struct, frozen=True):
 
 
 @runtime_checkable
-class Caller(Protocol):
+class WatchClient(Protocol):
     """The part of a client that a watch needs."""
 
     is_open: bool
@@ -53,7 +53,7 @@ class Watch:
     revision: the revision of the last update.  Pass it as `after` to go on in another watch.
     """
 
-    def __init__(self, client: Caller, key: str, *, is_prefix: bool, after: int, result: Any) -> None:
+    def __init__(self, client: WatchClient, key: str, *, is_prefix: bool, after: int, result: Any) -> None:
         self.sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
         """The sleep function used between retries."""
         self._client = client

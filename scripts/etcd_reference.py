@@ -10,9 +10,9 @@ from msgspec.structs import fields
 
 from actors.etcd.auth import Auth
 from actors.etcd.cluster import Cluster
-from actors.etcd.keys import Keys, Leases
+from actors.etcd.keys import KvService, Leases
 from actors.etcd.locks import Locks
-from actors.etcd.methods import METHODS, Kind, Method
+from actors.etcd.methods import METHODS, Method, MethodKind
 from actors.etcd.snapshot import Snapshots
 from actors.etcd.watch import Watches
 
@@ -40,7 +40,9 @@ with `/v3beta` or `/v3alpha`. Bytes are base64. A stream takes several requests 
 | `GET /health` | no token | 200 if the server is ready, else 503; `?serializable=true` needs no leader |
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
 
-_SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys, Leases, Locks, Snapshots, Watches)}
+_SERVICES: Final = {
+    kind.__name__.lower(): kind for kind in (Auth, Cluster, KvService, Leases, Locks, Snapshots, Watches)
+}
 
 
 def etcd_reference() -> str:
@@ -52,7 +54,7 @@ def _lines() -> Iterator[str]:
     for service, methods in groupby(METHODS, key=lambda method: method.name.partition("/")[0]):
         yield from ("", f"## {service}", "", "| method | path | request | needs | notes |", "|---|---|---|---|---|")
         for method in methods:
-            name = method.name.partition("/")[2] + " (stream)" * (method.kind is not Kind.UNARY)
+            name = method.name.partition("/")[2] + " (stream)" * (method.kind is not MethodKind.UNARY)
             request = ", ".join(f"`{one.name}`" for one in fields(method.request))
             yield f"| {name} | `{method.paths[0]}` | {request} | {method.needs.value} | {_notes(method)} |"
 

@@ -14,7 +14,7 @@ from typing import Final
 import zmq
 
 from transport.address import Address
-from transport.host_names import Answer, NoAnswer, addresses_of, probe
+from transport.host_names import NoAnswer, Reached, addresses_of, probe
 from transport.system.greenlets import original
 
 _LOOK_S: Final = 1.0
@@ -28,12 +28,12 @@ not cut off for ever."""
 _RECHECK_S: Final = 10.0
 
 
-async def probe_soon(address: Address, timeout_s: float) -> Answer | NoAnswer:
+async def probe_soon(address: Address, timeout_s: float) -> Reached | NoAnswer:
     """Run `probe` without blocking the event loop."""
     loop = asyncio.get_running_loop()
-    found: asyncio.Future[Answer | NoAnswer] = loop.create_future()
+    found: asyncio.Future[Reached | NoAnswer] = loop.create_future()
 
-    def settle(answer: Answer | NoAnswer) -> None:
+    def settle(answer: Reached | NoAnswer) -> None:
         if not found.done():
             found.set_result(answer)
 
@@ -80,7 +80,7 @@ def _begin(
     address: Address,
     timeout_s: float,
     tried: Collection[Address],
-    then: Callable[[Answer | NoAnswer], object],
+    then: Callable[[Reached | NoAnswer], object],
 ) -> None:
     """Probe on a thread of its own, and call `then` on the loop.
 
@@ -211,7 +211,7 @@ class Route:
         self._looks += 1
         _begin(self.loop, self._address, _LOOK_S, frozenset(self._tried), partial(self._found, self._looks))
 
-    def _found(self, number: int, answer: Answer | NoAnswer) -> None:
+    def _found(self, number: int, answer: Reached | NoAnswer) -> None:
         if number != self._looks:
             return
         if isinstance(answer, NoAnswer):

@@ -31,7 +31,7 @@ _HANDSHAKE_TRIPS: Final = 12
 """A handshake takes six round trips, and a connect one."""
 
 
-class Answer(Struct, frozen=True):
+class Reached(Struct, frozen=True):
     """An address has accepted a connection.
 
     took_s: how long that took.
@@ -69,20 +69,20 @@ def addresses_of(address: Address) -> Targets:
     return found
 
 
-def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -> Answer | NoAnswer:
+def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -> Reached | NoAnswer:
     """Connect to all addresses of a host at once, and close at once. Blocks. Never raises OSError.
 
     tried: addresses to choose only if no other one answers.
     """
     started = time.monotonic()
-    second: Answer | None = None
+    second: Reached | None = None
     refused = 0
     why = f"no answer within {timeout_s:.2g} s"
     try:
         targets = addresses_of(address)
         for one, error in _connect_all(targets, started + timeout_s):
             if not error:
-                answer = Answer(one, time.monotonic() - started, len(targets))
+                answer = Reached(one, time.monotonic() - started, len(targets))
                 if one not in tried:
                     return answer
                 second = second or answer

@@ -47,7 +47,7 @@ PREFIXES_BYTES_MAX: Final = 512
 """The size limit of a grant's prefixes, plus two bytes each.  Every request carries them (PAYLOAD_BYTES_MAX)."""
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True):
+class KeyGrant(msgspec.Struct, frozen=True, array_like=True):
     """What a limited client may do, and the proof that a holder of the cluster key has said so.
 
     prefixes: of the keys that it may use; an empty one stands for all keys.
@@ -61,16 +61,16 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     proof: str
 
     def __repr__(self) -> str:
-        return f"Grant({self.role!r}, {self.prefixes!r})"  # without the proof, which is a secret
+        return f"KeyGrant({self.role!r}, {self.prefixes!r})"  # without the proof, which is a secret
 
     def is_proven(self, secret: bytes) -> bool:
         """Whether the grant was signed with the servers' secret."""
         return self.proof.isascii() and hmac.compare_digest(self.proof, _proof(secret, self.role, self.prefixes))
 
 
-def make_grant(secret: bytes, role: Role, prefixes: tuple[str, ...]) -> Grant:
+def make_grant(secret: bytes, role: Role, prefixes: tuple[str, ...]) -> KeyGrant:
     """A grant that servers with this secret accept."""
-    return Grant(role, prefixes, _proof(secret, role, prefixes))
+    return KeyGrant(role, prefixes, _proof(secret, role, prefixes))
 
 
 def _proof(secret: bytes, role: str, prefixes: tuple[str, ...]) -> str:
@@ -102,7 +102,7 @@ class ClusterKey(Struct, frozen=True):
     client: KeyPair
     server: KeyPair | None = None
     """None in a client's file."""
-    grant: Grant | None = None
+    grant: KeyGrant | None = None
     """Only a limited client's file has one."""
 
     @property
@@ -219,12 +219,12 @@ def parse(data: bytes, source: str) -> ClusterKey:
     return ClusterKey(server_public, client, server, _grant(tables, source))
 
 
-def _grant(tables: dict[str, Any], source: str) -> Grant | None:
+def _grant(tables: dict[str, Any], source: str) -> KeyGrant | None:
     if _GRANT not in tables:
         return None
     try:
         fields = msgspec.convert(tables[_GRANT], dict[str, Any])
-        return msgspec.convert([fields.get(name) for name in Grant.__struct_fields__], Grant)
+        return msgspec.convert([fields.get(name) for name in KeyGrant.__struct_fields__], KeyGrant)
     except msgspec.ValidationError as error:
         raise KeyFileError(f"{source} is damaged: its [{_GRANT}] is none ({error}); copy the file again") from error
 
@@ -420,7 +420,7 @@ def starting_ring(file_key: ClusterKey, kept: Ring | None) -> Ring:
     return kept if file_key.fingerprint in known else Ring(file_key)
 
 
-class _Record(msgspec.Struct, forbid_unknown_fields=True):
+class _StoredRing(msgspec.Struct, forbid_unknown_fields=True):
     """A ring as it is kept and sent: whole key files, since there is one parser for those."""
 
     key: str
@@ -432,13 +432,13 @@ class _Record(msgspec.Struct, forbid_unknown_fields=True):
 def encode_ring(ring: Ring) -> bytes:
     """The ring as JSON. It holds secrets."""
     new = to_text(ring.new) if ring.new else ""
-    return msgspec.json.encode(_Record(to_text(ring.key), new, ring.stage, list(ring.retired)))
+    return msgspec.json.encode(_StoredRing(to_text(ring.key), new, ring.stage, list(ring.retired)))
 
 
 def decode_ring(data: bytes, source: str) -> Ring:
     """The ring in what `encode_ring` made; `source` names it in errors. Raises KeyFileError, which shows no secret."""
     try:
-        record = msgspec.json.decode(data, type=_Record)
+        record = msgspec.json.decode(data, type=_StoredRing)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise KeyFileError(f"{source} is not a keyring: {error}") from None
     new = parse(record.new.encode(), source) if record.new else None

@@ -2,8 +2,8 @@
 
 ZeroMQ's heartbeats wait for whole frames. On a slow link a frame of a megabyte takes longer than any useful time-out:
 the connection would be cut in the middle of it, and so would the next one, and nothing large would ever arrive. So
-where frames may be large, heartbeats get the time of the largest one. The kernel watches over hosts, and `Progress`
-over processes, by bytes.
+where frames may be large, heartbeats get the time of the largest one. The kernel watches over hosts, and
+`ConnectionProgress` over processes, by bytes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _between_probes_s(silence_ms: int) -> int:
     return max(1, silence_ms // 1_000 // (_PROBES + 1))
 
 
-class Progress:
+class ConnectionProgress:
     """Whether bytes still move on a connection, by its file descriptor, which is ZeroMQ's."""
 
     def __init__(self, fd: int, now: float) -> None:

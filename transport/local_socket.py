@@ -1,7 +1,7 @@
 """The protocol of the local socket: a Unix socket by which a client's threads reach the server on their host.
 
-It gives no access of its own.  A client asks for a `Ticket` at the server's port, and each local connection then counts
-as that client's connection to the port: the same key, rights and limits.
+It gives no access of its own.  A client asks for a `SocketTicket` at the server's port, and each local connection then
+counts as that client's connection to the port: the same key, rights and limits.
 
 A frame is a length and a body.  The handshake shows that both ends know the ticket's secret, without sending it:
 
@@ -21,7 +21,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 TICKET: Final = "local.ticket"
-"""The operation.  Answer: a Ticket, or nil if the server has no local socket."""
+"""The operation.  Answer: a SocketTicket, or nil if the server has no local socket."""
 
 LENGTH: Final = struct.Struct(">I")
 NONCE_BYTES: Final = 16
@@ -31,7 +31,7 @@ LOCAL_BYTES_MAX: Final = 128 << 10
 """The largest request.  Larger ones go to the port."""
 
 
-class Ticket(Struct, frozen=True, array_like=True):
+class SocketTicket(Struct, frozen=True, array_like=True):
     """What a client needs to use a local socket.
 
     name: of the socket.  user: the server's uid.  port: on which the server listens.
@@ -45,7 +45,7 @@ class Ticket(Struct, frozen=True, array_like=True):
     secret: bytes
 
     def __repr__(self) -> str:
-        return f"Ticket({self.name!r})"  # without the secret
+        return f"SocketTicket({self.name!r})"  # without the secret
 
 
 def proof(secret: bytes, side: Literal[b"client", b"server"], nonces: bytes) -> bytes:

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
-from transport.keys import Grant
+from transport.keys import KeyGrant
 from transport.util.decoding import UNDECODABLE, Decode, array_length, array_prefix, decoder
 from transport.util.public import public
 from transport.wire import (
@@ -114,7 +114,7 @@ class LimitedRequest(Struct, frozen=True, array_like=True):
     """A request of a client with a limited key file, with the proof of what it may do."""
 
     request: Request
-    grant: Grant
+    grant: KeyGrant
 
 
 @message(RESPONSE)

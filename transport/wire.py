@@ -85,7 +85,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """None between servers: as an earlier frame of this connection said. None to a client: the server that it asked."""
 
 
-class _Kind(msgspec.Struct, frozen=True):
+class _MessageKind(msgspec.Struct, frozen=True):
     """A registered message class."""
 
     name: str
@@ -95,7 +95,7 @@ class _Kind(msgspec.Struct, frozen=True):
     owed: bool
 
 
-_kinds: dict[str, _Kind] = {}
+_kinds: dict[str, _MessageKind] = {}
 _names: dict[type, str] = {}
 _decoders: dict[str, Decode[Any]] = {}
 _encode = msgspec.msgpack.Encoder().encode
@@ -115,7 +115,7 @@ def message(kind: str, *, urgent: bool = False, retry: bool = True, owed: bool =
     def register(cls: type[T]) -> type[T]:
         if kind in _kinds:
             raise ValueError(f"message kind {kind!r} is registered twice: {_kinds[kind].type!r} and {cls!r}")
-        _kinds[kind] = _Kind(kind, cls, urgent, retry, owed)
+        _kinds[kind] = _MessageKind(kind, cls, urgent, retry, owed)
         _names[cls] = kind
         return cls
 

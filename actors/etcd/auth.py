@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from asyncio import BaseTransport
     from collections.abc import Callable
 
-    from actors.gateway.admission.tokens import Grant, Role, Tokens
+    from actors.gateway.admission.tokens import Role, TokenGrant, Tokens
     from storage.kv.messages.protocol import Rights
 
 _ERRORS: Final = {
@@ -121,10 +121,10 @@ class Auth:
         prefixes = map(key_bytes, grant.prefixes)
         return m.AuthRoleGetResponse(perm=[m.Permission(kind, one or b"\0", end_of(one)) for one in prefixes])
 
-    def _grants(self) -> dict[str, Grant]:
+    def _grants(self) -> dict[str, TokenGrant]:
         return {grant.name: grant for grant in self._tokens.grants} if self._tokens else {}
 
-    def _named(self, name: str, caller: Caller, missing: tuple[int, str]) -> Grant:
+    def _named(self, name: str, caller: Caller, missing: tuple[int, str]) -> TokenGrant:
         grant = caller.grant()
         if grant is None or grant.name != name:
             caller.admit(Needs.WRITE_ALL)

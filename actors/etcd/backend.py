@@ -150,7 +150,7 @@ class _Batcher:
                     future.set_exception(EtcdError(*failure))
 
 
-class _Session:
+class _ProposingSession:
     """Numbers batches of commands, and proposes them."""
 
     def __init__(self, context: Context, request: _Ask) -> None:
@@ -229,7 +229,7 @@ class Backend:
         self._gateway = context.ref("gateway")
         self._asks = 0
         self._writes: defaultdict[int, _Batcher] = defaultdict(
-            lambda: _Batcher(context, _Session(context, self._request).propose, 256)
+            lambda: _Batcher(context, _ProposingSession(context, self._request).propose, 256)
         )
         """By the class of their size."""
         self.reads = [_Batcher(context, partial(self._read, how), 64) for how in (LINEARIZABLE, STALE)]

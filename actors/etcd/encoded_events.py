@@ -27,7 +27,7 @@ _WATCH_ID_TAG: Final = 2 << 3
 _Encode = Callable[[WatchResponse], bytes]
 
 
-class News:
+class EventBatch:
     """The events of one response.  revision: no change up to it is missing.  is_fragment: more of it follows."""
 
     __slots__ = ("_changes", "_encoded", "_is_fragment", "_prev_kv", "first", "last", "revision", "size")
@@ -44,7 +44,7 @@ class News:
         self.size = sum(map(_size, changes))
 
     @classmethod
-    def of(cls, changes: list[KeyChange], revision: int, prev_kv: bool, filters: Collection[FilterType]) -> News:
+    def of(cls, changes: list[KeyChange], revision: int, prev_kv: bool, filters: Collection[FilterType]) -> EventBatch:
         """What a watch with these options gets of the changes.  If that is nothing, the size is 0."""
         if FilterType.NOPUT in filters or FilterType.NODELETE in filters:
             changes = _filtered(changes, filters)
@@ -57,22 +57,22 @@ class News:
         """Whether the store has left out a record that `prev_kv` asks for."""
         return self._prev_kv and any(one.before == LEFT_OUT for one in self._changes)
 
-    def after(self, revision: int) -> News:
+    def after(self, revision: int) -> EventBatch:
         """The part after a revision."""
         if revision < self.first:
             return self
         start = bisect_right(self._changes, revision, key=attrgetter("revision"))
-        return News(self._changes[start:], self.revision, prev_kv=self._prev_kv)
+        return EventBatch(self._changes[start:], self.revision, prev_kv=self._prev_kv)
 
-    def fragments(self) -> Iterator[News]:
+    def fragments(self) -> Iterator[EventBatch]:
         """The same events in parts of about FRAGMENT_BYTES."""
         changes, start, size = _with_first_records(self._changes), 0, 0
         for end, change in enumerate(changes):
             size += _size(change)
             if size > FRAGMENT_BYTES and start < end:
-                yield News(changes[start:end], self.revision, prev_kv=self._prev_kv, is_fragment=True)
+                yield EventBatch(changes[start:end], self.revision, prev_kv=self._prev_kv, is_fragment=True)
                 start, size = end, _size(change)
-        yield News(changes[start:], self.revision, prev_kv=self._prev_kv)
+        yield EventBatch(changes[start:], self.revision, prev_kv=self._prev_kv)
 
     def encoded(self, encode: _Encode, header: ResponseHeader) -> bytes:
         """The response without a watch's id."""
@@ -88,7 +88,7 @@ class Fanout(Struct):
     """Responses with events that leave on one stream together.  deliveries: a watch's id, and its news."""
 
     header: ResponseHeader
-    deliveries: list[tuple[int, News]]
+    deliveries: list[tuple[int, EventBatch]]
 
     def as_grpc(self, encode: _Encode) -> bytes:
         """All messages, each behind its length.  Protobuf takes fields in any order."""

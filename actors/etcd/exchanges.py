@@ -12,7 +12,7 @@ from aiohttp import web
 
 from actors.http.api import ask_for_body
 from actors.http.callers import drop_unread
-from actors.http.checks import Head
+from actors.http.checks import RequestHead
 from actors.http.sending import PART_BYTES, Output, respond
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Reply(NamedTuple):
     headers: Mapping[str, str] = HEADERS
 
 
-class Request(Head, Protocol):
+class EtcdRequest(RequestHead, Protocol):
     """All of a request but its body."""
 
     @property
@@ -61,7 +61,7 @@ class Exchange(Protocol):
     """Whether a part of the response is sent."""
 
     @property
-    def request(self) -> Request:
+    def request(self) -> EtcdRequest:
         """Its head."""
 
     def body_bytes(self) -> int | None:

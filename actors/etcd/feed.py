@@ -1,6 +1,6 @@
 """The feed reads the store's changes once, for all watchers of etcd's API on a server.
 
-1. Watchers with the same range and options are a group, and get the same `News`.
+1. Watchers with the same range and options are a group, and get the same `EventBatch`.
 2. A group keeps its news until all its watchers have taken them.  A watcher has only a revision, and no queue.
 3. All groups together keep at most HELD_BYTES_MAX.  Beyond that, the group that has kept news longest loses its oldest.
 4. A watcher from before its group's news is behind.  It reads the store's history in steps, until it has reached them.
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from attrs import define, field
 
 from actors.etcd import errors
-from actors.etcd.encoded_events import News
+from actors.etcd.encoded_events import EventBatch
 from actors.etcd.errors import EtcdError
 from actors.gateway.data.pending_watches import Spans
 from actors.gateway.data.watches import WATCH
@@ -52,7 +52,7 @@ _decode_own: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 _last = attrgetter("last")
 
 
-class Stream(Protocol):
+class FeedStream(Protocol):
     """What the feed needs of a client's stream."""
 
     due: dict[Watcher, None]
@@ -77,49 +77,49 @@ class Watcher:
     """One watch of a stream.  It has been sent all changes up to `after`; if it is idle, up to the feed's cursor."""
 
     id: int
-    stream: Stream
+    stream: FeedStream
     after: int
     seen: int
     """The revision that its client knows it has."""
     wants_fragments: bool = False
     is_idle: bool = False
-    group: _Group = field(init=False)
+    group: _WatcherGroup = field(init=False)
 
     @property
     def is_behind(self) -> bool:
         """Whether its next changes have to come from the store's history.  Not for an idle one."""
         return self.after < self.group.floor
 
-    def next_news(self) -> News:
+    def next_news(self) -> EventBatch:
         """What it gets next, if it is neither idle nor behind."""
         news = self.group.news
         return news[bisect_right(news, self.after, key=_last)].after(self.after)
 
 
 @define(eq=False)
-class _Group:
+class _WatcherGroup:
     """news: all changes after `floor`, up to the feed's cursor.  busy: how many of its watchers are not idle."""
 
     span: Span
     options: Options
     floor: int
     watchers: dict[Watcher, None] = field(factory=dict)
-    news: deque[News] = field(factory=deque)
+    news: deque[EventBatch] = field(factory=deque)
     busy: int = 0
 
 
-class Feed:
+class WatchFeed:
     """The feed of one server.  cursor: the revision up to which it has read.  size: the bytes of the news it keeps."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self.cursor = 0
         self.size = 0
-        self.waiting: set[Stream] = set()
+        self.waiting: set[FeedStream] = set()
         """Streams that are woken when the cursor has moved, also without news."""
         self._spans = Spans()
-        self._groups: dict[Span, dict[Options, _Group]] = {}
-        self._holders: dict[_Group, None] = {}
+        self._groups: dict[Span, dict[Options, _WatcherGroup]] = {}
+        self._holders: dict[_WatcherGroup, None] = {}
         """The groups that keep news, in the order in which they began to."""
         self._task: asyncio.Task[None] | None = None
 
@@ -134,7 +134,7 @@ class Feed:
             self._groups[span] = {}
             self._spans.add(span)
         groups = self._groups[span]
-        group = watcher.group = groups[options] = groups.get(options) or _Group(span, options, self.cursor)
+        group = watcher.group = groups[options] = groups.get(options) or _WatcherGroup(span, options, self.cursor)
         group.watchers[watcher] = None
         group.busy += 1
         self.advance(watcher, watcher.after)
@@ -164,7 +164,7 @@ class Feed:
             # Should it fall behind, it needs no history before its next change.
             watcher.after = max(revision, news[bisect_right(news, revision, key=_last)].first - 1)
 
-    async def read(self, watcher: Watcher, records_bytes: int = 0) -> News:
+    async def read(self, watcher: Watcher, records_bytes: int = 0) -> EventBatch:
         """The next step of a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
 
         records_bytes: read on up to this size if one answer of the store has not all records for `prev_kv`.
@@ -173,15 +173,15 @@ class Feed:
             return watcher.next_news()
         group = watcher.group
         found = await self._changes(RawWatch(group.span, watcher.after, until=group.floor))
-        news = News.of(found.changes, max(found.revision, watcher.after), *group.options)
+        news = EventBatch.of(found.changes, max(found.revision, watcher.after), *group.options)
         if not news.lacks_records:
             return news
         revision = found.changes[-1].revision  # an answer ends with such a revision
         earlier = [one for one in found.changes if one.revision < revision]
         del found, news
         if earlier:
-            return News.of(earlier, revision - 1, *group.options)
-        return News.of(await self._with_records(group.span, revision, records_bytes), revision, *group.options)
+            return EventBatch.of(earlier, revision - 1, *group.options)
+        return EventBatch.of(await self._with_records(group.span, revision, records_bytes), revision, *group.options)
 
     async def _with_records(self, span: Span, revision: int, bytes_max: int) -> list[KeyChange]:
         """The changes of a span at one revision.  The gateway's answers may be shared with wider watches."""
@@ -245,7 +245,7 @@ class Feed:
         return answer
 
     def _spread(self, found: KeyChanges) -> None:
-        made: dict[tuple[object, ...], News] = {}
+        made: dict[tuple[object, ...], EventBatch] = {}
         added, is_cut = 0, any(one.before == LEFT_OUT for one in found.changes)
         for span, changes in self._spans.by_span(found.changes).items():
             for options, group in self._groups[span].items():
@@ -253,7 +253,7 @@ class Feed:
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
                     continue
                 same = options, *map(id, changes)
-                news = made[same] = made.get(same) or News.of(changes, found.revision, *options)
+                news = made[same] = made.get(same) or EventBatch.of(changes, found.revision, *options)
                 added += news.size or CHANGE_BYTES * len(changes)
                 if is_cut and news.lacks_records:
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
@@ -263,7 +263,7 @@ class Feed:
         while self.size > HELD_BYTES_MAX:
             self._drop_oldest(next(iter(self._holders)))
 
-    def _offer(self, group: _Group, news: News) -> None:
+    def _offer(self, group: _WatcherGroup, news: EventBatch) -> None:
         self._make_due(group, news.first, news.last)
         group.news.append(news)
         self._holders[group] = None
@@ -277,13 +277,13 @@ class Feed:
                 self._leave_behind(group, self.cursor + 1, revision)
             self.cursor = revision
 
-    def _leave_behind(self, group: _Group, first: int, last: int) -> None:
+    def _leave_behind(self, group: _WatcherGroup, first: int, last: int) -> None:
         """The group gets no news of these revisions."""
         self._drop_all(group)
         group.floor = last
         self._make_due(group, first, last)
 
-    def _make_due(self, group: _Group, first: int, last: int) -> None:
+    def _make_due(self, group: _WatcherGroup, first: int, last: int) -> None:
         """The group's range has changed, or may have, in these revisions."""
         for watcher in group.watchers:
             if watcher.is_idle and watcher.after < last:
@@ -293,16 +293,16 @@ class Feed:
                 self.waiting.add(watcher.stream)
                 group.busy += 1
 
-    def _drop_all(self, group: _Group) -> None:
+    def _drop_all(self, group: _WatcherGroup) -> None:
         while group.news:
             self._drop_oldest(group)
 
-    def _drop_oldest(self, group: _Group) -> None:
+    def _drop_oldest(self, group: _WatcherGroup) -> None:
         news = group.news.popleft()
         group.floor = news.last
         self.size -= news.size
         if not group.news:
             del self._holders[group]
 
-    def _all_groups(self) -> Iterable[_Group]:
+    def _all_groups(self) -> Iterable[_WatcherGroup]:
         return (group for groups in self._groups.values() for group in groups.values())

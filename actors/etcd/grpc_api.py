@@ -18,12 +18,12 @@ from actors.etcd.deadlines import last_grant_at
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
-from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
+from actors.etcd.grpc.connection import PREFIX_BYTES, GrpcCall, GrpcConnection
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.grpc_direct import METHOD_NAMES, DirectCalls
 from actors.etcd.json_api import PAIRS_PER_YIELD, SHORT_BYTES_MAX, JsonApi, LateBodyError, metadata, reply_to
 from actors.etcd.json_http2 import Http2Exchange
-from actors.etcd.methods import METHODS, Kind, Method, Needs
+from actors.etcd.methods import METHODS, Method, MethodKind, Needs
 from actors.etcd.services import WAITING, Services
 from actors.etcd.store_client import LongRange
 from actors.gateway.admission.budget import FREE_BYTES, Slots
@@ -87,7 +87,7 @@ class GrpcApi:
         if tasks:
             await asyncio.wait(tasks, timeout=1.0)
 
-    def _begin(self, call: Call) -> None:
+    def _begin(self, call: GrpcCall) -> None:
         connection, path = call.connection, call.headers.get(b":path")
         connection.is_refused |= self._port.heard(connection.transport)
         if not call.is_grpc:
@@ -103,7 +103,7 @@ class GrpcApi:
         if connection.is_refused:
             connection.go_away()
 
-    def _begin_direct(self, call: Call, method: Method | None) -> bool:
+    def _begin_direct(self, call: GrpcCall, method: Method | None) -> bool:
         if method is None:
             return False
         caller = None
@@ -117,15 +117,15 @@ class GrpcApi:
             caller.release()
         return False
 
-    async def _repeat(self, call: Call, caller: Caller) -> None:
+    async def _repeat(self, call: GrpcCall, caller: Caller) -> None:
         await self._unary(call, self._methods[call.headers[b":path"]], caller, is_counted=True)
 
-    def _admit(self, call: Call, method: Method) -> Caller:
+    def _admit(self, call: GrpcCall, method: Method) -> Caller:
         get = call.headers.get
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
         return self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
 
-    async def _serve_json(self, call: Call) -> None:
+    async def _serve_json(self, call: GrpcCall) -> None:
         exchange = Http2Exchange(call)
         request = exchange.request
         caller = Caller(self._services.admission, *metadata(request), request.transport)
@@ -142,7 +142,7 @@ class GrpcApi:
             caller.release()
             self._calls.release(client)
 
-    async def _serve_health(self, call: Call) -> None:
+    async def _serve_health(self, call: GrpcCall) -> None:
         caller, host = Caller(self._services.admission, "", False, call.connection.transport), call.connection.host
         if not self._health_calls.take(host, limits.HEALTH_CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
@@ -151,7 +151,7 @@ class GrpcApi:
         finally:
             self._health_calls.release(host)
 
-    async def _serve(self, call: Call) -> None:
+    async def _serve(self, call: GrpcCall) -> None:
         method = self._methods.get(path := call.headers.get(b":path", b""))
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
@@ -161,7 +161,7 @@ class GrpcApi:
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
             with caller:
-                await (self._unary if method.kind is Kind.UNARY else self._stream)(call, method, caller)
+                await (self._unary if method.kind is MethodKind.UNARY else self._stream)(call, method, caller)
         except (asyncio.CancelledError, EtcdError):
             if caller.give_back:  # the client had no room for the answer
                 caller.give_back()
@@ -169,7 +169,7 @@ class GrpcApi:
         finally:
             self._calls.release(client)
 
-    async def _unary(self, call: Call, method: Method, caller: Caller, is_counted: bool = False) -> None:
+    async def _unary(self, call: GrpcCall, method: Method, caller: Caller, is_counted: bool = False) -> None:
         codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
@@ -191,8 +191,8 @@ class GrpcApi:
             caller.keep_only_answer()
             await caller.send(call, call.send(message))
 
-    async def _stream(self, call: Call, method: Method, caller: Caller) -> None:
-        if method.kind is not Kind.SERVER_STREAM:
+    async def _stream(self, call: GrpcCall, method: Method, caller: Caller) -> None:
+        if method.kind is not MethodKind.SERVER_STREAM:
             call.count_unread(_window(caller))
         requests, encode = self._requests(call, method, caller), self._codecs[method].encode
         async with aclosing(self._services.stream(method, requests, caller)) as responses:
@@ -203,17 +203,17 @@ class GrpcApi:
                     await caller.send(call, call.send(encode(response)))
                 del response  # a quiet stream must not keep its last one
 
-    async def _requests(self, call: Call, method: Method, caller: Caller) -> AsyncIterator[Any]:
+    async def _requests(self, call: GrpcCall, method: Method, caller: Caller) -> AsyncIterator[Any]:
         """The requests of a stream, without a timeout: clients open watch and lease streams long before use."""
         decode = self._codecs[method].decode
-        if method.kind is Kind.SERVER_STREAM:
+        if method.kind is MethodKind.SERVER_STREAM:
             yield await caller.decode(decode, await _only_message(call, caller, SHORT_BYTES_MAX))
             return
         while prefix := await call.read(PREFIX_BYTES, may_end=True):
             yield await caller.decode(decode, await call.read(_size(prefix, SHORT_BYTES_MAX)))
 
 
-async def _only_message(call: Call, caller: Caller, bytes_max: int) -> bytes:
+async def _only_message(call: GrpcCall, caller: Caller, bytes_max: int) -> bytes:
     # Most requests come with their headers, and need no timer.
     stream, prefix = call.stream, call.read(PREFIX_BYTES)
     size = _size(await (prefix if len(stream.unread) >= PREFIX_BYTES else _in_time(prefix)), bytes_max)
@@ -241,7 +241,7 @@ async def _in_time(reading: Awaitable[bytes]) -> bytes:
         raise LateBodyError from None
 
 
-async def _send_in_parts(call: Call, caller: Caller, codec: Codec, found: LongRange) -> None:
+async def _send_in_parts(call: GrpcCall, caller: Caller, codec: Codec, found: LongRange) -> None:
     """Stream a long range.  It is read twice, because a gRPC message begins with its length."""
     await found.keep_view()
     size = sum([len(codec.encode(part)) async for part in found.parts()])

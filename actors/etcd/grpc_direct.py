@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
-from actors.etcd.grpc.connection import PREFIX_BYTES, Call
+from actors.etcd.grpc.connection import PREFIX_BYTES, GrpcCall
 from actors.etcd.sizes import result_bytes_max
 from actors.etcd.store_client import answer_bytes, encoded, result_of
 from actors.gateway.admission.budget import FREE_BYTES, Slots
@@ -36,13 +36,13 @@ _FAILURE_BYTES_MAX: Final = result_bytes_max(TxnRequest(failure=[RequestOp(Range
 class DirectCalls:
     """Begins calls on the short way.  slots: those of all calls.  repeat: serves a counted call on the usual way."""
 
-    def __init__(self, services: Services, slots: Slots, repeat: Callable[[Call, Caller], Awaitable[None]]) -> None:
+    def __init__(self, services: Services, slots: Slots, repeat: Callable[[GrpcCall, Caller], Awaitable[None]]) -> None:
         self.admission = services.admission
         self.backend = services.backend
         self.slots = slots
         self.repeat = repeat
 
-    def begin(self, call: Call, caller: Caller, codec: Codec) -> bool:
+    def begin(self, call: GrpcCall, caller: Caller, codec: Codec) -> bool:
         """Take an admitted call whose request has come.  Returns False, or raises EtcdError, to leave it."""
         data, client = call.stream.unread, caller.client
         size = len(data) - PREFIX_BYTES
@@ -71,7 +71,7 @@ class DirectCall:
     _is_done = _is_read = _lacks_failure = False
     _revision_min = 0
 
-    def __init__(self, calls: DirectCalls, call: Call, caller: Caller, client: str, codec: Codec) -> None:
+    def __init__(self, calls: DirectCalls, call: GrpcCall, caller: Caller, client: str, codec: Codec) -> None:
         self._calls = calls
         self._call = call
         self._caller = caller
@@ -155,7 +155,7 @@ class DirectCall:
             self._call.stream.unread.clear()
             self._call.start(partial(self._send, message)).add_done_callback(self._release)
 
-    async def _send(self, message: bytes, call: Call) -> None:
+    async def _send(self, message: bytes, call: GrpcCall) -> None:
         await self._caller.answer.wait(len(message))
         self._caller.keep_only_answer()
         await self._caller.send(call, call.send(message))
@@ -163,7 +163,7 @@ class DirectCall:
     def _repeat(self, answer_size: int = 0) -> None:
         """Go the usual way, once there is room for an answer of this size."""
 
-        async def repeat(call: Call) -> None:
+        async def repeat(call: GrpcCall) -> None:
             await self._caller.answer.wait(answer_size)
             await self._calls.repeat(call, self._caller)
 

@@ -16,7 +16,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.grpc.schema import messages_of
 
 if TYPE_CHECKING:
-    from actors.etcd.grpc.connection import Call
+    from actors.etcd.grpc.connection import GrpcCall
 
 CHECK: Final = b"/grpc.health.v1.Health/Check"
 WATCH: Final = b"/grpc.health.v1.Health/Watch"
@@ -34,7 +34,7 @@ class Health:
     def __init__(self) -> None:
         self.stopping = asyncio.Event()
 
-    async def serve(self, call: Call, message: bytes) -> None:
+    async def serve(self, call: GrpcCall, message: bytes) -> None:
         """Answer a call of CHECK or WATCH."""
         is_known = not _service_in(message)
         if call.headers[b":path"] == CHECK and not is_known:

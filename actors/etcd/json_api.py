@@ -25,10 +25,10 @@ from actors.etcd.cluster import API_VERSION
 from actors.etcd.deadlines import json_limit
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
-from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Exchange, Http1Exchange, Reply, Request
+from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, EtcdRequest, Exchange, Http1Exchange, Reply
 from actors.etcd.json_codec import decode, dumps, plain
 from actors.etcd.messages import Empty
-from actors.etcd.methods import METHODS, Kind, Method, Needs
+from actors.etcd.methods import METHODS, Method, MethodKind, Needs
 from actors.etcd.store_client import LongRange
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
@@ -79,7 +79,7 @@ class JsonApi:
         self._names = frozenset(map(str.lower, names))
         self._counts = HttpCounts()
         self._routes: dict[tuple[str, str], Callable[[Exchange], Awaitable[Reply | None]]] = {
-            ("POST", path): partial(self._unary if method.kind is Kind.UNARY else self._stream, method)
+            ("POST", path): partial(self._unary if method.kind is MethodKind.UNARY else self._stream, method)
             for method in METHODS
             for path in method.paths
         }
@@ -203,7 +203,7 @@ class JsonApi:
         return Caller(self._services.admission, *metadata(exchange.request), exchange.request.transport)
 
 
-def metadata(request: Request) -> tuple[str, bool]:
+def metadata(request: EtcdRequest) -> tuple[str, bool]:
     """The caller's token, and whether it needs a leader."""
     get = request.headers.get
     return get("Authorization") or get("Grpc-Metadata-Token", ""), get("Grpc-Metadata-Hasleader") == "true"

@@ -1,4 +1,4 @@
-"""A request of JSON on a stream of HTTP/2: the `Exchange` of exchanges.py on a `Call`."""
+"""A request of JSON on a stream of HTTP/2: the `Exchange` of exchanges.py on a `GrpcCall`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.limits import READ_BYTES
 
 if TYPE_CHECKING:
-    from actors.etcd.grpc.connection import Call
+    from actors.etcd.grpc.connection import GrpcCall
     from actors.gateway.admission.admission import Caller
 
 SKIP_S: Final = 2.0
@@ -24,7 +24,7 @@ SKIP_S: Final = 2.0
 class Http2Request:
     """The headers of a call, spelled as in HTTP/1."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: GrpcCall) -> None:
         self.raw_headers = call.headers.items()
         self.transport = call.connection.transport
         self.headers = {name.decode("latin-1").title(): value.decode("latin-1") for name, value in self.raw_headers}
@@ -47,7 +47,7 @@ class Http2Exchange:
     has_begun = False
     _is_writing = False
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: GrpcCall) -> None:
         self.request = Http2Request(call)
         self._call = call
 

@@ -40,7 +40,7 @@ _LEAVE_ATTEMPTS: Final = 20
 _LEAVE_PAUSE_S: Final = 0.5
 
 
-class _Place(NamedTuple):
+class _ContenderKey(NamedTuple):
     """The key that a contender has created or found, which may have another lease."""
 
     key: m.LeaderKey
@@ -145,13 +145,13 @@ class Locks:
         caller.give_back = partial(self._begin_leave, joining, lease)
         return header, place.key
 
-    def _begin_join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> asyncio.Task[_Place]:
+    def _begin_join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> asyncio.Task[_ContenderKey]:
         """A task, because the write cannot be called back: a cancelled call still has to learn of its key."""
         joining = asyncio.create_task(self._join(name, lease, value, caller))
         joining.add_done_callback(lambda task: task.cancelled() or task.exception())  # or asyncio logs it
         return joining
 
-    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> _Place:
+    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> _ContenderKey:
         """Create or find the lease's key."""
         key, all_mark = b"%s/%x" % (name, lease), self._backend.level >= 4
         put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
@@ -163,7 +163,7 @@ class Locks:
         joined = await self._store.call(join, caller.lease_rights())
         (found,) = _last_read(joined)
         own = m.LeaderKey(name, key, found.create_revision, found.lease)
-        return _Place(own, joined.header.revision, all_mark and joined.succeeded)
+        return _ContenderKey(own, joined.header.revision, all_mark and joined.succeeded)
 
     async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
         before = _first(own.name)
@@ -179,13 +179,13 @@ class Locks:
                 return answer.header
             await self._changes(caller.client, earlier[0].key, b"", answer.header.revision)
 
-    def _begin_leave(self, joining: asyncio.Task[_Place], lease: int) -> asyncio.Task[None] | None:
+    def _begin_leave(self, joining: asyncio.Task[_ContenderKey], lease: int) -> asyncio.Task[None] | None:
         """None if the server has stopped."""
         with suppress(EtcdError):
             return self._backend.spawn(self._leave_queue(joining, lease), name="leave")
         return None
 
-    async def _leave_queue(self, joining: asyncio.Task[_Place], lease: int) -> None:
+    async def _leave_queue(self, joining: asyncio.Task[_ContenderKey], lease: int) -> None:
         """Delete the key of a failed call, also across an election.  A key that stays goes with its lease."""
         try:
             place = await joining
@@ -233,7 +233,7 @@ def _withdrawal(own: m.LeaderKey) -> kv.TxnRequest:
     return kv.TxnRequest([_created(own.key, own.rev)], [delete])
 
 
-def _departure(place: _Place) -> kv.TxnRequest:
+def _departure(place: _ContenderKey) -> kv.TxnRequest:
     """Delete a contender's key, unless another call may have won with it."""
     own, queue = place.key, _first(place.key.name)
     is_first = _created(queue.key, own.rev - 1)

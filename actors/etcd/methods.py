@@ -12,7 +12,7 @@ from actors.etcd import messages as m
 from storage.kv.messages import etcd_protocol as kv
 
 
-class Kind(Enum):
+class MethodKind(Enum):
     """Which side sends more than one message."""
 
     UNARY = auto()
@@ -49,7 +49,7 @@ class Method:
     response: type[Struct] = m.Reply
     handler: str = ""
     needs: Needs = Needs.TOKEN
-    kind: Kind = Kind.UNARY
+    kind: MethodKind = MethodKind.UNARY
     instead: str = ""
 
     @property
@@ -81,13 +81,14 @@ METHODS: Final = (
     Method("KV/Txn", "kv/txn", kv.TxnRequest, kv.TxnResponse, "keys.txn", Needs.READ),
     Method("KV/Compact", "kv/compaction", kv.CompactionRequest, kv.CompactionResponse, "keys.write", Needs.WRITE_ALL),
 
-    Method("Watch/Watch", "watch", m.WatchRequest, m.WatchResponse, "watches.watch", Needs.READ, Kind.BOTH_STREAM),
+    Method("Watch/Watch", "watch", m.WatchRequest, m.WatchResponse, "watches.watch", Needs.READ,
+           MethodKind.BOTH_STREAM),
 
     Method("Lease/LeaseGrant", "lease/grant", kv.LeaseGrantRequest, kv.LeaseGrantResponse, "leases.grant", Needs.WRITE),
     Method("Lease/LeaseRevoke", "lease/revoke", kv.LeaseRevokeRequest, kv.LeaseRevokeResponse, "leases.revoke",
            Needs.WRITE),
     Method("Lease/LeaseKeepAlive", "lease/keepalive", kv.LeaseKeepAliveRequest, kv.LeaseKeepAliveResponse,
-           "leases.keep_alive", Needs.WRITE, Kind.BOTH_STREAM),
+           "leases.keep_alive", Needs.WRITE, MethodKind.BOTH_STREAM),
     Method("Lease/LeaseTimeToLive", "lease/timetolive", kv.LeaseTimeToLiveRequest, kv.LeaseTimeToLiveResponse,
            "leases.time_to_live", Needs.READ),
     Method("Lease/LeaseLeases", "lease/leases", kv.LeaseLeasesRequest, kv.LeaseLeasesResponse, "leases.leases",
@@ -101,7 +102,7 @@ METHODS: Final = (
     Method("Election/Proclaim", "election/proclaim", m.ProclaimRequest, m.Reply, "locks.proclaim", Needs.WRITE),
     Method("Election/Leader", "election/leader", m.LeaderRequest, m.LeaderResponse, "locks.leader", Needs.READ),
     Method("Election/Observe", "election/observe", m.LeaderRequest, m.LeaderResponse, "locks.observe", Needs.READ,
-           Kind.SERVER_STREAM),
+           MethodKind.SERVER_STREAM),
     Method("Election/Resign", "election/resign", m.ResignRequest, m.Reply, "locks.resign", Needs.WRITE),
 
     Method("Cluster/MemberList", "cluster/member/list", m.MemberListRequest, m.MemberListResponse, "cluster.members",
@@ -120,7 +121,7 @@ METHODS: Final = (
     Method("Maintenance/MoveLeader", "maintenance/transfer-leadership", m.MoveLeaderRequest, m.Reply,
            "cluster.move_leader", Needs.WRITE_ALL),
     Method("Maintenance/Snapshot", "maintenance/snapshot", m.Empty, m.SnapshotResponse, "snapshots.save",
-           Needs.READ_ALL, Kind.SERVER_STREAM),
+           Needs.READ_ALL, MethodKind.SERVER_STREAM),
     Method("Maintenance/Downgrade", "maintenance/downgrade", instead=_RELEASES),
 
     Method("Auth/Authenticate", "auth/authenticate", m.AuthenticateRequest, m.AuthenticateResponse, "auth.authenticate",

@@ -19,9 +19,9 @@ from itertools import chain, count
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.etcd import errors
-from actors.etcd.encoded_events import FRAGMENT_BYTES, Fanout, News, room_for
+from actors.etcd.encoded_events import FRAGMENT_BYTES, EventBatch, Fanout, room_for
 from actors.etcd.errors import EtcdError
-from actors.etcd.feed import RECORDS_BYTES_MAX, Feed, Options, Watcher
+from actors.etcd.feed import RECORDS_BYTES_MAX, Options, Watcher, WatchFeed
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.etcd.pipeline import Pipeline
 from actors.gateway.admission.budget import FREE_BYTES, Slots
@@ -60,15 +60,15 @@ class Watches:
     def __init__(self, backend: Backend, slots: Slots) -> None:
         self.backend = backend
         self.slots = slots
-        self.feed = Feed(backend)
+        self.feed = WatchFeed(backend)
         self.pipeline = Pipeline(_REQUESTS_MAX)
 
     def watch(self, requests: AsyncIterator[WatchRequest], caller: Caller) -> AsyncGenerator[WatchResponse | Fanout]:
         """Follow ranges.  With `progress_notify` a quiet watch hears its revision about twice a minute."""
-        return _Stream(self, caller).responses(requests)
+        return _WatchStream(self, caller).responses(requests)
 
 
-class _Stream:
+class _WatchStream:
     """One client's watchers.  They go on when the client has sent its last request.
 
     A watcher that is not idle is in one of `due`, `_round` and `_steps`.
@@ -263,9 +263,9 @@ class _Stream:
             self._woken.clear()
             await self._woken.wait()
 
-    def _next_deliveries(self) -> list[tuple[int, News]]:
+    def _next_deliveries(self) -> list[tuple[int, EventBatch]]:
         """Take the next news of the round, and reserve their memory."""
-        deliveries: list[tuple[int, News]] = []
+        deliveries: list[tuple[int, EventBatch]] = []
         size, reserved = 0, FREE_BYTES
         for _ in range(_FANOUT_MAX):
             if not self._round:
@@ -323,7 +323,7 @@ class _Stream:
     async def _pass_on(self, watcher: Watcher) -> int:
         """Send a watcher's next news.  Returns the revision that it has reached."""
         read = partial(self._feed.read, watcher)
-        news: News | None = await read()
+        news: EventBatch | None = await read()
         assert news is not None
         if news.size <= FREE_BYTES and not news.lacks_records:
             return await self._deliver(watcher, news)
@@ -348,7 +348,7 @@ class _Stream:
         finally:
             self._queued -= 1
 
-    async def _deliver(self, watcher: Watcher, news: News) -> int:
+    async def _deliver(self, watcher: Watcher, news: EventBatch) -> int:
         if news.size:
             watcher.seen = news.last
             self._post(Fanout(ResponseHeader(revision=news.revision), _deliveries(watcher, news)))
@@ -383,7 +383,7 @@ class _Stream:
             await self._outbox.join()
 
 
-def _deliveries(watcher: Watcher, news: News) -> list[tuple[int, News]]:
+def _deliveries(watcher: Watcher, news: EventBatch) -> list[tuple[int, EventBatch]]:
     if watcher.wants_fragments and news.size > FRAGMENT_BYTES:
         return [(watcher.id, part) for part in news.fragments()]
     return [(watcher.id, news)]

@@ -22,7 +22,7 @@ from actors.events.handlers import QUERY, USER, Handler, Job, member_job, query_
 from actors.events.member_events import KnownMembers, MemberEvent
 from actors.events.messages import Decided, EventsStatusRequest, FollowQuery, WatchEvents
 from actors.events.runner import Outcome, Runner
-from actors.events.stream import Feed
+from actors.events.stream import EventFeed
 from actors.gossip.messages import (
     AnswerQuery,
     EventHeard,
@@ -73,9 +73,9 @@ class EventsActor(Actor):
         self._handlers = tuple(handlers)
         self._gossip = context.ref("gossip")
         self._run = f"{identity.boot}.{context.incarnation}"
-        self._feed = Feed(self._run)
+        self._feed = EventFeed(self._run)
         self._wall_clock = wall_clock
-        self._replies: dict[int, Feed] = {}
+        self._replies: dict[int, EventFeed] = {}
         """The replies to this server's queries, by the id of the query."""
         self._known_members = KnownMembers()
         self._coalesced_members = MemberCoalescer()
@@ -157,7 +157,7 @@ class EventsActor(Actor):
     @handles(QueryStarted)
     def _on_started(self, msg: QueryStarted, sender: Sender) -> None:
         kept = max(REPLIES_KEPT_MIN, 2 * len(msg.expected))
-        self._replies[msg.id] = Feed(f"{self._run}.{msg.id}", kept=kept)
+        self._replies[msg.id] = EventFeed(f"{self._run}.{msg.id}", kept=kept)
         while len(self._replies) > QUERIES_KEPT:
             del self._replies[next(iter(self._replies))]
 
@@ -185,7 +185,7 @@ class EventsActor(Actor):
     def _on_status(self, msg: EventsStatusRequest, sender: Sender) -> Json:
         return Json({"commands": "; ".join(handler.text for handler in self._handlers), **self._runner.status()})
 
-    async def _answer(self, sender: Sender, feed: Feed, cursor: str, wait_s: float) -> None:
+    async def _answer(self, sender: Sender, feed: EventFeed, cursor: str, wait_s: float) -> None:
         try:
             answer = (await feed.read(cursor, min(wait_s, WAIT_S_MAX))).report()
         except AskError as error:

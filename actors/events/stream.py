@@ -23,7 +23,7 @@ READERS_MAX: Final = 64
 CURSOR: Final = r"^([0-9a-f.]+-[0-9]+)?$"
 
 
-class Page(Struct, frozen=True):
+class EventPage(Struct, frozen=True):
     """Entries in their order, the cursor after them, and how many entries before them were dropped."""
 
     entries: list[Any]
@@ -35,7 +35,7 @@ class Page(Struct, frozen=True):
         return asdict(self)
 
 
-class Feed:
+class EventFeed:
     """One stream.  run: marks its cursors, since those of an earlier incarnation's feed are void."""
 
     def __init__(self, run: str, *, kept: int = KEPT_DEFAULT, page: int = PAGE_DEFAULT) -> None:
@@ -58,16 +58,16 @@ class Feed:
         """The cursor after the last entry, for a client that wants only new ones."""
         return f"{self._run}-{self._count}"
 
-    def after(self, cursor: str) -> Page:
+    def after(self, cursor: str) -> EventPage:
         """The next entries after a cursor; after "" or the cursor of another feed, the oldest ones."""
         first = self._count - len(self._entries)
         position = self._position(cursor)
         start = first if position is None else max(first, position)
         entries = list(islice(self._entries, start - first, start - first + self._page))
         dropped = 0 if position is None else start - position
-        return Page(entries, f"{self._run}-{start + len(entries)}", dropped)
+        return EventPage(entries, f"{self._run}-{start + len(entries)}", dropped)
 
-    async def read(self, cursor: str, wait_s: float) -> Page:
+    async def read(self, cursor: str, wait_s: float) -> EventPage:
         """Like `after`, but waits up to `wait_s` for an entry.  Raises MailboxFull when too many clients wait."""
         page = self.after(cursor)
         if page.entries or wait_s <= 0:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from actors.app import STORE
 from actors.gateway.admission.admission import Admission, Denied, Reason
-from actors.gateway.admission.pacing import Backlog, DecodeThrottle
+from actors.gateway.admission.pacing import DecodeThrottle, ThrottledWork
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.data.leaderless import Leaderless
@@ -27,16 +27,16 @@ from actors.gateway.data.messages import (
     Finish,
     Forward,
     Forwarded,
+    GatewayTick,
     LocalRequest,
     OperatorRequest,
     Resume,
-    Tick,
 )
 from actors.gateway.data.requests import (
     NOT_LEADER,
     SMALL_ANSWER_BYTES,
     UNREAD,
-    Answer,
+    AnswerClient,
     Effect,
     GatewayCore,
     ToRaft,
@@ -50,7 +50,7 @@ from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport.frozen_texts import NOTHING_CHANGED
-from transport.local_socket import TICKET, Ticket
+from transport.local_socket import TICKET, SocketTicket
 from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response, encode_payload
 from transport.telemetry import tracing
@@ -88,7 +88,7 @@ class Gateway(Actor):
         admission: Admission | None = None,
         store_filter: StoreFilter | None = None,
         *,
-        ticket: Callable[[Sender], Ticket | None] = lambda _: None,
+        ticket: Callable[[Sender], SocketTicket | None] = lambda _: None,
     ) -> None:
         super().__init__(context)
         self._ticket = ticket
@@ -114,7 +114,7 @@ class Gateway(Actor):
         self._raft = context.ref("raft")
         self._commits: dict[tuple[Sender, int], Change | None] = {}
         """Commits of restores whose audit line waits for their answer, by sender and request."""
-        self._backlog = Backlog(DecodeThrottle(context.now), self._limits.pending_bytes_max)
+        self._backlog = ThrottledWork(DecodeThrottle(context.now), self._limits.pending_bytes_max)
         self._resumes = False
         """Whether a `Resume` is on its way."""
         self._ticking = False
@@ -249,8 +249,8 @@ class Gateway(Actor):
         self._core.raft_died(self.context.boot_now())
         self._watches.raft_died()
 
-    @handles(Tick)
-    def on_tick(self, msg: Tick, sender: Sender) -> None:
+    @handles(GatewayTick)
+    def on_tick(self, msg: GatewayTick, sender: Sender) -> None:
         """End the requests and watches that have reached their deadline."""
         self._ticking = False
         now = self.context.boot_now()
@@ -290,7 +290,7 @@ class Gateway(Actor):
         is_busy = self._core.is_busy or self._watches.count
         if is_busy and not self._ticking:
             self._ticking = True
-            self.context.after(self._limits.tick_s, Tick())
+            self.context.after(self._limits.tick_s, GatewayTick())
         if self._finishing and not is_busy:
             for sender in self._finishing:
                 self.context.reply(sender, Json(None))
@@ -300,7 +300,7 @@ class Gateway(Actor):
         """Send the effects.  Returns whether a message was refused, which gives the core more to flush."""
         is_refused = False
         for effect in effects:
-            if isinstance(effect, Answer):
+            if isinstance(effect, AnswerClient):
                 if self._commits:
                     log_answer(self._commits.pop((effect.sender, effect.response.id), None), effect.response.code)
                 if effect.response.code == _NO_LEADER:
@@ -318,8 +318,8 @@ class Gateway(Actor):
                 is_refused = True
         return is_refused
 
-    def _carry_out_watch(self, effect: Answer | Read | Follow) -> None:
-        if isinstance(effect, Answer):
+    def _carry_out_watch(self, effect: AnswerClient | Read | Follow) -> None:
+        if isinstance(effect, AnswerClient):
             self._reply_to_read(effect.sender, effect.response)
         elif not self._raft.tell(effect):
             self._watches.refused(effect)

@@ -69,7 +69,7 @@ class Process(Struct, frozen=True):
 
 
 @message("gossip.tick")
-class Tick(Struct, frozen=True):
+class GossipTick(Struct, frozen=True):
     """The core's deadline has come."""
 
 
@@ -126,8 +126,8 @@ class GossipActor(Actor):
 
     # --- from this server ---
 
-    @handles(Tick)
-    def _on_tick(self, msg: Tick, sender: Sender) -> None:
+    @handles(GossipTick)
+    def _on_tick(self, msg: GossipTick, sender: Sender) -> None:
         self._timer = None
         self._timer_at = inf
         now = self.context.now()
@@ -268,7 +268,7 @@ class GossipActor(Actor):
                 self._joins.pop(address).set_result(reason)
             case messages.LeaveDone():
                 self._leave_done(effect)
-            case messages.End(reason):
+            case messages.EndProcess(reason):
                 self._process.end(IdentityTakenError(reason))
             case messages.Note(level, text):
                 _log.log(level, "%s", text)
@@ -381,7 +381,7 @@ class GossipActor(Actor):
             self._timer.cancel()
         self._timer_at = deadline
         delay_s = max(0.0, deadline - self.context.now())
-        self._timer = None if deadline == inf else self.context.after(delay_s, Tick())
+        self._timer = None if deadline == inf else self.context.after(delay_s, GossipTick())
 
 
 def _refused(why: object) -> Json:

@@ -73,7 +73,7 @@ _IN_DOUBT = (
 )
 
 
-class _Place(Struct):
+class _Seed(Struct):
     """An address from which a founder has to answer."""
 
     first_named_at: float
@@ -85,7 +85,7 @@ class _Place(Struct):
     answered_at: float = -inf
 
 
-class _Call(Struct, frozen=True):
+class _HeardJoin(Struct, frozen=True):
     join: Join
     called_at: float
     is_from_peer: bool
@@ -111,12 +111,12 @@ class Bootstrap:
         self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
         self._goes_by_name = len(self._peers) < wanted.expect - 1
         """Whether a peer stands for several servers.  Otherwise the peers are a list, and the set is just that."""
-        self._places: dict[str, _Place] = {}
+        self._places: dict[str, _Seed] = {}
         self._heard: dict[str, BootstrapStatus] = {}
         """By id, of those that have answered at a place: an answer comes first, then their questions count as well."""
-        self._callers: dict[str, _Call] = {}
+        self._callers: dict[str, _HeardJoin] = {}
         """The members of living clusters that have called and are followed, by address."""
-        self._calls_heard: dict[str, _Call] = {}
+        self._calls_heard: dict[str, _HeardJoin] = {}
         """The latest calls of the others."""
         self._doubts: list[str] = []
         """A line for each of those that may be meant."""
@@ -225,13 +225,13 @@ class Bootstrap:
         if address in self._places:
             self._places[address].named_at = now
         elif address != self._shared.roster.own.address and len(self._places) < PLACES_MAX:
-            self._places[address] = _Place(now, now)
+            self._places[address] = _Seed(now, now)
             self._ask(now, [address])
 
-    def _answers(self, now: float, place: _Place) -> bool:
+    def _answers(self, now: float, place: _Seed) -> bool:
         return now - place.answered_at < self._config.founder_silence_s
 
-    def _knows(self, now: float, place: _Place) -> bool:
+    def _knows(self, now: float, place: _Seed) -> bool:
         shares_peers = not self._has_other_peers(self._heard.get(place.member_id))
         return bool(place.peer) or (shares_peers and self._answers(now, place))
 
@@ -281,7 +281,7 @@ class Bootstrap:
         self._calls_heard.pop(source.address, None)
         if join.is_replaced:
             return
-        self._calls_heard[source.address] = _Call(join, now, self._deployment.leads_to(source.address))
+        self._calls_heard[source.address] = _HeardJoin(join, now, self._deployment.leads_to(source.address))
         if len(self._calls_heard) > CALLERS_MAX:
             del self._calls_heard[next(iter(self._calls_heard))]
         self._consider(now)
@@ -447,14 +447,14 @@ class Bootstrap:
             if (gap := self._gap(now, place)) and not (are_enough and self._is_passed(now, place)):
                 yield f"{_label(address, place)}: {gap}"
 
-    def _is_passed(self, now: float, place: _Place) -> bool:
+    def _is_passed(self, now: float, place: _Seed) -> bool:
         was_asked = now - place.first_named_at >= 2 * self._config.join_timeout_s
         return self._is_mark_free and was_asked and not self._answers(now, place)
 
-    def _others(self) -> list[tuple[str, _Place]]:
+    def _others(self) -> list[tuple[str, _Seed]]:
         return [(address, one) for address, one in self._places.items() if one.member_id != self._shared.roster.own_id]
 
-    def _gap(self, now: float, place: _Place) -> str:
+    def _gap(self, now: float, place: _Seed) -> str:
         status = self._heard.get(place.member_id)
         if status is None or not self._answers(now, place):
             return _DEAD_ADDRESS if self._goes_by_name else "no answer yet"
@@ -506,7 +506,7 @@ class Bootstrap:
             f"{peer}: DNS does not confirm the name ({self._names.get(peer).error or 'no answer'})" for peer in late
         ]
 
-    def _want(self, place: _Place) -> str:
+    def _want(self, place: _Seed) -> str:
         if self._listens_until != inf:
             return "listens for a cluster that exists already"
         return "is ready" if self._ready and self._heard[place.member_id].ready == self._ready else "waits for others"
@@ -525,7 +525,7 @@ def _is_sound(status: BootstrapStatus) -> bool:
     )
 
 
-def _label(address: str, place: _Place) -> str:
+def _label(address: str, place: _Seed) -> str:
     return address if place.peer in ("", address) else f"{place.peer} at {address}"
 
 

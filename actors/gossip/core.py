@@ -123,7 +123,7 @@ class Swim:
             messages.PingRequest: self._relays.on_ping_request,
             # Dissemination
             messages.Gossip: self._on_gossip,
-            messages.Compare: self._exchange.on_compare,
+            messages.CompareMembers: self._exchange.on_compare,
             messages.Sync: self._exchange.on_sync,
             messages.EventSync: self._user_messages.on_sync,
             messages.QueryReply: self._user_messages.queries.on_reply,

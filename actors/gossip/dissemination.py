@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from msgspec.structs import replace
 
 from actors.gossip.member import COUNTER_MAX, Status
-from actors.gossip.messages import Ack, Compare, Gossip, Query, Sync, UserEvent
+from actors.gossip.messages import Ack, CompareMembers, Gossip, Query, Sync, UserEvent
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable
@@ -39,7 +39,7 @@ RECORDS_PER_PART: Final = 500
 T = TypeVar("T")
 
 
-class _Queue(Generic[T]):
+class _BroadcastQueue(Generic[T]):
     """A queue of broadcasts with limited retransmissions, the least sent first (memberlist's order)."""
 
     def __init__(self, roster: Roster, config: GossipConfig) -> None:
@@ -81,7 +81,7 @@ class _Queue(Generic[T]):
             self.drop(key)
 
 
-class Broadcasts(_Queue[str]):
+class Broadcasts(_BroadcastQueue[str]):
     """The ids of the members whose record has changed, the newest first.
 
     What is sent is what is known when it is sent, so the newest record always replaces an older one.
@@ -115,7 +115,7 @@ class Broadcasts(_Queue[str]):
         return list(islice(ids, self._config.message_bytes // 32 + 1))
 
 
-class UserBroadcasts(_Queue[UserEvent | Query]):
+class UserBroadcasts(_BroadcastQueue[UserEvent | Query]):
     """User events and queries to be passed on, the oldest first, so that they are heard in their order."""
 
     dropped = 0
@@ -206,9 +206,9 @@ class StateExchange:
 
     def begin(self, address: str) -> None:
         """Exchange all records with a member, if it does not know the same already."""
-        self._shared.send(address, Compare(self._roster.whole_digest))
+        self._shared.send(address, CompareMembers(self._roster.whole_digest))
 
-    def on_compare(self, now: float, source: Source, compare: Compare) -> None:
+    def on_compare(self, now: float, source: Source, compare: CompareMembers) -> None:
         if compare.digest != self._roster.whole_digest:
             self.send_all(now, source.address, reply=True)
 

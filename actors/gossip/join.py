@@ -26,7 +26,7 @@ from actors.gossip.messages import (
     OTHER_NAME,
     UNSOUND,
     Adopt,
-    End,
+    EndProcess,
     Join,
     JoinDone,
     Joined,
@@ -443,7 +443,7 @@ class JoinHandshake:
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")
             # Once it was let in, a refusal is not the end of it: others may have seen more.
             if refusal.code == NAME_TAKEN and not self._shared.has_met:
-                self._shared.out.append(End(reason))
+                self._shared.out.append(EndProcess(reason))
             return
         elsewhere = refusal.code in (OTHER_CLUSTER, NEIGHBOUR) and refusal.cluster_id != self._shared.cluster_id
         member = self._roster.get(source.id)

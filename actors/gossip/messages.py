@@ -235,7 +235,7 @@ class Gossip(Struct, frozen=True):
 
 
 @message("gossip.compare", urgent=True)
-class Compare(Struct, frozen=True, array_like=True):
+class CompareMembers(Struct, frozen=True, array_like=True):
     """Starts a push/pull.  A member with a different digest sends its full state, and asks for the sender's.
 
     digest: see Roster.whole_digest.
@@ -411,7 +411,8 @@ class SameId(Struct, frozen=True):
 
 
 BETWEEN_SERVERS: Final[tuple[type, ...]] = (
-    Ping, Ack, Nack, Stranger, PingRequest, Gossip, Compare, Sync, EventSync, QueryReply, QueryRelay, Notice, NoticeAck,
+    Ping, Ack, Nack, Stranger, PingRequest, Gossip, CompareMembers, Sync, EventSync, QueryReply, QueryRelay,
+    Notice, NoticeAck,
     Join, Joined, JoinRefused, BootstrapStatus, NameAsk, NameAnswer, SameId,
 )  # fmt: skip
 """All gossip messages between servers.  `Swim` has a table of their handlers."""
@@ -789,7 +790,7 @@ class Note(Effect, frozen=True):
     text: str
 
 
-class End(Effect, frozen=True):
+class EndProcess(Effect, frozen=True):
     """This server cannot be a member as it is: end the process. reason: the line that says why, and what to do."""
 
     reason: str

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 
 from actors.gossip.context import WARNING
 from actors.gossip.member import Intent, Status
-from actors.gossip.messages import End, NameAnswer, NameAsk, SameId
+from actors.gossip.messages import EndProcess, NameAnswer, NameAsk, SameId
 
 if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source
@@ -188,7 +188,7 @@ class NameConflicts:
             return
         self._conflict = None
         self._shared.out.append(
-            End(
+            EndProcess(
                 f"the name {name} belongs to {_place(rival)}, and this server yields: {count}. Start it again with "
                 "another --name: it keeps its id and its data"
             )
@@ -243,7 +243,7 @@ class IdConflicts:
             self._note(now, source.address)
             return
         self._shared.out.append(
-            End(
+            EndProcess(
                 f"the server {own.id} runs at {source.address} already, for {other.ran_s:.0f} s, and the data "
                 f"directory of {own.name} at {own.address} is a copy of its. Start the copy with an empty --data-dir"
             )

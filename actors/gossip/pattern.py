@@ -27,15 +27,15 @@ class PatternError(ValueError):
     """An invalid pattern.  The message names the error and the supported syntax."""
 
 
-class _State:
+class _NfaState:
     """A state of the NFA.  test: what the next character must be; None for epsilon moves to all of `after`."""
 
-    def __init__(self, test: _Test | None, *after: _State) -> None:
+    def __init__(self, test: _Test | None, *after: _NfaState) -> None:
         self.test = test
         self.after = list(after)
 
 
-_Piece = Callable[[_State], _State]
+_Piece = Callable[[_NfaState], _NfaState]
 """Makes the states of a piece of a pattern, given the one that follows it; returns the first."""
 
 
@@ -44,7 +44,7 @@ class Pattern:
 
     def __init__(self, text: str) -> None:
         """Compile the pattern.  Raises PatternError."""
-        self._end = _State(None)
+        self._end = _NfaState(None)
         self._start = _Parser(text).whole()(self._end)
 
     def matches(self, text: str) -> bool:
@@ -55,9 +55,9 @@ class Pattern:
         return self._end in states
 
 
-def _epsilon_closure(states: Iterable[_State]) -> set[_State]:
+def _epsilon_closure(states: Iterable[_NfaState]) -> set[_NfaState]:
     """The epsilon closure of these states."""
-    reached: set[_State] = set()
+    reached: set[_NfaState] = set()
     todo = list(states)
     while todo:
         state = todo.pop()
@@ -95,7 +95,7 @@ class _Parser:
         while self._peek() == "|":
             self._at += 1
             pieces.append(self._sequence())
-        return lambda then: _State(None, *(piece(then) for piece in pieces))
+        return lambda then: _NfaState(None, *(piece(then) for piece in pieces))
 
     def _sequence(self) -> _Piece:
         pieces: list[_Piece] = []
@@ -123,7 +123,7 @@ class _Parser:
         if char in "{}^$":
             raise self._wrong(f"{char!r} is not known here: write '\\{char}' for the character")
         test = self._test(char)
-        return lambda then: _State(test, then)
+        return lambda then: _NfaState(test, then)
 
     def _test(self, char: str) -> _Test:
         if char == ".":
@@ -180,10 +180,10 @@ class _Parser:
 
 
 def _repeated(piece: _Piece, sign: str) -> _Piece:
-    def linked(then: _State) -> _State:
+    def linked(then: _NfaState) -> _NfaState:
         if sign == "?":
-            return _State(None, piece(then), then)
-        again = _State(None, then)
+            return _NfaState(None, piece(then), then)
+        again = _NfaState(None, then)
         first = piece(again)
         again.after.append(first)
         return again if sign == "*" else first

@@ -157,7 +157,7 @@ def connections_max() -> int:
     return int(min(CONNECTIONS_MAX, files / 4))
 
 
-class Look(Struct, frozen=True):
+class CheckCredentials(Struct, frozen=True):
     """A timer: check the files of tokens and certificates."""
 
 
@@ -211,7 +211,7 @@ class HttpActor(Actor):
         """Listen.  Raises HttpError, for the person who starts the server, if that is impossible."""
         if self._watched:
             await self._look()
-            self.context.every(1.0, Look())
+            self.context.every(1.0, CheckCredentials())
         self._runner = self._make_runner(
             access_log=None,
             logger=request_log,
@@ -238,8 +238,8 @@ class HttpActor(Actor):
                 same.listen(BACKLOG)
         log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)
 
-    @handles(Look)
-    async def _on_look(self, msg: Look, sender: Sender) -> None:
+    @handles(CheckCredentials)
+    async def _on_look(self, msg: CheckCredentials, sender: Sender) -> None:
         await self._look()
 
     async def _look(self) -> None:

@@ -23,7 +23,7 @@ from actors.gateway.admission.lease_rights import NoLeasesError, with_rights
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH
-from actors.http.backlog import Backlog
+from actors.http.backlog import JobBacklog
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
@@ -105,7 +105,7 @@ class HttpApi:
     def __init__(self, gateway: Gateway, counts: HttpCounts) -> None:
         self._gateway = gateway
         self._counts = counts
-        self.backlog = Backlog(self.browse)
+        self.backlog = JobBacklog(self.browse)
 
     # --- keys -------------------------------------------------------------------------------------------------------
 

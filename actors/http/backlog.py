@@ -36,7 +36,7 @@ _UNNAMED: Final = "", ""
 
 
 @define
-class Queue:
+class QueueCounts:
     """One queue, or the sum of several. oldest: the ready item that has waited longest, as far as is known."""
 
     prefix: str
@@ -57,10 +57,10 @@ class Census:
 
     total: int = 0
     retried: int = 0
-    fullest: list[Queue] = field(factory=list)
-    sums: dict[tuple[str, str], Queue] = field(factory=lambda: {_UNNAMED: Queue("")})
+    fullest: list[QueueCounts] = field(factory=list)
+    sums: dict[tuple[str, str], QueueCounts] = field(factory=lambda: {_UNNAMED: QueueCounts("")})
     begun_at: float = field(factory=monotonic)
-    _open: dict[str, Queue] = field(factory=dict)
+    _open: dict[str, QueueCounts] = field(factory=dict)
 
     def add(self, groups: Iterable[Group]) -> None:
         """Take the next groups. Those of one queue are apart, but those of one instance follow each other."""
@@ -68,7 +68,7 @@ class Census:
             if self._open and not next(iter(self._open)).startswith(group.prefix[:-1].rpartition("/")[0] + "/"):
                 self.close_instance()
             if group.prefix not in self._open:
-                self._open[group.prefix] = Queue(group.prefix)
+                self._open[group.prefix] = QueueCounts(group.prefix)
             self._open[group.prefix].add([(group.kind, group.count)], group.first)
             self.retried += group.retried
         self._keep_fullest()
@@ -78,15 +78,15 @@ class Census:
         for queue in self._open.values():
             _, kind, _, name, _ = queue.prefix.split("/")
             if len(self.sums) <= QUEUE_SERIES_MAX and (kind, name) not in self.sums:
-                self.sums[kind, name] = Queue(f"{ROOT}{kind}/")
+                self.sums[kind, name] = QueueCounts(f"{ROOT}{kind}/")
             self.sums.get((kind, name), self.sums[_UNNAMED]).add(queue.counts.items(), queue.oldest)
         self.total += len(self._open)
         self.fullest += self._open.values()
         self._open = {}
 
-    def overall(self) -> Queue:
+    def overall(self) -> QueueCounts:
         """The sum of all queues, also of those that are not among the fullest."""
-        overall = Queue(ROOT)
+        overall = QueueCounts(ROOT)
         for queue in self.sums.values():
             overall.add(queue.counts.items(), queue.oldest)
         return overall
@@ -140,7 +140,7 @@ class Ages:
         return round(max(0.0, now - before[-1]), 3) if before else None
 
 
-class Backlog:
+class JobBacklog:
     """The counts of one server. `browse` asks its store, and raises ApiError."""
 
     def __init__(self, browse: Callable[[Browse], Awaitable[Catalog]]) -> None:
@@ -171,17 +171,17 @@ class Backlog:
             census = None
         if census is None:
             return {}
-        sums: dict[tuple[str, str], Queue] = {}
+        sums: dict[tuple[str, str], QueueCounts] = {}
         for (kind, name), queue in census.sums.items():
             is_named = queue.prefix and may_read(queue.prefix)
             labels = (unquote(kind)[:_NAME_CHARS_MAX], name[:_NAME_CHARS_MAX]) if is_named else _UNNAMED
-            sums.setdefault(labels, Queue("")).add(queue.counts.items(), queue.oldest)
+            sums.setdefault(labels, QueueCounts("")).add(queue.counts.items(), queue.oldest)
         return {
             "queue_items": [([*labels, state], n) for labels, one in sums.items() for state, n in one.counts.items()],
             "queue_oldest_seconds": [([*labels], self.waited_s(census, one)) for labels, one in sums.items()],
         }
 
-    def waited_s(self, census: Census, queue: Queue) -> float:
+    def waited_s(self, census: Census, queue: QueueCounts) -> float:
         """How long a queue's oldest item had waited when it was counted."""
         return self.ages.of(queue.oldest, census.begun_at)
 

@@ -37,7 +37,7 @@ class ApiError(Exception):
         self.body = {"error": code, "message": message, **more}
 
 
-class Head(Protocol):
+class RequestHead(Protocol):
     """What is checked of a request."""
 
     @property
@@ -53,7 +53,7 @@ class Head(Protocol):
         """By names such as Sec-Fetch-Site."""
 
 
-def check_request(request: Head, bound: Address, names: Collection[str] | None = None) -> None:
+def check_request(request: RequestHead, bound: Address, names: Collection[str] | None = None) -> None:
     """Raise ApiError for a request for another server, of another site's page, or with a target that is no UTF-8.
 
     names: those of --http-host, in lowercase; None where that option is not meant.
@@ -90,7 +90,7 @@ def check_request(request: Head, bound: Address, names: Collection[str] | None =
         raise ApiError(400, "bad_request", f"{shortened(target)} is not URL-encoded UTF-8 text")
 
 
-def _is_of_another_site(request: Head, names: Collection[str]) -> bool:
+def _is_of_another_site(request: RequestHead, names: Collection[str]) -> bool:
     site = request.headers.get("Sec-Fetch-Site")  # "none": the user has typed the address
     if site is not None:
         is_link = request.method == "GET" and request.headers.get("Sec-Fetch-Mode") == "navigate"

@@ -19,7 +19,7 @@ from aiohttp.typedefs import Handler
 from msgspec.structs import replace
 
 from actors.gateway.admission.admission import Admission
-from actors.gateway.admission.tokens import Grant, Tokens
+from actors.gateway.admission.tokens import TokenGrant, Tokens
 from actors.http.app import make_app
 from actors.http.callers import CALLER, PROBES
 from actors.http.checks import ApiError, request_log
@@ -95,7 +95,7 @@ class RemoteGateway:
 async def relayed_page(server: Address, key: ClusterKey | None, listen: Address) -> AsyncIterator[str]:
     """Serve the page of `server` at `listen`, and give its link.  Raises HttpError if it cannot listen."""
     token = secrets.token_urlsafe(32)
-    tokens = Tokens([Grant("page", sha256(token.encode()).hexdigest(), "read")])
+    tokens = Tokens([TokenGrant("page", sha256(token.encode()).hexdigest(), "read")])
     with closing(RemoteGateway(server, key)) as gateway:
         app = make_app(gateway, listen, Admission(tokens, is_closed=True))
         app.middlewares.append(_guard_probes)

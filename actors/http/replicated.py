@@ -18,7 +18,7 @@ from aiohttp import web
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.operations.metrics import QUEUE_STATES
 from actors.http.api import flag, json_response, prefix_of
-from actors.http.backlog import Backlog, Census, Queue
+from actors.http.backlog import Census, JobBacklog, QueueCounts
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
@@ -45,7 +45,7 @@ _TYPED_PART: Final = re.compile(r' *+(?:"((?:[^"\\]|\\.)*+)" *+|([^,]*+))(?:,|\Z
 class ReplicatedApi:
     """The handlers of one server.  `browse` asks its store, with the timeout of a request."""
 
-    def __init__(self, browse: Callable[[Browse, web.Request], Awaitable[Catalog]], backlog: Backlog) -> None:
+    def __init__(self, browse: Callable[[Browse, web.Request], Awaitable[Catalog]], backlog: JobBacklog) -> None:
         self._browse = browse
         self._backlog = backlog
 
@@ -67,10 +67,10 @@ class ReplicatedApi:
         now = time.monotonic()
         self._backlog.ages.note(page.revision, now)
         items: list[Json] = []
-        queues: dict[str, Queue] = {}
+        queues: dict[str, QueueCounts] = {}
         for group in page.groups:
             if group.kind in QUEUE_STATES:
-                queues.setdefault(group.prefix, Queue(group.prefix)).add([(group.kind, group.count)], group.first)
+                queues.setdefault(group.prefix, QueueCounts(group.prefix)).add([(group.kind, group.count)], group.first)
             elif group.first:
                 name = group.prefix[len(prefix) :].removesuffix("/")
                 first = _rows(group.prefix, [group.first])[0]
@@ -161,7 +161,7 @@ def _names(key: str) -> Json:
     return {"class": unquote(kind), "instance": unquote(instance), "name": name}
 
 
-def _queue(request: web.Request, queue: Queue, oldest_s: float) -> Json:
+def _queue(request: web.Request, queue: QueueCounts, oldest_s: float) -> Json:
     report = _names(queue.prefix) | {"prefix": queue.prefix}
     states: Json = {}
     for state in QUEUE_STATES:

@@ -7,7 +7,7 @@ from hashlib import sha256
 
 from attrs import define
 
-from transport.keys import ClusterKey, Grant, Ring
+from transport.keys import ClusterKey, KeyGrant, Ring
 
 
 @define
@@ -29,7 +29,7 @@ class Keyring:
             hmac.compare_digest(proof, proof_of(key, member, stage, new)) for key in self.ring.accepted if key.can_serve
         )
 
-    def has_granted(self, grant: Grant) -> bool:
+    def has_granted(self, grant: KeyGrant) -> bool:
         """Whether a grant was made with one of this server's keys.
 
         A retired key counts until the sockets drop it.  Its clients then connect anew, and lose no call to a refusal.

@@ -36,7 +36,7 @@ Row = Mapping[str, Any]
 """A member, as a row of `keys list`."""
 
 
-class Look(Struct, frozen=True):
+class ListKeys(Struct, frozen=True):
     """Ask for the keys of all members; report by `seen` or `failed`."""
 
 
@@ -61,7 +61,7 @@ class Done(Struct, frozen=True):
     off: tuple[str, ...] = ()
 
 
-Action = Look | Tell | Wait | Done
+Action = ListKeys | Tell | Wait | Done
 
 
 class Rotation:
@@ -88,7 +88,7 @@ class Rotation:
         if now < self._wait_until:
             return Wait(self._wait_until - now)
         if self._is_looking:
-            return Look()
+            return ListKeys()
         return self._act(now)
 
     def seen(self, now: float, rows: Sequence[Row]) -> None:

@@ -34,7 +34,7 @@ _WAITING_BYTES_MAX: Final = 128 << 20
 _NOT_LEADER: Final = "not_leader"
 
 
-class _Run(Struct, frozen=True):
+class _SequenceRange(Struct, frozen=True):
     """Sequences of one session that an entry holds: first, first + 1 and so on, without ``end``."""
 
     first: int
@@ -45,7 +45,7 @@ class _Run(Struct, frozen=True):
 class _InFlight(Struct):
     """What the log holds of one session."""
 
-    runs: deque[_Run]
+    runs: deque[_SequenceRange]
     end: int = 0
     """No run holds this sequence or a later one."""
 
@@ -113,7 +113,7 @@ class Repeats:
         under_way = self._sessions.get(numbers.session)
         if under_way is None:
             under_way = self._sessions[numbers.session] = _InFlight(deque())
-        under_way.runs.append(_Run(numbers.first, numbers.end, index))
+        under_way.runs.append(_SequenceRange(numbers.first, numbers.end, index))
         under_way.end = max(under_way.end, numbers.end)
         self._order.append((index, numbers.session))
 

@@ -167,7 +167,7 @@ class Preloader:
         self._done()
 
 
-class _Request(NamedTuple):
+class _SnapshotWaiter(NamedTuple):
     """Who waits for a snapshot, the index that it has to cover, and a remark for the answer."""
 
     asker: Sender
@@ -202,7 +202,7 @@ class SnapshotMaker:
         self._saved_bytes = 0
         """The size of the store and its history in the last snapshot."""
         self._look_at = context.now() + LOOK_PERIOD_S
-        self._requests: list[_Request] = []
+        self._requests: list[_SnapshotWaiter] = []
         self.waits_for: int | None = None
         """The write that holds the snapshot."""
         self._is_failing = False
@@ -273,7 +273,7 @@ class SnapshotMaker:
     def make_for(self, asker: Sender, index: int | None) -> None:
         """Answer once a snapshot on disk covers this index and all that is applied. None: no leader has named one."""
         covers = max(index or 0, self._applier.applied)
-        self._requests.append(_Request(asker, covers, _UNCONFIRMED if index is None else ""))
+        self._requests.append(_SnapshotWaiter(asker, covers, _UNCONFIRMED if index is None else ""))
         self._serve("nothing new since the last snapshot")
 
     def written(self) -> None:

@@ -56,13 +56,13 @@ _HOUR_S = 3600.0
 _GONE = frozenset((Status.LEFT, Status.LEAVING))
 
 
-class Waiting(str):
+class WaitReason(str):
     """A reason that ends soon by itself."""
 
     __slots__ = ()
 
 
-class Refusal(str):
+class RefusalReason(str):
     """The reason why a change is not made although it is wanted.  Operators are warned of it."""
 
     __slots__ = ()
@@ -145,7 +145,7 @@ class Observations:
 
 
 @frozen
-class Cluster:
+class ClusterView:
     """The cluster in one pass: gossip's members beside Raft's configuration, and what follows from the two.
 
     A server is healthy as in Consul's autopilot: alive in gossip, heard from by the leader in its term, and with all
@@ -242,10 +242,10 @@ class Cluster:
             return "standby: it is stopping"
         ill = self.why_ill(server) or ("suspected" if self.status(server.id) == Status.SUSPECT else "")
         if ill:
-            return Waiting(f"waiting: {ill}")
+            return WaitReason(f"waiting: {ill}")
         stable_s = self.now - self.observed.healthy_since.get(server.id, self.now)
         if stable_s < (needed_s := self._stable_s(server)):
-            return Waiting(f"waiting: stable for {stable_s:.1f} of {needed_s:g} s")
+            return WaitReason(f"waiting: stable for {stable_s:.1f} of {needed_s:g} s")
         return ""
 
     # --- all servers ---
@@ -290,9 +290,9 @@ class Cluster:
         rest = [voter for voter in voters if voter.id != server.id]
         up, up_rest = sum(map(self.is_up, voters)), sum(map(self.is_up, rest))
         if up * 2 <= len(voters):
-            return Refusal(f"refused: only {up} of the {len(voters)} voters are up")
+            return RefusalReason(f"refused: only {up} of the {len(voters)} voters are up")
         if up_rest * 2 <= len(rest):
-            return Refusal(f"refused: only {up_rest} of the {len(rest)} voters left would be up")
+            return RefusalReason(f"refused: only {up_rest} of the {len(rest)} voters left would be up")
         return ""
 
     def is_needed_despite_stop(self, server: ServerView) -> bool:
@@ -310,7 +310,7 @@ class Cluster:
         """Why the cluster should not depend on one more vote, this server's; "" when it can."""
         votes = len(self.voters) + 1
         up = sum(map(self.is_up, self.voters)) + self.is_up(standby)
-        return "" if up * 2 > votes else Refusal(f"refused: only {up} of the {votes} voters would be up")
+        return "" if up * 2 > votes else RefusalReason(f"refused: only {up} of the {votes} voters would be up")
 
     def changes_votes(self, change: Configure) -> bool:
         is_voter = any(voter.id == change.id for voter in self.voters)
@@ -390,11 +390,11 @@ class Planner:
         new = next((change for change in due if change not in refused), None)
         if new is not None:
             reasons[new.id] = due[new]
-        reasons |= {change.id: Refusal(f"refused: {why}") for change, why in refused.items()}
-        look_again = new is not None or any(isinstance(reason, Waiting) for reason in reasons.values())
+        reasons |= {change.id: RefusalReason(f"refused: {why}") for change, why in refused.items()}
+        look_again = new is not None or any(isinstance(reason, WaitReason) for reason in reasons.values())
         change = new or next(iter(refused), None)
         why = "" if change is None else due[change]
-        refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, Refusal))
+        refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, RefusalReason))
         texts = {server: str(reason) for server, reason in reasons.items()}  # msgspec encodes no subclass of str
         return Decision(change if view.is_settled else None, texts, look_again, why, needs_probe, refused_ids)
 
@@ -406,9 +406,11 @@ class Planner:
         """Why an operator cannot have this server removed; "" when it can be."""
         return str(self._cluster(now, members, view).why_needed(server))
 
-    def _cluster(self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()) -> Cluster:
+    def _cluster(
+        self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()
+    ) -> ClusterView:
         self._observed = self._observed or Observations(now)
-        return Cluster(self.policy, now, {member.id: member for member in members}, view, self._observed, stopping)
+        return ClusterView(self.policy, now, {member.id: member for member in members}, view, self._observed, stopping)
 
     def _still_due(self, due: Container[Configure], base_index: int) -> dict[Configure, str]:
         """The refused changes, as changes of the present configuration."""
@@ -421,7 +423,7 @@ Proposal = tuple[Configure | None, str, str]
 Proposals = Iterable[Proposal]
 
 
-def _apply_rules(cluster: Cluster) -> tuple[dict[Configure, str], dict[str, str]]:
+def _apply_rules(cluster: ClusterView) -> tuple[dict[Configure, str], dict[str, str]]:
     """All changes that are due with their reasons, most urgent first, and a reason for each server by id."""
     due: dict[Configure, str] = {}
     reasons: dict[str, str] = {}
@@ -434,7 +436,7 @@ def _apply_rules(cluster: Cluster) -> tuple[dict[Configure, str], dict[str, str]
     return due, reasons
 
 
-def _hold_unproven(cluster: Cluster, due: dict[Configure, str], reasons: dict[str, str]) -> bool:
+def _hold_unproven(cluster: ClusterView, due: dict[Configure, str], reasons: dict[str, str]) -> bool:
     """Take all changes of the votes out of `due` if the first one depends on unproven disks; returns whether it did."""
     changes = [*filter(cluster.changes_votes, due)]
     unproven = cluster.unproven(changes[0]) if changes else []
@@ -443,11 +445,11 @@ def _hold_unproven(cluster: Cluster, due: dict[Configure, str], reasons: dict[st
     if unproven:
         for change in changes:
             del due[change]
-            reasons[change.id] = Waiting(f"waiting: {unproven[0].name} has to show that it stores entries")
+            reasons[change.id] = WaitReason(f"waiting: {unproven[0].name} has to show that it stores entries")
     return bool(unproven)
 
 
-def _departures(cluster: Cluster) -> Proposals:
+def _departures(cluster: ClusterView) -> Proposals:
     for server in cluster.view.servers:
         status = cluster.status(server.id)
         if status == Status.LEAVING and cluster.is_needed_despite_stop(server):
@@ -457,14 +459,14 @@ def _departures(cluster: Cluster) -> Proposals:
             yield _unless_needed(cluster, "remove", server, why)
 
 
-def _demote_silent_voters(cluster: Cluster, leaver: ServerView) -> Proposals:
+def _demote_silent_voters(cluster: ClusterView, leaver: ServerView) -> Proposals:
     """Take the votes of silent servers, even below `--min-voters`: the leaver ends soon, and the quorum with it."""
-    yield None, leaver.id, Waiting("waiting: too few of the other voters have answered since it began to stop")
+    yield None, leaver.id, WaitReason("waiting: too few of the other voters have answered since it began to stop")
     for voter in filter(cluster.is_failing, cluster.voters):
         yield _unless_needed(cluster, "demote", voter, f"demoting: it is down, and {leaver.name} has to leave")
 
 
-def _updates(cluster: Cluster) -> Proposals:
+def _updates(cluster: ClusterView) -> Proposals:
     view = cluster.view
     for server in view.servers:
         member = cluster.members.get(server.id)
@@ -475,14 +477,14 @@ def _updates(cluster: Cluster) -> Proposals:
             yield change, server.id, f"updating: it is {member.name} at {member.address} now"
 
 
-def _additions(cluster: Cluster) -> Proposals:
+def _additions(cluster: ClusterView) -> Proposals:
     known = {server.id for server in cluster.view.servers}
     for member in sorted(cluster.members.values(), key=lambda member: member.id):
         if member.id not in known and member.status == Status.ALIVE:
             yield from _addition(cluster, member)
 
 
-def _addition(cluster: Cluster, member: Member) -> Proposals:
+def _addition(cluster: ClusterView, member: Member) -> Proposals:
     addition = Configure("add_standby", cluster.view.configuration_index, member.id, member.name, member.address)
     holder = next((s for s in cluster.view.servers if s.address == member.address), None)
     namesake = next((s for s in cluster.view.servers if s.name == member.name), None)
@@ -492,10 +494,10 @@ def _addition(cluster: Cluster, member: Member) -> Proposals:
             removal = _unless_needed(cluster, "remove", other, why)
             yield removal
             if removal[0] is not None or other is holder:
-                yield None, member.id, Waiting(f"waiting: {other.name} has to be out first, which had its {what}")
+                yield None, member.id, WaitReason(f"waiting: {other.name} has to be out first, which had its {what}")
                 return
     if holder is not None:
-        yield None, member.id, Refusal(f"refused: {holder.name} is alive at the same address {member.address}")
+        yield None, member.id, RefusalReason(f"refused: {holder.name} is alive at the same address {member.address}")
         return
     failed = [server for server in cluster.view.servers if not server.voter and cluster.has_failed(server)]
     if failed and len(cluster.view.servers) >= SERVERS_MAX:
@@ -505,7 +507,7 @@ def _addition(cluster: Cluster, member: Member) -> Proposals:
         yield addition, member.id, "joined: adding as standby"
 
 
-def _votes(cluster: Cluster) -> Proposals:
+def _votes(cluster: ClusterView) -> Proposals:
     """The promotion or demotion that is due, and why each server votes or does not.
 
     1. A spare vote is taken at once from a voter that is stopping.  If its stop would end the quorum, silent voters
@@ -530,7 +532,7 @@ def _votes(cluster: Cluster) -> Proposals:
         yield None, voter.id, STALLED if voter.is_stalled and cluster.is_alive(voter) else _VOTER
 
 
-def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
+def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
     policy = cluster.policy
     others = [voter for voter in voters if not cluster.is_local(voter)]
     staying = [voter for voter in voters if cluster.is_up(voter) and voter.id not in cluster.stopping]
@@ -549,7 +551,7 @@ def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
         yield _unless_needed(cluster, "demote", one, why)
 
 
-def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
+def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
     standbys = [server for server in cluster.view.servers if not server.voter]
     votes = cluster.votes_by_zone
     standbys.sort(key=lambda standby: votes[cluster.zone(standby)])
@@ -569,10 +571,10 @@ def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
         elif is_full:
             yield None, standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})"
         else:
-            yield None, standby.id, obstacles[standby.id] or Waiting("waiting: others are promoted or demoted first")
+            yield None, standby.id, obstacles[standby.id] or WaitReason("waiting: others are promoted or demoted first")
 
 
-def _is_move_due(cluster: Cluster, standby: ServerView) -> bool:
+def _is_move_due(cluster: ClusterView, standby: ServerView) -> bool:
     """Whether this standby should take a vote from another zone or side.  Failures and departures come first."""
     votes = cluster.votes_by_zone
     is_at_rest = votes.total() == len(cluster.voters) == cluster.policy.voters_max
@@ -585,17 +587,21 @@ def _is_move_due(cluster: Cluster, standby: ServerView) -> bool:
     return evens_out(votes, cluster.zone(standby))
 
 
-def _move(cluster: Cluster, standby: ServerView, obstacle: str) -> Proposal:
+def _move(cluster: ClusterView, standby: ServerView, obstacle: str) -> Proposal:
     """The first half of a move between zones or sides."""
     if obstacle:
         return None, standby.id, obstacle
     over = "the sides of the dispute" if cluster.has_sides else "the zones"
     if doubtful := cluster.doubtful_voters(standby):
-        return None, standby.id, Waiting(f"waiting: votes are spread over {over} once {doubtful[0].name} has answered")
+        return (
+            None,
+            standby.id,
+            WaitReason(f"waiting: votes are spread over {over} once {doubtful[0].name} has answered"),
+        )
     return cluster.change("promote", standby), standby.id, f"promoting: it spreads the votes over {over}"
 
 
-def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Proposals:
+def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Proposals:
     """The next step to a vote for a standby that is fit."""
     voters = cluster.voters
     # Whether it gets the vote of a lost server, rather than one more.
@@ -610,12 +616,12 @@ def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Propo
     elif not is_full and (refusal := cluster.why_not_promote(standby)):
         yield None, standby.id, refusal
     elif doubtful and replaces:
-        yield None, standby.id, Waiting(f"waiting: takes the vote of {doubtful[0].name} if that does not come back")
+        yield None, standby.id, WaitReason(f"waiting: takes the vote of {doubtful[0].name} if that does not come back")
     elif not is_full:
         yield cluster.change("promote", standby), standby.id, "promoting: healthy and stable"
 
 
-def _dead_servers(cluster: Cluster) -> Proposals:
+def _dead_servers(cluster: ClusterView) -> Proposals:
     """The removals of dead servers that are due, and why others are kept.
 
     Dead are stale servers, and those that have failed for longer than `--dead-server-timeout`.  Servers without a vote
@@ -641,7 +647,7 @@ def _dead_servers(cluster: Cluster) -> Proposals:
             yield None, server.id, "kept, although gossip does not know it"
 
 
-def _why_keep(cluster: Cluster, server: ServerView) -> str:
+def _why_keep(cluster: ClusterView, server: ServerView) -> str:
     voters = len(cluster.voters)
     if not server.voter:
         return ""
@@ -652,7 +658,7 @@ def _why_keep(cluster: Cluster, server: ServerView) -> str:
     return cluster.why_needed(server)
 
 
-def _lost_votes(cluster: Cluster) -> Proposals:
+def _lost_votes(cluster: ClusterView) -> Proposals:
     """The demotions of voters that only make the majority larger.  A spare vote goes as soon as its server fails."""
     voters = cluster.voters
     if len(voters) <= cluster.policy.voters_min:
@@ -663,7 +669,7 @@ def _lost_votes(cluster: Cluster) -> Proposals:
             yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and may vote again when it is back")
 
 
-def _unless_needed(cluster: Cluster, kind: str, server: ServerView, why: str) -> Proposal:
+def _unless_needed(cluster: ClusterView, kind: str, server: ServerView, why: str) -> Proposal:
     """Propose to remove or demote a server, unless the cluster cannot do without it."""
     refusal = cluster.why_needed(server)
     return None if refusal else cluster.change(kind, server), server.id, refusal or why

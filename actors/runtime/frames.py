@@ -22,7 +22,7 @@ read_prefix: Final = _PREFIX.unpack_from
 """The number of the ask (0 for a tell) and the size of the packed head, from the first bytes of a frame."""
 
 
-class Head(Struct, array_like=True, frozen=True, gc=False):
+class FrameHead(Struct, array_like=True, frozen=True, gc=False):
     """What a message is, and who sent it; the fields are those of a Sender."""
 
     kind: str
@@ -39,7 +39,7 @@ class Head(Struct, array_like=True, frozen=True, gc=False):
 class Route(Struct, frozen=True, gc=False):
     """How messages with the same head travel."""
 
-    head: Head
+    head: FrameHead
     packed: bytes
     """The head as it is in a frame."""
     told: bytes
@@ -52,7 +52,7 @@ class Route(Struct, frozen=True, gc=False):
         return _PREFIX.pack(ask, len(self.packed)) + self.packed
 
 
-def route_of(head: Head) -> Route:
+def route_of(head: FrameHead) -> Route:
     """The route of messages with this head.  Only an actor of this server can be owed one."""
     kind = head.kind
     is_local = not head.address and head.routing_id is None
@@ -60,7 +60,7 @@ def route_of(head: Head) -> Route:
     return Route(head, packed, _PREFIX.pack(0, len(packed)) + packed, is_urgent(kind), is_local and is_owed(kind))
 
 
-read_head: Final = msgspec.msgpack.Decoder(Head).decode
+read_head: Final = msgspec.msgpack.Decoder(FrameHead).decode
 
 
 def origin_of(frame: bytes) -> tuple[str, Sender]:

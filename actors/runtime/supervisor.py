@@ -25,7 +25,7 @@ from tenacity import RetryCallState, Retrying
 from tenacity.wait import wait_exponential
 
 from actors.runtime.actor import StartAnew
-from actors.runtime.system import OperatorKill, State
+from actors.runtime.system import ActorState, OperatorKill
 from transport.errors import QuorateError
 from transport.telemetry.logs import describe_error, logger
 
@@ -197,7 +197,7 @@ class Supervisor:
             raise GaveUp(self._why_stopped)
         names = list(self._specs)
         self._wanted.update(names[: names.index(through) + 1] if through else names)
-        self._down.update(name for name in self._wanted if self._cells[name].state is State.WAITING)
+        self._down.update(name for name in self._wanted if self._cells[name].state is ActorState.WAITING)
         self._work = self._system.loop.create_task(self._bring_up(), name=f"supervisor {self.name}")
         try:
             await self._work
@@ -216,7 +216,7 @@ class Supervisor:
             await asyncio.wait({self._work})
         for name, cell in reversed(self._cells.items()):
             await cell.stop(self._specs[name].stop_timeout_s, server_stops=True)
-            if cell.state is not State.CLOSED:
+            if cell.state is not ActorState.CLOSED:
                 cell.close()
 
     def view(self) -> dict[str, Any]:
@@ -282,7 +282,7 @@ class Supervisor:
 
     async def _take_down(self, cell: Cell, error: BaseException) -> None:
         """Stop a crashed child and those that are restarted with it, and set the back-off."""
-        if cell.state is not State.CRASHED:
+        if cell.state is not ActorState.CRASHED:
             # It was stopped with another child since.
             return
         decision = self._decide(cell, error)

@@ -23,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.runtime.actor import TIMER_DUE, Actor, ActorDied, Asks, Context, Died, Ref, Sender, Timer, TimerDue
-from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, read_head, read_prefix, route_of
+from actors.runtime.frames import PREFIX_BYTES, FrameHead, Route, origin_of, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.links.sockets import IO_THREADS
 from transport.mailbox import Mailbox
@@ -92,7 +92,7 @@ class SystemLimits:
     """How often the event loop's lag is measured.  An idle server wakes up for this and for `watch_period_s`."""
 
 
-class State(StrEnum):
+class ActorState(StrEnum):
     """The state of an actor."""
 
     WAITING = "waiting"
@@ -109,7 +109,7 @@ class State(StrEnum):
     """Given up by its supervisor."""
 
 
-class Event(StrEnum):
+class ActorEvent(StrEnum):
     """What moves an actor from one state to the next."""
 
     START = "start"
@@ -123,26 +123,26 @@ class Event(StrEnum):
 
 
 TRANSITIONS = {
-    (State.WAITING, Event.START): State.STARTING,
-    (State.WAITING, Event.CLOSE): State.CLOSED,
-    (State.WAITING, Event.GIVE_UP): State.FAILED,
-    (State.STARTING, Event.STARTED): State.RUNNING,
-    (State.STARTING, Event.CRASH): State.CRASHED,
-    (State.RUNNING, Event.CRASH): State.CRASHED,
-    (State.RUNNING, Event.STOP): State.STOPPING,
-    (State.CRASHED, Event.ENDED): State.WAITING,
-    (State.STOPPING, Event.ENDED): State.WAITING,
-    (State.FAILED, Event.CLOSE): State.CLOSED,
+    (ActorState.WAITING, ActorEvent.START): ActorState.STARTING,
+    (ActorState.WAITING, ActorEvent.CLOSE): ActorState.CLOSED,
+    (ActorState.WAITING, ActorEvent.GIVE_UP): ActorState.FAILED,
+    (ActorState.STARTING, ActorEvent.STARTED): ActorState.RUNNING,
+    (ActorState.STARTING, ActorEvent.CRASH): ActorState.CRASHED,
+    (ActorState.RUNNING, ActorEvent.CRASH): ActorState.CRASHED,
+    (ActorState.RUNNING, ActorEvent.STOP): ActorState.STOPPING,
+    (ActorState.CRASHED, ActorEvent.ENDED): ActorState.WAITING,
+    (ActorState.STOPPING, ActorEvent.ENDED): ActorState.WAITING,
+    (ActorState.FAILED, ActorEvent.CLOSE): ActorState.CLOSED,
 }
 
-ALIVE = frozenset({State.STARTING, State.RUNNING})
+ALIVE = frozenset({ActorState.STARTING, ActorState.RUNNING})
 """States in which an actor can crash."""
 
-FINAL = frozenset({State.CLOSED, State.FAILED})
+FINAL = frozenset({ActorState.CLOSED, ActorState.FAILED})
 """States in which an actor will never handle a message again: its mail is refused."""
 
 
-def next_state(state: State, event: Event) -> State:
+def next_state(state: ActorState, event: ActorEvent) -> ActorState:
     """The state after `event`.  Raises AssertionError when the table has no such transition."""
     after = TRANSITIONS.get((state, event))
     if after is None:
@@ -325,7 +325,7 @@ class Cell:
     ) -> None:
         self.name = name
         self.supervisor = supervisor
-        self.state = State.WAITING
+        self.state = ActorState.WAITING
         self.is_running = False
         self.accepts = True
         """Whether the actor may still handle mail, now or after a restart."""
@@ -372,7 +372,7 @@ class Cell:
 
     async def start(self, timeout_s: float) -> None:
         """Start the next incarnation, `on_start` included.  Raises the error that ended it if that fails."""
-        self._move(Event.START)
+        self._move(ActorEvent.START)
         self.incarnation += 1
         self.is_being_killed = False
         life = self._life = Life(self._system, self.name, self.incarnation, self.crash)
@@ -386,9 +386,9 @@ class Cell:
         except BaseException as error:
             self.crash(error)
             raise
-        if self.state is not State.STARTING:
+        if self.state is not ActorState.STARTING:
             raise self.error or AssertionError(f"{life.label} is {self.state} after its start")
-        self._move(Event.STARTED)
+        self._move(ActorEvent.STARTED)
         if len(self.inbox):
             self._system.scheduler.add(self)
 
@@ -399,8 +399,8 @@ class Cell:
         stop: `on_stop` runs once per incarnation.
         """
         if self.is_running:
-            self._move(Event.STOP)
-        if self._ending is None and self._life is not None and self.state in (State.STOPPING, State.CRASHED):
+            self._move(ActorEvent.STOP)
+        if self._ending is None and self._life is not None and self.state in (ActorState.STOPPING, ActorState.CRASHED):
             self._ending = self._system.loop.create_task(
                 self._end(self._life, timeout_s, server_stops=server_stops), name=f"{self.label} ends"
             )
@@ -410,22 +410,22 @@ class Cell:
     async def _end(self, life: Life, timeout_s: float, *, server_stops: bool) -> None:
         if life.actor is not None:
             await self._run_on_stop(life, life.actor, timeout_s)
-        if self.state is State.STOPPING:
+        if self.state is ActorState.STOPPING:
             life.end("it was stopped", server_stops=server_stops)
             self._tell_watchers(life, "it was stopped")
         if life.tasks:
             await asyncio.wait(life.tasks, timeout=timeout_s)
         self._life = self._ending = None
-        self._move(Event.ENDED)
+        self._move(ActorEvent.ENDED)
 
     def give_up(self) -> None:
         """Refuse mail from now on: the supervisor will not restart the actor."""
-        self._move(Event.GIVE_UP)
+        self._move(ActorEvent.GIVE_UP)
         self._bury_all("the actor was given up")
 
     def close(self) -> None:
         """Refuse mail from now on, and close the mailbox; what waits in it becomes dead letters."""
-        self._move(Event.CLOSE)
+        self._move(ActorEvent.CLOSE)
         self._bury_all("the actor has stopped")
         self.inbox.mailbox.close()
 
@@ -436,7 +436,7 @@ class Cell:
             log.debug("%s failed after its end: %s", self.label, describe_error(error))
             return
         running = self.is_running
-        self._move(Event.CRASH)
+        self._move(ActorEvent.CRASH)
         self.error = error
         life.end(describe_error(error))
         self._tell_watchers(life, describe_error(error))
@@ -463,9 +463,9 @@ class Cell:
             if sender.ask:
                 self._system.answer(sender, ErrorReply(NO_ACTOR, reason), actor=self.name)
 
-    def _move(self, event: Event) -> None:
+    def _move(self, event: ActorEvent) -> None:
         self.state = next_state(self.state, event)
-        self.is_running = self.state is State.RUNNING
+        self.is_running = self.state is ActorState.RUNNING
         self.accepts = self.state not in FINAL
 
     # --- mail ---
@@ -765,7 +765,7 @@ class System:
         self._cells: dict[str, Cell] = {}
         self._supervisors: list[Supervisor] = []
         self._links: RemoteSender | None = None
-        self._routes: dict[Head, Route] = {}
+        self._routes: dict[FrameHead, Route] = {}
         self._dead_letters = DeadLetters(self.limits.dead_letters)
 
     # --- actors and links ---
@@ -810,10 +810,10 @@ class System:
 
     def route(self, kind: str, actor: str) -> Route:
         """How messages of this kind come to actors of this server from another one."""
-        head = Head(kind, self._server_id(), actor=actor)
+        head = FrameHead(kind, self._server_id(), actor=actor)
         return self._routes.get(head) or self._make_route(head)
 
-    def _make_route(self, head: Head) -> Route:
+    def _make_route(self, head: FrameHead) -> Route:
         if len(self._routes) >= self.limits.known_heads:
             self._routes.clear()
         route = self._routes[head] = route_of(head)
@@ -830,7 +830,7 @@ class System:
                 return True
         reason = "the mailbox is full" if self.serves(name) else "there is no such actor"
         # Actors stop one after another, so mail for a stopped one is part of each server's end.
-        level = logging.DEBUG if cell is not None and cell.state is State.CLOSED else logging.WARNING
+        level = logging.DEBUG if cell is not None and cell.state is ActorState.CLOSED else logging.WARNING
         self.bury(route.head.kind, route.head.sender(ask), reason, to=name, level=level)
         return False
 
@@ -893,10 +893,10 @@ class System:
         """
         ask = header.ask
         if routing_id is not None:
-            head = Head(header.kind, routing_id=routing_id)
+            head = FrameHead(header.kind, routing_id=routing_id)
             ask = ask if ask > 0 else 0  # a client is asked nothing
         else:
-            head = Head(header.kind, origin.sender, origin.address, header.actor)
+            head = FrameHead(header.kind, origin.sender, origin.address, header.actor)
             if not origin.sender or not origin.address:
                 self.bury(head.kind, head.sender(ask), "it names no server to answer", to=header.to)
                 return False
@@ -920,7 +920,7 @@ class System:
         self.answer(sender, refusal, actor=to)
         return True
 
-    def _deliver_answer(self, head: Head, ask: int, body: bytes, *, to: str) -> None:
+    def _deliver_answer(self, head: FrameHead, ask: int, body: bytes, *, to: str) -> None:
         try:
             reply = decode_body(head.kind, body)
         except WireError as error:

@@ -35,7 +35,7 @@ from transport.address import parse_address
 from transport.client.errors import ClientError
 from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError
-from transport.host_names import Answer, probe
+from transport.host_names import Reached, probe
 from transport.telemetry.audit import OK, REFUSED, UNKNOWN, Change
 from transport.telemetry.logs import logger
 
@@ -267,7 +267,7 @@ class Survivor:
 
 def _ask(address: str, key: ClusterKey | None) -> tuple[bool, Standing | None]:
     """Whether something listens at an address, and its status if it tells that.  Blocks."""
-    if not isinstance(probe(parse_address(address), ASK_TIMEOUT_S), Answer):
+    if not isinstance(probe(parse_address(address), ASK_TIMEOUT_S), Reached):
         return False, None
     try:
         with OneServerClient(address, key=key, timeout_s=ASK_TIMEOUT_S) as client:

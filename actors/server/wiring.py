@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from storage.backup.encrypted_target import EncryptedTarget, Keys
     from storage.disk.data_dir import DataDir
     from storage.state_machine import StateMachine
-    from transport.local_socket import Ticket
+    from transport.local_socket import SocketTicket
 
 
 def import_rest() -> tuple[ModuleType, ...]:
@@ -284,7 +284,7 @@ class Wiring:
             context, server=self.server, admission=self._admission, store_filter=self._store_filter, ticket=self._ticket
         )
 
-    def _ticket(self, sender: Sender) -> Ticket | None:
+    def _ticket(self, sender: Sender) -> SocketTicket | None:
         """A ticket for the local socket, for a client of the port."""
         if self.links is None or sender.routing_id is None:
             return None

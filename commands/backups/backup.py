@@ -20,7 +20,7 @@ from typing import Any, Final
 import click
 from msgspec import to_builtins
 
-from commands.backups.backup_source import Source
+from commands.backups.backup_source import BackupSource
 from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.places import OutputPlace, backups_at, scratch_file, split, upload
 from commands.common.atomic_file import sync_name, whole_file
@@ -93,7 +93,7 @@ def backup(
     is_file = bool(split(file)[1]) if isinstance(file, Bucket) else file == STDIO or os.path.isfile(file)
     if (every or keep) and is_file:
         raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
-    source, stopped = Source(remote, of_state=state or None, is_stale=consistency == STALE), Event()
+    source, stopped = BackupSource(remote, of_state=state or None, is_stale=consistency == STALE), Event()
 
     def stop(number: int, _frame: object) -> None:
         stopped.set()  # Python drops the exception if it is raised in a finalizer
@@ -118,7 +118,7 @@ def backup(
         signal.signal(signal.SIGTERM, before)
 
 
-def _write(source: Source, name: str, key: BackupKey | None = None) -> BackupWriter:
+def _write(source: BackupSource, name: str, key: BackupKey | None = None) -> BackupWriter:
     with whole_file(name) as file:
         if key:
             # The source may begin again, which a stream cannot.
@@ -138,7 +138,7 @@ def _write(source: Source, name: str, key: BackupKey | None = None) -> BackupWri
     return written
 
 
-def _warn(source: Source, written: BackupWriter) -> None:
+def _warn(source: BackupSource, written: BackupWriter) -> None:
     warn_of_marks(written.head)
     if not source.knows_leases:
         say("the servers did not say which keys have a lease: a restore makes such keys permanent", err=True)
@@ -146,7 +146,7 @@ def _warn(source: Source, written: BackupWriter) -> None:
         say(f"the backup has only the keys of {source.left_out}: --state saves its whole snapshot", err=True)
 
 
-def _add(source: Source, place: str | Bucket, keep: int | None, key: BackupKey | None) -> dict[str, Any]:
+def _add(source: BackupSource, place: str | Bucket, keep: int | None, key: BackupKey | None) -> dict[str, Any]:
     """Add a backup to a bucket or a folder, then remove the oldest."""
     if isinstance(place, Bucket):
         bucket, name = split(place)
@@ -173,7 +173,7 @@ def _listed(place: Target, key: BackupKey | None) -> Target:
     return target
 
 
-def _upload(source: Source, target: Target, name: str, keep: int | None) -> dict[str, Any]:
+def _upload(source: BackupSource, target: Target, name: str, keep: int | None) -> dict[str, Any]:
     with scratch_file() as file:
         written = source.write(file)
         name = name or name_of(written.head)
@@ -202,7 +202,7 @@ def _alike(target: Target, cluster_id: str, *, is_stale: bool, is_in_doubt: bool
 
 
 def _rounds(
-    remote: Remote, source: Source, place: str | Bucket, every_s: float, keep: int | None, key: BackupKey | None
+    remote: Remote, source: BackupSource, place: str | Bucket, every_s: float, keep: int | None, key: BackupKey | None
 ) -> Iterator[float]:
     """Make backups for ever; yields the pauses between them."""
     newest = 0.0

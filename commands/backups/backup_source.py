@@ -44,7 +44,7 @@ PROGRESS_LINES_S: Final = 10.0
 _AFTER_KEYS: Final = key_text(b"\xff" * 8)
 
 
-class Progress:
+class ProgressLine:
     """The progress on stderr, every half second on a terminal, else every ten seconds."""
 
     def __init__(self, verb: str) -> None:
@@ -67,7 +67,7 @@ class Progress:
             say(err=True)
 
 
-class Source:
+class BackupSource:
     """A cluster that backups are made of.  It remembers the servers that it has heard of."""
 
     def __init__(self, remote: Remote, *, of_state: bool | None = False, is_stale: bool = False) -> None:
@@ -98,7 +98,7 @@ class Source:
                 file.truncate()
             self._server = replace(self._remote, address=self._addresses[failures % len(self._addresses)])
             try:
-                with self._server.client() as client, closing(Progress("read")) as progress:
+                with self._server.client() as client, closing(ProgressLine("read")) as progress:
                     return self._copy(client, file, progress)
             except (TurnedAway, Refused):
                 raise
@@ -138,7 +138,7 @@ class Source:
             self._addresses = [*dict.fromkeys(self._given + others)]
         return client.call("status")
 
-    def _copy(self, client: OneServerClient, file: BinaryIO, progress: Progress) -> BackupWriter:
+    def _copy(self, client: OneServerClient, file: BinaryIO, progress: ProgressLine) -> BackupWriter:
         status, view = self._discover_servers(client), secrets.randbits(63)
         cluster_id, app = status["cluster_id"], status.get("app", STORE)
         if self._writer is not None and self._writer.head.app:
@@ -250,7 +250,9 @@ def state_page(
     return page
 
 
-def _copy_state(client: OneServerClient, view: int, page: StatePage, writer: BackupWriter, progress: Progress) -> None:
+def _copy_state(
+    client: OneServerClient, view: int, page: StatePage, writer: BackupWriter, progress: ProgressLine
+) -> None:
     writer.add_chunks(page.chunks)
     while page.next:
         page = state_page(client, view, page.next)

@@ -20,7 +20,7 @@ from commands.backups.places import InputPlace, downloaded, mark_at, split, stat
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
-from commands.backups.restore_upload import Cluster
+from commands.backups.restore_upload import ClusterConnection
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import STDIO
@@ -81,7 +81,7 @@ def restore(
             survey = Survey(checked)
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:
-                with closing(Cluster(remote)) as cluster, cluster.shipping_around(is_atomic=False):
+                with closing(ClusterConnection(remote)) as cluster, cluster.shipping_around(is_atomic=False):
                     deleted = restore_batches(remote, wanted, survey, force=force, replace=replace, owner=owner)
         except OSError as error:
             raise BackupError(f"cannot restore {_shown(file)}: {error.strerror or error}") from None

@@ -17,9 +17,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
 
 from actors.etcd.store_client import result_of
-from commands.backups.backup_source import Progress, Source
+from commands.backups.backup_source import BackupSource, ProgressLine
 from commands.backups.restore_keys import HAS_KEYS, check_cluster, check_level, holds_only_locks, new_epoch
-from commands.backups.restore_upload import Cluster
+from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from quorate.replicated.calls.links import decoded
@@ -51,14 +51,14 @@ BATCH_BYTES_MAX: Final = 256 << 10
 """The size limit of a batch's keys and values.  A larger pair is a batch by itself."""
 
 
-class _Row(NamedTuple):
+class _RestoredRow(NamedTuple):
     key: str
     value: bytes
     deadline: int = 0
 
 
-class _Put(Protocol):
-    def __call__(self, batch: list[_Row], *, force: bool) -> Coroutine[Any, Any, None]: ...
+class _PutBatch(Protocol):
+    def __call__(self, batch: list[_RestoredRow], *, force: bool) -> Coroutine[Any, Any, None]: ...
 
 
 def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool, owner: str) -> int:
@@ -82,7 +82,7 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
 
 @contextmanager
 def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) -> Iterator[BinaryIO]:
-    source = Source(remote)
+    source = BackupSource(remote)
     with temporary_file() as copy:
         store = source.write(copy)
         if not force:
@@ -102,7 +102,7 @@ async def _restore(remote: Remote, wanted: BinaryIO, survey: Survey, present: Bi
         stack.enter_context(remote.audited("restore", **details))
         with suppress(Refused):  # by a key file for some prefixes
             await _raise_revision(client, _reader(wanted).head)
-        leased: defaultdict[int, list[_Row]] = defaultdict(list)
+        leased: defaultdict[int, list[_RestoredRow]] = defaultdict(list)
         deleted, put = 0, await _way_to_put(client, survey)
         if present is None:
             await _send("restored", _permanent(wanted, leased), partial(put, force=force))
@@ -114,7 +114,7 @@ async def _restore(remote: Remote, wanted: BinaryIO, survey: Survey, present: Bi
 
 
 def _check_only_locks(remote: Remote) -> None:
-    with closing(Cluster(remote)) as cluster:
+    with closing(ClusterConnection(remote)) as cluster:
         if not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query))):
             raise BackupError(HAS_KEYS)
 
@@ -132,14 +132,14 @@ async def _raise_revision(client: Client, head: Head) -> None:
 
 
 async def _replace(
-    client: Client, put: _Put, wanted: BinaryIO, present: BinaryIO, leased: defaultdict[int, list[_Row]]
+    client: Client, put: _PutBatch, wanted: BinaryIO, present: BinaryIO, leased: defaultdict[int, list[_RestoredRow]]
 ) -> int:
     """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
 
-    async def delete(goes: Callable[[_Row, _Row | None], bool]) -> int:
+    async def delete(goes: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
         rows = _merge_join(_permanent(present), _permanent(wanted))
         return await _send(
-            "deleted", (_Row(now.key, b"") for now, then in rows if goes(now, then)), partial(_delete, client)
+            "deleted", (_RestoredRow(now.key, b"") for now, then in rows if goes(now, then)), partial(_delete, client)
         )
 
     async def write() -> None:
@@ -163,19 +163,21 @@ def _reader(file: BinaryIO) -> BackupReader:
     return BackupReader(file, "the backup")
 
 
-def _permanent(file: BinaryIO, leased: defaultdict[int, list[_Row]] | None = None) -> Iterator[_Row]:
+def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | None = None) -> Iterator[_RestoredRow]:
     """The pairs without a lease.  The others are added to `leased`, by TTL."""
     backup = _reader(file)
     for pairs in backup.pairs():
         for key, value in pairs:
-            row = _Row(key, value, backup.deadlines.get(key, 0))
+            row = _RestoredRow(key, value, backup.deadlines.get(key, 0))
             if key not in backup.ttls_ms:
                 yield row
             elif leased is not None:
                 leased[backup.ttls_ms[key]].append(row)
 
 
-def _merge_join(pairs: Iterator[_Row], others: Iterator[_Row]) -> Iterator[tuple[_Row, _Row | None]]:
+def _merge_join(
+    pairs: Iterator[_RestoredRow], others: Iterator[_RestoredRow]
+) -> Iterator[tuple[_RestoredRow, _RestoredRow | None]]:
     """Each pair, with that of its key among the others.  Both are in the order of the store."""
     other = next(others, None)
     for row in pairs:
@@ -184,9 +186,11 @@ def _merge_join(pairs: Iterator[_Row], others: Iterator[_Row]) -> Iterator[tuple
         yield row, other if other is not None and other.key == row.key else None
 
 
-async def _send(verb: str, pairs: Iterable[_Row], send: Callable[[list[_Row]], Coroutine[Any, Any, None]]) -> int:
+async def _send(
+    verb: str, pairs: Iterable[_RestoredRow], send: Callable[[list[_RestoredRow]], Coroutine[Any, Any, None]]
+) -> int:
     """Send pairs in batches; returns how many there were."""
-    progress, keys, size = Progress(verb), 0, 0
+    progress, keys, size = ProgressLine(verb), 0, 0
     on_way: set[asyncio.Task[None]] = set()
     try:
         batches = _batches(pairs)
@@ -205,14 +209,14 @@ async def _send(verb: str, pairs: Iterable[_Row], send: Callable[[list[_Row]], C
     return keys
 
 
-async def _delete(client: Client, batch: list[_Row]) -> None:
+async def _delete(client: Client, batch: list[_RestoredRow]) -> None:
     await client.kv.txn([], [Delete(row.key) for row in batch])
 
 
-async def _put_leased(client: Client, put: _Put, ttl_ms: int, batch: list[_Row]) -> None:
+async def _put_leased(client: Client, put: _PutBatch, ttl_ms: int, batch: list[_RestoredRow]) -> None:
     """Write leased keys.  An existing key is left alone: a running program may hold it."""
 
-    async def write(row: _Row) -> None:
+    async def write(row: _RestoredRow) -> None:
         absent = Compare(row.key, "revision", "==", 0)
         if not row.deadline:
             await client.kv.txn([absent], [Put(row.key, row.value, lease)])
@@ -237,7 +241,7 @@ async def _grant(client: Client, ttl_ms: int) -> int:
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 
-async def _way_to_put(client: Client, survey: Survey) -> _Put:
+async def _way_to_put(client: Client, survey: Survey) -> _PutBatch:
     """`_put`, or `_commit` if deadlines have to be set or ended."""
     if not survey.has_deadlines:
         try:
@@ -259,7 +263,7 @@ async def _deadlines(client: Client) -> DeadlinesResponse:
     return found
 
 
-async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Row], *, force: bool) -> None:
+async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> None:
     """As `_put`, and each key gets what is left of its time.  One whose time is over is absent afterwards."""
     commit = TimedCommit()
     if not force:
@@ -274,7 +278,7 @@ async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Row],
         raise _written_meanwhile(batch)
 
 
-async def _put(client: Client, batch: list[_Row], *, force: bool) -> None:
+async def _put(client: Client, batch: list[_RestoredRow], *, force: bool) -> None:
     """Write one batch; without `force`, only if none of its keys exists."""
     if force:
         await client.kv.put_many({key: value for key, value, _ in batch})
@@ -294,16 +298,16 @@ async def _put(client: Client, batch: list[_Row], *, force: bool) -> None:
         raise _written_meanwhile(batch)
 
 
-def _written_meanwhile(batch: list[_Row]) -> BackupError:
+def _written_meanwhile(batch: list[_RestoredRow]) -> BackupError:
     return BackupError(
         f"another client writes to this store: a key from {batch[0].key!r} to {batch[-1].key!r} exists already. "
         "The keys restored so far stay; --force overwrites them"
     )
 
 
-def _batches(pairs: Iterable[_Row]) -> Iterator[list[_Row]]:
+def _batches(pairs: Iterable[_RestoredRow]) -> Iterator[list[_RestoredRow]]:
     """The keys in batches, each for one command."""
-    batch: list[_Row] = []
+    batch: list[_RestoredRow] = []
     size = 0
     for row in pairs:
         # The command has each key twice: in its comparison and in its put.

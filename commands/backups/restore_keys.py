@@ -9,7 +9,7 @@ from typing import BinaryIO, Final
 
 from actors.app import STORE
 from actors.etcd.store_client import result_of
-from commands.backups.restore_upload import Cluster, current_status
+from commands.backups.restore_upload import ClusterConnection, current_status
 from commands.common.printing import say
 from commands.common.remote import Remote
 from commands.kv import answer_of
@@ -43,7 +43,7 @@ def restore_keys(
     remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool, owner: str = ""
 ) -> int | None:
     """Returns how many keys were deleted; None, with nothing done, if the cluster or the key file needs batches."""
-    with closing(Cluster(remote)) as cluster:
+    with closing(ClusterConnection(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
         if status.get("app") != STORE:
             return None

@@ -7,7 +7,7 @@ from typing import BinaryIO
 
 from commands.backups.backup_source import state_page
 from commands.backups.restore_keys import warn_of_clock
-from commands.backups.restore_upload import Cluster, current_status
+from commands.backups.restore_upload import ClusterConnection, current_status
 from commands.common.remote import Remote
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import STAGING_LEVEL
@@ -20,7 +20,7 @@ def restore_state(
 ) -> None:
     """Make a backup, which `checked` has read to its end, the state of a cluster.  owner: as in `check_cluster`."""
     head = checked.head
-    with closing(Cluster(remote)) as cluster:
+    with closing(ClusterConnection(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
         if "app" in status and status["app"] != head.app:
             raise BackupError(
@@ -44,7 +44,7 @@ def restore_state(
             cluster.commit(begin, replace=may_replace)
 
 
-def _check_empty(cluster: Cluster, head: Head, cluster_id: str, *, replace: bool) -> None:
+def _check_empty(cluster: ClusterConnection, head: Head, cluster_id: str, *, replace: bool) -> None:
     if cluster.ask(lambda client: state_page(client, 0, "", of="emptiness")).is_empty:
         return
     if replace:

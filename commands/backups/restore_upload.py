@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import Struct, convert, structs
 
-from commands.backups.backup_source import Progress
+from commands.backups.backup_source import ProgressLine
 from commands.backups.key import backup_key_file
 from commands.common.printing import say
 from commands.common.remote import Remote
@@ -64,7 +64,7 @@ class Saved(Struct, frozen=True):
     before_break: float = 0.0
 
 
-class Cluster:
+class ClusterConnection:
     """A connection to one server of a cluster at a time."""
 
     def __init__(self, remote: Remote) -> None:
@@ -116,7 +116,7 @@ class Cluster:
     def send_parts(self, begin: Begin, parts: Iterator[bytes]) -> None:
         """Send the parts in order.  A thread makes the next one while the servers work."""
         number = size = 0
-        with closing(Progress("sent")) as progress, ThreadPoolExecutor(1) as thread:
+        with closing(ProgressLine("sent")) as progress, ThreadPoolExecutor(1) as thread:
             coming = thread.submit(lambda: next(parts, b""))
             while data := coming.result():
                 coming = thread.submit(lambda: next(parts, b""))

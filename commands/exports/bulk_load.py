@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from commands.exports.rows import Place
+from commands.exports.rows import KeyPath
 from commands.exports.store import Store, range_of
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, TimedCommit
 from storage.kv.messages.keys import key_bytes
@@ -19,7 +19,7 @@ from transport.client.errors import TooLarge
 class BulkLoad:
     """The load of one table, in the order of its keys. It ends with the first commit that loses."""
 
-    def __init__(self, store: Store, place: Place) -> None:
+    def __init__(self, store: Store, place: KeyPath) -> None:
         self._store, self._place = store, place
         self._table, self._indexes = range_of(place.table), range_of(place.index_folder)
         self._rows = self._revision = 0

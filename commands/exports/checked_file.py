@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice, starmap
 
 from commands.exports.lines import Line, LineError
-from commands.exports.rows import Place, Row, place_of
+from commands.exports.rows import ExportRow, KeyPath, place_of
 from storage.kv.messages.protocol import shown
 
 _SCHEMA = """
@@ -40,7 +40,7 @@ class CheckedFile:
 
     def add(self, lines: Iterator[Line]) -> None:
         """Keep rows. Raises LineError if the file has said something else of a key."""
-        number, row = 0, Row("", b"")
+        number, row = 0, ExportRow("", b"")
 
         def records() -> Iterator[tuple[object, ...]]:
             nonlocal number, row
@@ -54,7 +54,7 @@ class CheckedFile:
                 break
             except sqlite3.IntegrityError:
                 *first, first_line, _ = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
-            if Row(*first) != row:
+            if ExportRow(*first) != row:
                 raise LineError(number, f"line {first_line} has another row for {shown(row.key)}; remove one of them")
 
     def lines(self) -> Iterator[tuple[int, str, bytes, bool]]:
@@ -81,16 +81,16 @@ class CheckedFile:
         """What `warn` was told."""
         return (text for (text,) in self._run("SELECT text FROM warnings ORDER BY rowid"))
 
-    def rows(self, folder: str) -> Iterator[Row]:
+    def rows(self, folder: str) -> Iterator[ExportRow]:
         """The rows of a prefix that ends in a slash, in the order of their keys."""
         return self.between(folder, folder[:-1] + "0")
 
-    def between(self, start: str, end: str = "") -> Iterator[Row]:
+    def between(self, start: str, end: str = "") -> Iterator[ExportRow]:
         """The same of a range, which may have no end."""
         query = "SELECT key, value, deadline FROM rows WHERE key >= ? AND key < ? ORDER BY key"
-        return starmap(Row, self._run(query, (start, end or b"")))  # blobs follow all texts
+        return starmap(ExportRow, self._run(query, (start, end or b"")))  # blobs follow all texts
 
-    def tables_over(self, rows: int) -> Iterator[Place]:
+    def tables_over(self, rows: int) -> Iterator[KeyPath]:
         """A place in each table that has more than so many rows, in order."""
         query, start = "SELECT key FROM rows WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?", ""
         while found := self._run(query, (start, rows)).fetchone():
@@ -121,7 +121,7 @@ class CheckedFile:
         """What `block` was told."""
         return self._run("SELECT key, holder, why FROM blocked ORDER BY key")
 
-    def unblock(self, most: int) -> Iterator[list[Row]]:
+    def unblock(self, most: int) -> Iterator[list[ExportRow]]:
         """Take the blocked rows out for another try, each with the chain of blocked rows that hold its value."""
         self._round += 1
         query = "SELECT key, holder FROM blocked WHERE round < ? AND key "
@@ -134,7 +134,7 @@ class CheckedFile:
                 self._run("DELETE FROM blocked WHERE key = ?", found[:1])
                 found = self._run(query + "= ?", (self._round, found[1])).fetchone()
             while chain:  # Its end goes first, since that frees the values for the rest.
-                yield [Row(*self._run(row_query, (key,)).fetchone()) for key in chain[-most:]]
+                yield [ExportRow(*self._run(row_query, (key,)).fetchone()) for key in chain[-most:]]
                 del chain[-most:]
 
     # --- indexes as they would be, for a dry run ----------------------------------------------------------------------

@@ -15,7 +15,7 @@ import click
 from msgspec.structs import asdict
 
 from commands.backups.backup import warn_of_marks
-from commands.backups.backup_source import Progress
+from commands.backups.backup_source import ProgressLine
 from commands.backups.key import backup_key_option, with_key
 from commands.backups.moment import Moment
 from commands.backups.places import InputPlace, scratch_file, target_at
@@ -29,7 +29,7 @@ from commands.exports.deleted import deleted_rows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import Line, LineError, line_of, rows_in
 from commands.exports.row_check import RowCheck
-from commands.exports.rows import Row, Shapes, check_server, counts_as_row, is_passing, shape_keys
+from commands.exports.rows import ExportRow, Shapes, check_server, counts_as_row, is_passing, shape_keys
 from commands.exports.source import PrefixSource
 from commands.exports.store import Store
 from quorate.errors import StoreFull
@@ -43,7 +43,7 @@ from storage.backup.location import Bucket
 from storage.kv.messages.keys import key_bytes
 from storage.kv.state.timers import is_claim, moves
 from transport.errors import QuorateError
-from transport.keys import Grant, load
+from transport.keys import KeyGrant, load
 from transport.util.text import counted, escaped
 
 _TIMEOUT_S: Final = 30.0
@@ -68,7 +68,7 @@ _prefix_option = click.option(
 )
 
 
-def _grant_of(remote: Remote) -> Grant | None:
+def _grant_of(remote: Remote) -> KeyGrant | None:
     return load(remote.key_file).grant if remote.key_file else None
 
 
@@ -148,7 +148,7 @@ def export(
             name, backup = "the cluster's copy", opened.enter_context(_copy_of_cluster(remote, prefixes))
         else:
             name, backup = opened.enter_context(backup_at(place, at, backup_key))
-        state = _State(backup, name, prefixes or ("",), shapes)
+        state = _BackupRows(backup, name, prefixes or ("",), shapes)
         if is_sql:
             _write_database(draft_of(Path(file)), state)
         elif file == STDIO and is_terminal():
@@ -162,7 +162,7 @@ def export(
     remote.show(report, lambda done: _exported(done, relation), err=file == STDIO)
 
 
-def _write_database(path: Path, state: _State) -> None:
+def _write_database(path: Path, state: _BackupRows) -> None:
     database = Database(state.shapes)
     database.survey(state.rows("surveyed"), state.prefixes)
     database.write(path, state.rows("written"))
@@ -193,7 +193,7 @@ def _copy_of_cluster(remote: Remote, prefixes: tuple[str, ...]) -> Iterator[Bina
         yield copy
 
 
-class _State:
+class _BackupRows:
     """The rows of a backup that an export has. The counts are known after a pass."""
 
     def __init__(self, backup: BinaryIO, name: str, prefixes: tuple[str, ...], shapes: Shapes) -> None:
@@ -218,10 +218,10 @@ class _State:
         check = RowCheck(self.shapes)
         return (line_of(row, is_verbatim=check.is_unreadable(row)) for row in self.rows("written"))
 
-    def rows(self, verb: str) -> Iterator[Row]:
+    def rows(self, verb: str) -> Iterator[ExportRow]:
         """One pass, which shows its progress."""
         reader, self.count, self.leased = self._reader(), 0, 0
-        with closing(Progress(verb)) as progress:
+        with closing(ProgressLine(verb)) as progress:
             for pairs in reader.pairs():
                 for key, value in pairs:
                     if not key.startswith(self.prefixes) or is_passing(key):
@@ -234,7 +234,7 @@ class _State:
                         if counts_as_row(key):
                             self.count += 1
                             self.empty.note(key)
-                        yield Row(key, value, 0 if deadline and is_claim(key_bytes(key)) else deadline)
+                        yield ExportRow(key, value, 0 if deadline and is_claim(key_bytes(key)) else deadline)
                 progress.show(self.count, reader.bytes)
 
 
@@ -331,7 +331,7 @@ class _Input:
         try:
             with (
                 nullcontext(sys.stdin.buffer) if name == STDIO else open(name, "rb") as file,
-                closing(Progress("checked")) as progress,
+                closing(ProgressLine("checked")) as progress,
             ):
                 for line in rows_in(file):
                     key, value, _ = line.row

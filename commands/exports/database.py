@@ -16,7 +16,7 @@ from urllib.parse import unquote
 import msgspec
 
 from commands.exports.lines import time_text
-from commands.exports.rows import Declared, Place, Places, Row, Shapes
+from commands.exports.rows import Declared, ExportRow, KeyPath, KeyPaths, Shapes
 from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
 from transport.util.decoding import UNDECODABLE
@@ -247,7 +247,7 @@ class Database:
         self._converters: dict[tuple[str, str, _Table], Converter | None] = {}
         """By class, field and table; None without a shape."""
 
-    def survey(self, rows: Iterable[Row], prefixes: tuple[str, ...]) -> None:
+    def survey(self, rows: Iterable[ExportRow], prefixes: tuple[str, ...]) -> None:
         """The first pass."""
         for table, key, cells in self._sql_rows(rows):
             table.note(cells)
@@ -267,7 +267,7 @@ class Database:
             if declared.int_keys:
                 table.declare_key(declared.int_keys)
 
-    def write(self, path: Path, rows: Iterable[Row]) -> None:
+    def write(self, path: Path, rows: Iterable[ExportRow]) -> None:
         """The second pass, into an empty file that the caller syncs. Raises OSError."""
         try:
             with closing(sqlite3.connect(path, isolation_level=None)) as database:
@@ -300,9 +300,9 @@ class Database:
             names = [(table.name, column, unquote(name), field or None, member) for member, column in columns]
             database.executemany("INSERT INTO _names VALUES (?, ?, ?, ?, ?)", names)
 
-    def _sql_rows(self, rows: Iterable[Row]) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
+    def _sql_rows(self, rows: Iterable[ExportRow]) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
         """Each row as `_placed` gives it, but with the plain fields of an instance joined."""
-        split = Places().split
+        split = KeyPaths().split
         for _, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
             plain: dict[_Table, dict[str, _Cell]] = {}
             runs = groupby(of_instance, lambda row: split(row.key)[0])
@@ -315,7 +315,7 @@ class Database:
                 yield table, None, cells
 
     def _placed(
-        self, place: Place | None, rows: Iterable[Row]
+        self, place: KeyPath | None, rows: Iterable[ExportRow]
     ) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
         """For each row of a run that begins at a place: its table, its key there if it has one, and its other cells."""
         if not place or place.row is None or place.state == "errors":
@@ -333,7 +333,7 @@ class Database:
                 cells["_state"] = place.state or "ready"
             yield table, name, cells
 
-    def _keyless(self, place: Place | None, row: Row) -> tuple[_Table, None, dict[str, _Cell]]:
+    def _keyless(self, place: KeyPath | None, row: ExportRow) -> tuple[_Table, None, dict[str, _Cell]]:
         expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
         if place and place.row is None and not expiry:
             table = self._table(place.name, "")
@@ -342,7 +342,7 @@ class Database:
                 return table, None, {"_instance": unquote(place.instance), column: cell}
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
 
-    def _conversion(self, place: Place, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
+    def _conversion(self, place: KeyPath, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
         key = place.name, place.field, table
         if key not in self._converters:
             self._converters[key] = None

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import BinaryIO, Final
 
-from commands.backups.backup_source import Progress
+from commands.backups.backup_source import ProgressLine
 from commands.backups.places import backups_at, mark_at, scratch_file, why_latest_is_gone
 from commands.common.printing import say
 from commands.exports.rows import Shapes, is_passing, is_schema, place_of
@@ -48,7 +48,7 @@ def deleted_rows(
     with scratch_file() as file:
         try:
             with closing(sqlite3.connect("")) as database:
-                with closing(Progress("read")) as progress:
+                with closing(ProgressLine("read")) as progress:
                     ledger = _Ledger(database, prefixes, shapes, progress)
                     timeline = Timeline(target, scratch_file, ledger, until, mark.shipped if mark else 0)
                     head = asyncio.run(timeline.run(since))
@@ -81,7 +81,7 @@ class _Ledger:
     """Observes a timeline, and keeps the last deletion of each key with one of the prefixes."""
 
     def __init__(
-        self, database: sqlite3.Connection, prefixes: tuple[str, ...], shapes: Shapes, progress: Progress
+        self, database: sqlite3.Connection, prefixes: tuple[str, ...], shapes: Shapes, progress: ProgressLine
     ) -> None:
         database.executescript(_SCHEMA)
         self._database, self._prefixes, self._shapes, self._progress = database, prefixes, shapes, progress

@@ -19,15 +19,15 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from commands.backups.backup_source import Progress
+from commands.backups.backup_source import ProgressLine
 from commands.exports.bulk_load import BulkLoad
 from commands.exports.checked_file import CheckedFile
 from commands.exports.lines import LineError
 from commands.exports.row_check import RowCheck, path_in
 from commands.exports.rows import (
-    Place,
-    Places,
-    Row,
+    ExportRow,
+    KeyPath,
+    KeyPaths,
     Shapes,
     blocks_of,
     counts_as_row,
@@ -105,9 +105,9 @@ class Importer:
         unmarked = self._shapes.without_leeway() if looks_unedited else set()
         self._read_shapes()
         check, first, counts = RowCheck(self._shapes), dict[object, str](), Counter[object]()
-        split, previous, field = Places().split, None, None
+        split, previous, field = KeyPaths().split, None, None
         for number, key, given, is_verbatim in self._file.lines():
-            if self._store.is_limited and (row := self._as_written(Row(key, given))):
+            if self._store.is_limited and (row := self._as_written(ExportRow(key, given))):
                 self._check_rights(row)
             place, name = split(key)
             if not place and blocks_of(key) and counter_value(given) is None:
@@ -120,7 +120,7 @@ class Importer:
                 if refusal := put_error(key, value):
                     raise LineError(number, refusal.message)
                 self._file.set_value(key, value)
-            if (misfit := field.misfit(name, value)) and self._as_written(Row(key, value)):
+            if (misfit := field.misfit(name, value)) and self._as_written(ExportRow(key, value)):
                 if not (doubt := misfit.doubt or self._excuse(place, unmarked, is_verbatim=is_verbatim)):
                     advice = "correct or remove the line, or add --unreadable"
                     raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.200}; {advice}")
@@ -144,7 +144,7 @@ class Importer:
                 if value:
                     self._shapes.add(key, value)
 
-    def _excuse(self, place: Place, unmarked: Collection[tuple[str, str]], *, is_verbatim: bool) -> str:
+    def _excuse(self, place: KeyPath, unmarked: Collection[tuple[str, str]], *, is_verbatim: bool) -> str:
         """Why a row is taken although its class cannot read it; "" if it is not."""
         if is_verbatim:
             return "the class cannot read it, but the line gives it as it was stored"
@@ -152,7 +152,7 @@ class Importer:
             return "the class cannot read it, but the file looks like an unedited export of older data"
         return "the class cannot read it" if self._options.unreadable else ""
 
-    def _check_rights(self, row: Row) -> None:
+    def _check_rights(self, row: ExportRow) -> None:
         if why := self._store.why_not("read" if self._options.dry_run else "write", row.key):
             raise Refused(f"the key file {why}: use another one, or choose rows with --prefix")
         place = place_of(row.key)
@@ -166,8 +166,8 @@ class Importer:
 
     def run(self) -> None:
         """Write the rows. Those that are skipped for a unique value are then `blocked` in the file."""
-        counts, done, size, loaded = self.counts, 0, 0, list[Place]()
-        with closing(Progress("compared" if self._options.dry_run else "imported")) as progress:
+        counts, done, size, loaded = self.counts, 0, 0, list[KeyPath]()
+        with closing(ProgressLine("compared" if self._options.dry_run else "imported")) as progress:
             for rows in self._write_all(loaded):
                 done, size = done + sum(counts_as_row(row.key) for row in rows), size + _size_of(rows)
                 progress.show(done, size)
@@ -179,11 +179,11 @@ class Importer:
             if counts.taken == before:
                 break
         for place in loaded:
-            with closing(Progress(f"indexed in {shown(place.table)}")) as progress:
+            with closing(ProgressLine(f"indexed in {shown(place.table)}")) as progress:
                 for indexed in self._unique.build(place):
                     progress.show(indexed, indexed * size // max(done, 1))
 
-    def _write_all(self, loaded: list[Place]) -> Iterator[list[Row]]:
+    def _write_all(self, loaded: list[KeyPath]) -> Iterator[list[ExportRow]]:
         """Yields each batch when it is written. loaded: gets the tables that may lack their indexes."""
         start = ""
         for place in () if self._options.dry_run else self._file.tables_over(_BULK_ROWS):
@@ -195,7 +195,7 @@ class Importer:
                 start = range_of(place.table)[1]
         yield from self._write_between(start, "")
 
-    def _write_between(self, start: str, end: str, load: BulkLoad | None = None) -> Iterator[list[Row]]:
+    def _write_between(self, start: str, end: str, load: BulkLoad | None = None) -> Iterator[list[ExportRow]]:
         for rows in _batches(self._wanted(self._file.between(start, end))):
             if not (load and self._load(rows, load)):
                 load = None
@@ -203,15 +203,15 @@ class Importer:
                 self._end_blocks(rows)
             yield rows
 
-    def _end_blocks(self, rows: list[Row]) -> None:
+    def _end_blocks(self, rows: list[ExportRow]) -> None:
         """Have running programs take their next keys above the counters among these rows."""
         folders = [one for row in rows if (one := blocks_of(row.key)) and not self._store.why_not("write", one)]
         blocks = (key for key, _ in self._store.scan(() if self._options.dry_run else folders))
         while keys := [*islice(blocks, _BATCH_ROWS)]:
             self._store.commit(TimedCommit(writes=dict.fromkeys(keys)))
 
-    def _wanted(self, rows: Iterable[Row]) -> Iterator[Row]:
-        split, previous, is_table = Places().split, None, False
+    def _wanted(self, rows: Iterable[ExportRow]) -> Iterator[ExportRow]:
+        split, previous, is_table = KeyPaths().split, None, False
         for row in rows:
             if (place := split(row.key)[0]) is not previous:
                 previous, is_table = place, bool(place and place.is_row and not self._shapes.may_be_queue(place))
@@ -220,7 +220,7 @@ class Importer:
             elif place and place.state != "errors":
                 self.counts.jobs += 1
 
-    def _as_written(self, row: Row) -> Row | None:
+    def _as_written(self, row: ExportRow) -> ExportRow | None:
         """None for a row that is left out."""
         # The application stores its shapes and indexes again.
         if is_passing(row.key) or (is_schema(row.key) and self._store.why_not("write", row.key)):
@@ -231,7 +231,7 @@ class Importer:
             return _unclaimed(row, place) if self._options.jobs else None
         return row
 
-    def _load(self, rows: list[Row], load: BulkLoad) -> bool:
+    def _load(self, rows: list[ExportRow], load: BulkLoad) -> bool:
         """Returns False if the load has ended before this batch."""
         self._ask_time(rows)
         writes = [row for row in rows if not row.deadline or self._fate(row, None, 0) == "added"]
@@ -241,7 +241,7 @@ class Importer:
         self.counts.expired += len(rows) - len(writes)
         return True
 
-    def _write(self, rows: list[Row]) -> None:
+    def _write(self, rows: list[ExportRow]) -> None:
         try:
             if self._write_together(rows):
                 return
@@ -251,7 +251,7 @@ class Importer:
         self._write(rows[: len(rows) // 2])
         self._write(rows[len(rows) // 2 :])
 
-    def _write_together(self, rows: list[Row]) -> bool:
+    def _write_together(self, rows: list[ExportRow]) -> bool:
         """Returns False if several rows keep losing."""
         if self._new_table == _table_of(rows[-1].key) and self._try(rows, 0, is_guess=True):
             return True
@@ -262,7 +262,7 @@ class Importer:
                 return False
         return True
 
-    def _try(self, rows: list[Row], losses: int, *, is_guess: bool = False) -> bool:
+    def _try(self, rows: list[ExportRow], losses: int, *, is_guess: bool = False) -> bool:
         """Returns False if the batch has met a conflict, or is too large, or if the guess was wrong."""
         store, keys = self._store, [row.key for row in rows]
         self._ask_time(rows)
@@ -302,11 +302,11 @@ class Importer:
         self._new_table = _table_of(keys[-1]) if are_new else None
         return True
 
-    def _ask_time(self, rows: list[Row]) -> None:
+    def _ask_time(self, rows: list[ExportRow]) -> None:
         if any(row.deadline for row in rows) and not self._options.dry_run:
             self._store.ask_time()
 
-    def _commit_of(self, rows: list[Row], before: dict[str, bytes | None], hold_ms: int) -> TimedCommit:
+    def _commit_of(self, rows: list[ExportRow], before: dict[str, bytes | None], hold_ms: int) -> TimedCommit:
         """The writes, without any condition yet."""
         now_ms = self._store.now_ms()
         timed = [row for row in rows if row.deadline or before.get(row.key) is not None]
@@ -316,7 +316,7 @@ class Importer:
             ticket=self._ticket(rows, hold_ms),
         )
 
-    def _count(self, row: Row, fate: str, stored: bytes | None) -> None:
+    def _count(self, row: ExportRow, fate: str, stored: bytes | None) -> None:
         if counts_as_row(row.key):
             setattr(self.counts, fate, getattr(self.counts, fate) + 1)
         if stored is None or stored == row.value or not (place := place_of(row.key)) or place.row is not None:
@@ -332,7 +332,7 @@ class Importer:
         elif fate == "kept":
             self._file.warn(f"{row.key} stays as it is, and the file has another value")
 
-    def _fate(self, row: Row, value: bytes | None, deadline: int) -> str:
+    def _fate(self, row: ExportRow, value: bytes | None, deadline: int) -> str:
         """The field of `Counts` for a row, given what the store has."""
         # A delayed job whose time is over joins its queue.
         if row.deadline and row.deadline <= self._store.now_ms() and not moves(key_bytes(row.key)):
@@ -347,7 +347,7 @@ class Importer:
             return "kept"
         return "overwritten" if self._options.overwrite and not is_schema(row.key) else "kept"
 
-    def _ticket(self, rows: list[Row], hold_ms: int) -> WideTicket | None:
+    def _ticket(self, rows: list[ExportRow], hold_ms: int) -> WideTicket | None:
         """With reservations neither the application's calls nor the import can starve."""
         folders = {place.folder for place in places_in(row.key for row in rows)}
         keys = [folder + RESERVATIONS_KEY for folder in sorted(folders)]
@@ -359,21 +359,21 @@ def _table_of(key: str) -> str:
     return place.table if (place := place_of(key)) else ""
 
 
-def _unclaimed(row: Row, place: Place) -> Row:
+def _unclaimed(row: ExportRow, place: KeyPath) -> ExportRow:
     """A job without its claim: at its place in the queue, or else due at once."""
     if place.state == "claimed" and (name := Name.of_claim(place.row or "")).place:
-        return Row(f"{place.table}{name}", row.value)
+        return ExportRow(f"{place.table}{name}", row.value)
     if place.state == "claimed" or (place.state == "delayed" and not row.deadline):
-        return Row(f"{state_prefix(place.table, 'delayed')}{place.row}", row.value, 1)
+        return ExportRow(f"{state_prefix(place.table, 'delayed')}{place.row}", row.value, 1)
     return row
 
 
-def _size_of(rows: list[Row]) -> int:
+def _size_of(rows: list[ExportRow]) -> int:
     return sum(len(row.key) + len(row.value) for row in rows)
 
 
-def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
-    batch, size = list[Row](), 0
+def _batches(rows: Iterable[ExportRow]) -> Iterator[list[ExportRow]]:
+    batch, size = list[ExportRow](), 0
     for row in rows:
         more = len(row.key) + len(row.value)
         if batch and (len(batch) == _BATCH_ROWS or size + more > _BATCH_BYTES):
@@ -385,9 +385,9 @@ def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
         yield batch
 
 
-def _joined(groups: Iterable[list[Row]]) -> Iterator[list[Row]]:
+def _joined(groups: Iterable[list[ExportRow]]) -> Iterator[list[ExportRow]]:
     """Batches in which the rows of a group stay together."""
-    batch, size = list[Row](), 0
+    batch, size = list[ExportRow](), 0
     for group in groups:
         more = _size_of(group)
         if batch and (len(batch) + len(group) > _BATCH_ROWS or size + more > _BATCH_BYTES):

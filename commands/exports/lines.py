@@ -20,7 +20,7 @@ from typing import Annotated, Any, BinaryIO, Final, NamedTuple, TypeAlias
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from commands.exports.rows import Row
+from commands.exports.rows import ExportRow
 from storage.kv.messages.protocol import put_error
 from transport.util.decoding import UNDECODABLE
 from transport.util.text import escaped
@@ -55,7 +55,7 @@ class LineError(ValueError):
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def line_of(row: Row, *, is_verbatim: bool = False) -> bytes:
+def line_of(row: ExportRow, *, is_verbatim: bool = False) -> bytes:
     """The line, with its end. is_verbatim: see `Line`."""
     value = _verbatim_members(row.value) if is_verbatim else _value_members(row.value)
     expiry = {"expires": time_text(row.deadline)} if row.deadline else {}
@@ -109,7 +109,7 @@ class Line(NamedTuple):
     """A row of a file, and the number of its first line."""
 
     number: int
-    row: Row
+    row: ExportRow
     is_verbatim: bool
     """Whether it gives the stored bytes, as "text" or "base64". An import takes those even if the class cannot."""
     is_compact: bool = False
@@ -151,10 +151,10 @@ def _make_float(holder: Any, path: _Path) -> None:
 
 def rows_in(file: BinaryIO) -> Iterator[Line]:
     """The rows of a file. Raises LineError."""
-    for number, tree, is_compact in _Reader(file).objects():
+    for number, tree, is_compact in _JsonReader(file).objects():
         try:
             line = msgspec.convert(tree, _Members)
-            row = Row(line.key, line.stored(), max(1, (line.expires - _EPOCH) // _MS) if line.expires else 0)
+            row = ExportRow(line.key, line.stored(), max(1, (line.expires - _EPOCH) // _MS) if line.expires else 0)
             row.key.encode()  # refuses half a surrogate pair
         except (*UNDECODABLE, OverflowError) as error:
             raise LineError(number, f'{error}; a line looks like {{"key": "a", "value": 1}}') from None
@@ -193,7 +193,7 @@ _parse: Final = json.JSONDecoder(
 ).raw_decode
 
 
-class _Reader:
+class _JsonReader:
     """Reads JSON values with any white space, also from an array, and holds only a piece of the file."""
 
     def __init__(self, file: BinaryIO) -> None:

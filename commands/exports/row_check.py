@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from commands.exports.lines import exact_number
-from commands.exports.rows import Place, Row, Shapes, place_of
+from commands.exports.rows import ExportRow, KeyPath, Shapes, place_of
 from commands.exports.shape_reader import ShapeReader
 from quorate.replicated.encoding.leeway import CONVERTED, KEY, LAX, ROW, Mark
 from quorate.replicated.encoding.shapes import Shape, Type
@@ -43,7 +43,7 @@ class RowCheck:
         self._shapes = shapes
         self._fields: dict[tuple[str, str, bool], FieldCheck] = {}
 
-    def of(self, place: Place) -> FieldCheck | None:
+    def of(self, place: KeyPath) -> FieldCheck | None:
         """None if nothing says what a key has to hold. A job may have failed because it cannot be read."""
         if place.name not in self._shapes.versions or place.state in ("failed", "errors"):
             return None
@@ -57,7 +57,7 @@ class RowCheck:
             self._fields[key] = FieldCheck(versions, place.field, self._shapes.leeway.get(key[:2]))
         return self._fields[key]
 
-    def is_unreadable(self, row: Row) -> bool:
+    def is_unreadable(self, row: ExportRow) -> bool:
         """Whether an import would refuse the row."""
         misfit = (place := place_of(row.key)) and (field := self.of(place)) and field.misfit(place.row or "", row.value)
         return bool(misfit and not misfit.doubt)

@@ -17,7 +17,7 @@ import msgspec
 from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.stored_shapes import IndexParts, MarkedShape
-from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, Part, tree_of
+from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, IndexPart, tree_of
 from transport.errors import QuorateError
 from transport.util.decoding import UNDECODABLE
 
@@ -33,7 +33,7 @@ _SHAPES: Final = re.compile(r"replicated/(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~in
 _ITEM: Final = re.compile(r"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z").search
 
 
-class Row(NamedTuple):
+class ExportRow(NamedTuple):
     """A key of the store. deadline: in milliseconds since 1970; 0 for none."""
 
     key: str
@@ -41,7 +41,7 @@ class Row(NamedTuple):
     deadline: int = 0
 
 
-class Place(NamedTuple):
+class KeyPath(NamedTuple):
     """The parts of a replicated class's key, as they are stored."""
 
     name: str
@@ -73,21 +73,21 @@ class Place(NamedTuple):
         return self.row is not None and not self.state
 
 
-def place_of(key: str) -> Place | None:
+def place_of(key: str) -> KeyPath | None:
     """None for a key that belongs to no field."""
     if found := _FIELD(key):
-        return Place(*found.groups())
-    return Place(*found.group(1, 2, 3, 5, 4)) if (found := _WAITING(key)) else None
+        return KeyPath(*found.groups())
+    return KeyPath(*found.group(1, 2, 3, 5, 4)) if (found := _WAITING(key)) else None
 
 
-class Places:
+class KeyPaths:
     """`place_of` for many keys, which is quick while they are of one table."""
 
     def __init__(self) -> None:
-        self._place: Place | None = None
+        self._place: KeyPath | None = None
         self._table = ""
 
-    def split(self, key: str) -> tuple[Place | None, str]:
+    def split(self, key: str) -> tuple[KeyPath | None, str]:
         """The place of the first key in a run of one table's rows, and this key's own `row`."""
         if self._table and key.startswith(self._table):
             return self._place, key[len(self._table) :]
@@ -96,9 +96,9 @@ class Places:
         return place, (place.row or "" if place else "")
 
 
-def places_in(keys: Iterable[str]) -> Iterator[Place]:
+def places_in(keys: Iterable[str]) -> Iterator[KeyPath]:
     """The places of keys, but only one for a run of one table's rows."""
-    split = Places().split
+    split = KeyPaths().split
     return (place for place, _ in groupby(split(key)[0] for key in keys) if place)
 
 
@@ -198,40 +198,40 @@ class Shapes:
         """The classes and fields that only programs of 0.5.0 have described."""
         return self._latest.keys() - self.leeway.keys()
 
-    def of(self, place: Place) -> Declared | None:
+    def of(self, place: KeyPath) -> Declared | None:
         """The declaration of a key's field."""
         return self._declared.get((place.name, place.field))
 
-    def latest(self, place: Place) -> Shape | None:
+    def latest(self, place: KeyPath) -> Shape | None:
         """The latest shape that has a key's field."""
         return self._latest.get((place.name, place.field))
 
-    def is_job(self, place: Place) -> bool:
+    def is_job(self, place: KeyPath) -> bool:
         """Whether a key belongs to a queue. A field may have changed its kind, so the key must also look like it."""
         if place.state or not _ITEM(place.row or ""):
             return bool(place.state)
         return self.may_be_queue(place)
 
-    def may_be_queue(self, place: Place) -> bool:
+    def may_be_queue(self, place: KeyPath) -> bool:
         """Whether any key of a field can be a job."""
         declared = self.of(place)
         return declared is None or declared.is_queue
 
-    def unique(self, place: Place) -> list[IndexParts]:
+    def unique(self, place: KeyPath) -> list[IndexParts]:
         """The indexes of a table that are surely unique."""
         return [parts for some in self._unique[place.name, place.field].values() for parts in some]
 
-    def may_be_unique(self, place: Place, parts: IndexParts) -> bool:
+    def may_be_unique(self, place: KeyPath, parts: IndexParts) -> bool:
         """An index that once was unique may be so again, since a rollback stores no shape."""
         return self._was_unique.get((place.name, place.field, parts), True)
 
-    def overlong_list(self, place: Place, value: bytes) -> str:
+    def overlong_list(self, place: KeyPath, value: bytes) -> str:
         """The name of an indexed list that has too many items in a row; "" if none has."""
         if value.count(b",") < ROW_ITEMS_MAX:
             return ""
         indexes = (parts for name, field, parts in self._was_unique if (name, field) == (place.name, place.field))
         for name in (name for parts in indexes for name, kind in parts if kind.startswith(EACH_KIND)):
-            if Definition([Part(name, EACH_KIND + "plain")]).list_length(tree_of(value)) > ROW_ITEMS_MAX:
+            if Definition([IndexPart(name, EACH_KIND + "plain")]).list_length(tree_of(value)) > ROW_ITEMS_MAX:
                 return str(name)
         return ""
 
@@ -239,7 +239,7 @@ class Shapes:
         """The class, field and declaration of each table that can have keys with one of the prefixes."""
         for (name, field), declared in self._declared.items():
             for prefix in prefixes:
-                table = Place(name, "".join(prefix.split("/")[2:3]), field, None).table
+                table = KeyPath(name, "".join(prefix.split("/")[2:3]), field, None).table
                 if table.startswith(prefix) or prefix.startswith(table):
                     yield name, field, declared
                     break

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from msgspec import convert
 
 from actors.etcd.store_client import result_of
-from commands.backups.backup_source import Progress, Source
+from commands.backups.backup_source import BackupSource, ProgressLine
 from commands.common.remote import Remote
-from commands.exports.rows import Row, check_server
+from commands.exports.rows import ExportRow, check_server
 from storage.backup.file_format import BackupPage, BackupWriter, Head
 from storage.kv.messages.commit_protocol import Fetch
 from storage.kv.messages.etcd_protocol import DeadlinesRequest, EtcdError, RangeFrom, RangePage, RangeRequest
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
 
 
-class _Page(NamedTuple):
+class _SourcePage(NamedTuple):
     revision: int
-    rows: list[Row]
+    rows: list[ExportRow]
     leased: Iterable[str] = ()
 
 
-class PrefixSource(Source):
+class PrefixSource(BackupSource):
     """The keys of some prefixes. is_limited: the key file is not for all keys."""
 
     def __init__(self, remote: Remote, prefixes: Iterable[str], *, is_limited: bool) -> None:
@@ -46,11 +46,11 @@ class PrefixSource(Source):
             if not self._spans or span[0] >= self._spans[-1][1]:
                 self._spans.append(span)
 
-    def _copy(self, client: OneServerClient, file: BinaryIO, progress: Progress) -> BackupWriter:
+    def _copy(self, client: OneServerClient, file: BinaryIO, progress: ProgressLine) -> BackupWriter:
         status = self._discover_servers(client)
         check_server(status)
         now = _ask(client, DeadlinesRequest())
-        pages = self._pages(client, self._spans) if now.header.revision else iter([_Page(0, [])])
+        pages = self._pages(client, self._spans) if now.header.revision else iter([_SourcePage(0, [])])
         first = next(pages)
         if first.revision < now.header.revision:
             raise NotFound("the server is behind its cluster: export from another one")
@@ -65,13 +65,13 @@ class PrefixSource(Source):
         return writer
 
 
-def _viewed(client: OneServerClient, spans: list[Span]) -> Iterator[_Page]:
+def _viewed(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
     """Pages of a backup's view, which jump from span to span. They may have other keys too."""
     view, start = secrets.randbits(63), ""
     while True:
         page = convert(client.call("backup", {"view": view, "start": start}), BackupPage)
-        rows = [Row(*pair, deadline_of(head)) for pair, head in zip(page.pairs, page.heads, strict=True)]
-        yield _Page(page.revision, rows, page.ttls_ms)
+        rows = [ExportRow(*pair, deadline_of(head)) for pair, head in zip(page.pairs, page.heads, strict=True)]
+        yield _SourcePage(page.revision, rows, page.ttls_ms)
         if not page.next:
             return
         following = key_bytes(page.next)
@@ -80,7 +80,7 @@ def _viewed(client: OneServerClient, spans: list[Span]) -> Iterator[_Page]:
         start = key_text(max(following, wanted))
 
 
-def _ranged(client: OneServerClient, spans: list[Span]) -> Iterator[_Page]:
+def _ranged(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
     """Pages of ranges, which a limited key may read.
 
     A server keeps a view while a range of several pages is unfinished. So one is left unfinished until all is read.
@@ -105,12 +105,12 @@ def _ranged(client: OneServerClient, spans: list[Span]) -> Iterator[_Page]:
         _ask(client, RangeFrom(pin, pin.range_end, revision))
 
 
-def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> _Page:
+def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> _SourcePage:
     found = _ask(client, DeadlinesRequest([kv.key for kv in page.kvs], revision))
     if found.has_overdue:  # a range lacks the delayed items that are about to become ready
         raise NotFound("many keys are expiring just now: run it again, or raise --timeout")
-    rows = [Row(key_text(kv.key), kv.value, at) for kv, at in zip(page.kvs, found.deadlines, strict=True)]
-    return _Page(revision, rows, [key_text(kv.key) for kv in page.kvs if kv.lease])
+    rows = [ExportRow(key_text(kv.key), kv.value, at) for kv, at in zip(page.kvs, found.deadlines, strict=True)]
+    return _SourcePage(revision, rows, [key_text(kv.key) for kv in page.kvs if kv.lease])
 
 
 def _ask(client: OneServerClient, query: RangeFrom | DeadlinesRequest) -> Any:

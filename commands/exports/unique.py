@@ -16,13 +16,13 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Struct
 
 from commands.exports.checked_file import CheckedFile
-from commands.exports.rows import Place, Places, Row, Shapes, place_of, places_in
+from commands.exports.rows import ExportRow, KeyPath, KeyPaths, Shapes, place_of, places_in
 from commands.exports.store import POLL_S, Store
 from quorate.replicated.calls.links import IndexUnready
 from quorate.replicated.stored_shapes import parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, Part, definition_in, has_none, table_of
+from storage.kv.messages.index_entries import Definition, IndexPart, definition_in, has_none, table_of
 from transport.errors import QuorateError
 
 _HOLDERS: Final = 2
@@ -72,14 +72,14 @@ class UniqueValues:
         """For the tables of the latest batch."""
         self._copied: set[str] = set()
 
-    def judge(self, rows: list[Row], before: dict[str, bytes | None], *, is_guess: bool) -> Verdict:
+    def judge(self, rows: list[ExportRow], before: dict[str, bytes | None], *, is_guess: bool) -> Verdict:
         """Find the rows whose value another row would have after the batch.
 
         before: their stored values. is_guess: take all values to be free in the store.
         """
         self._learn({place.table: place for place in places_in(row.key for row in rows) if place.is_row})
         wanted: defaultdict[_Value, list[str]] = defaultdict(list)
-        leaving, present, split = set[tuple[_Unique, str, str]](), set[str](), Places().split
+        leaving, present, split = set[tuple[_Unique, str, str]](), set[str](), KeyPaths().split
         for place, of_table in groupby(rows, lambda row: split(row.key)[0]):
             uniques = self._of_table[place.table] if place and place.is_row else []
             for key, value, _ in of_table:
@@ -99,12 +99,12 @@ class UniqueValues:
         ]
         return Verdict(blocked, lookups, [*present - blocked.keys()])
 
-    def collide_in_file(self, place: Place) -> bool:
+    def collide_in_file(self, place: KeyPath) -> bool:
         """Whether rows of the file share a unique value of a table. No undeclared index is unique if they do."""
         uniques = self._candidates({place.table: place})[place.table]
         return any(one.is_declared and self._has_repeats(one, self._file.rows(place.table)) for one in uniques)
 
-    def build(self, place: Place) -> Iterator[int]:
+    def build(self, place: KeyPath) -> Iterator[int]:
         """Have the servers build the indexes that a write to a table may wait for. Yields how many rows are done."""
         for unique in self._candidates({place.table: place})[place.table]:
             while True:
@@ -117,14 +117,14 @@ class UniqueValues:
                     self._provide({unique.index.key: unique}, unready)
                     yield unready.answer.done
 
-    def pretend(self, rows: Iterable[Row]) -> None:
+    def pretend(self, rows: Iterable[ExportRow]) -> None:
         """In a dry run, take rows of the latest batch as written."""
         for row in rows:
             if (place := place_of(row.key)) and place.is_row:
                 for unique in self._of_table[place.table]:
                     self._file.enter(unique.index.key, row.key, unique.entries(row.value))
 
-    def _learn(self, tables: dict[str, Place]) -> None:
+    def _learn(self, tables: dict[str, KeyPath]) -> None:
         """Find the unique indexes of the tables that the batch before did not have."""
         new = {table: place for table, place in tables.items() if table not in self._of_table}
         found = {table: [*filter(self._is_unique, some)] for table, some in self._candidates(new).items()}
@@ -134,23 +134,23 @@ class UniqueValues:
         sources = self._file.rows(unique.index.table), self._store.scan([unique.index.table])
         return unique.is_declared or not any(self._has_repeats(unique, rows) for rows in sources)
 
-    def _has_repeats(self, unique: _Unique, rows: Iterable[Row | tuple[str, bytes]]) -> bool:
+    def _has_repeats(self, unique: _Unique, rows: Iterable[ExportRow | tuple[str, bytes]]) -> bool:
         return self._file.has_repeats(entry for row in rows for entry in unique.entries(row[1]))
 
-    def _candidates(self, tables: dict[str, Place]) -> dict[str, list[_Unique]]:
+    def _candidates(self, tables: dict[str, KeyPath]) -> dict[str, list[_Unique]]:
         """The indexes of each table that may be unique."""
         folders = [place.index_folder for place in tables.values()]
         stored = self._store.scan(one for one in folders if not self._store.why_not("read", one))
         defined: defaultdict[str, list[Definition]] = defaultdict(list)
-        for key, value, _ in chain(starmap(Row, stored), *map(self._file.rows, folders)):
+        for key, value, _ in chain(starmap(ExportRow, stored), *map(self._file.rows, folders)):
             if definition := definition_in(value):
                 defined[table_of(key + "/")].append(definition)
         return {table: self._candidates_of(place, defined[table]) for table, place in tables.items()}
 
-    def _candidates_of(self, place: Place, defined: list[Definition]) -> list[_Unique]:
+    def _candidates_of(self, place: KeyPath, defined: list[Definition]) -> list[_Unique]:
         declared = self._shapes.unique(place)
         # A stored definition also has the defaults of its parts.
-        definitions = {parts: Definition([*starmap(Part, parts)]) for parts in declared}
+        definitions = {parts: Definition([*starmap(IndexPart, parts)]) for parts in declared}
         definitions |= {parts_of(one): one for one in reversed(defined)}
         found = []
         for parts, definition in definitions.items():

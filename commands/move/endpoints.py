@@ -64,36 +64,36 @@ class _Header(Struct, frozen=True):
     revision: int = 0
 
 
-class _Event(Struct):
+class _EtcdEvent(Struct):
     kv: Key
 
 
-class _Lease(Struct):
+class _EtcdLease(Struct):
     id: int = msgspec.field(name="ID")
 
 
-class Answer(Struct, rename={"ttl_s": "TTL", "granted_s": "grantedTTL"}):
+class EtcdResponse(Struct, rename={"ttl_s": "TTL", "granted_s": "grantedTTL"}):
     """The fields that a move needs, of all of etcd's answers.  Streams wrap theirs in `result` or `error`."""
 
     header: _Header = _Header()
     kvs: list[Key] = []
     more: bool = False
     count: int = 0
-    events: list[_Event] = []
+    events: list[_EtcdEvent] = []
     canceled: bool = False
-    leases: list[_Lease] = []
+    leases: list[_EtcdLease] = []
     ttl_s: int = 0
     granted_s: int = 0
     token: str = ""
-    result: Answer | None = None
-    error: Answer | str = ""
+    result: EtcdResponse | None = None
+    error: EtcdResponse | str = ""
     code: int = 0
     grpc_code: int = 0
     message: str = ""
 
 
 # Not strict: numbers come as text.
-_decode: Final = msgspec.json.Decoder(Answer, strict=False).decode
+_decode: Final = msgspec.json.Decoder(EtcdResponse, strict=False).decode
 
 
 class Endpoints:
@@ -108,7 +108,7 @@ class Endpoints:
         self._token = ""
         self._signing_in = asyncio.Lock()
 
-    async def call(self, path: str, *, silence_s: float = SILENCE_S, **request: Any) -> Answer:
+    async def call(self, path: str, *, silence_s: float = SILENCE_S, **request: Any) -> EtcdResponse:
         """The answer to /v3/PATH.  Raises RefusedError, or UnreachableError."""
         side, urls = self._access.side, self._access.urls
         deadline = time.monotonic() + self._timeout_s
@@ -143,7 +143,7 @@ class Endpoints:
             self._fail_over(url)
             await asyncio.sleep(RETRY_S)
 
-    async def watch(self, after: int) -> AsyncGenerator[Answer]:
+    async def watch(self, after: int) -> AsyncGenerator[EtcdResponse]:
         """The changes of all keys after a revision, until the server fails or keeps quiet.  Raises RefusedError."""
         url, request = self._url, {"create_request": {**EVERY_KEY, "start_revision": after + 1}}
         with suppress(aiohttp.ClientError, OSError):
@@ -210,7 +210,7 @@ class Endpoints:
                 self._token = (await self._attempt(url, "auth/authenticate", user, wait_s)).token
             return self._token
 
-    async def _attempt(self, url: str, path: str, request: object, wait_s: float) -> Answer:
+    async def _attempt(self, url: str, path: str, request: object, wait_s: float) -> EtcdResponse:
         async with self._post(url, path, request, wait_s) as response:
             return self._answer(url, response.status, await response.read())
 
@@ -226,13 +226,13 @@ class Endpoints:
             timeout=aiohttp.ClientTimeout(self._timeout_s, sock_connect=wait_s, sock_read=wait_s),
         )
 
-    def _answer(self, url: str, status: int, body: bytes | bytearray) -> Answer:
+    def _answer(self, url: str, status: int, body: bytes | bytearray) -> EtcdResponse:
         side = self._access.side
         try:
             answer = _decode(body)
         except ValueError:
-            answer = Answer()
-        error = answer.error if isinstance(answer.error, Answer) else answer
+            answer = EtcdResponse()
+        error = answer.error if isinstance(answer.error, EtcdResponse) else answer
         if code := error.code or error.grpc_code:
             raise RefusedError(side, NO_SUCH_METHOD if error.message == ETCD_NO_METHOD else code, error.message)
         answer = answer.result or answer

@@ -18,8 +18,8 @@ import aiohttp
 
 from commands.move.endpoints import Access, Endpoints, for_each
 from commands.move.plan import differences, has_same_revisions, listed, shown
-from commands.move.source import Source
-from commands.move.target import AGAIN, MARKER, Target, target_at
+from commands.move.source import MoveSource
+from commands.move.target import AGAIN, MARKER, MoveTarget, target_at
 from transport.errors import QuorateError
 from transport.util.text import counted
 
@@ -40,14 +40,14 @@ class Mover:
         self._say = say
         self._replace = replace
         self._renumber = renumber
-        self._source: Source
-        self._target: Target
+        self._source: MoveSource
+        self._target: MoveTarget
 
     async def run(self, source: Access, target: Access, timeout_s: float) -> dict[str, Any]:
         """Move, and return a report.  Raises QuorateError."""
         try:
             async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
-                self._source = Source(Endpoints(session, source, timeout_s))
+                self._source = MoveSource(Endpoints(session, source, timeout_s))
                 self._target = await target_at(Endpoints(session, target, timeout_s), renumber=self._renumber)
                 await self._begin()
                 beside = [self._source.follow(), self._target.keep_alive(), self._show_progress()]

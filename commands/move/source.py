@@ -9,7 +9,7 @@ from commands.move.endpoints import RETRY_S, Endpoints, RefusedError
 from commands.move.plan import Key
 
 
-class Source:
+class MoveSource:
     """All keys as they were at `revision`, and which of them have changed."""
 
     def __init__(self, endpoints: Endpoints) -> None:

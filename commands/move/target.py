@@ -39,7 +39,7 @@ _COUNT_MAX: Final = 500_000_000
 """The largest revision gap to replay; more would take etcd days.  `restore` and `recover` exceed it."""
 
 
-class Target(ABC):
+class MoveTarget(ABC):
     """What has been written, and at which revision the store has to be."""
 
     def __init__(self, endpoints: Endpoints) -> None:
@@ -135,7 +135,7 @@ class Target(ABC):
                 raise
 
 
-class _Quorate(Target):
+class _Quorate(MoveTarget):
     _value_bytes_max = OLD_VALUE_BYTES_MAX
 
     async def check_fit(self, keys: Collection[Key], lease_count: int) -> None:
@@ -172,7 +172,7 @@ class _Quorate(Target):
         self.expect(answer.header.revision)
 
 
-class _Etcd(Target):
+class _Etcd(MoveTarget):
     def __init__(self, endpoints: Endpoints, *, renumber: bool) -> None:
         super().__init__(endpoints)
         self.renumbers = renumber
@@ -237,7 +237,7 @@ class _Etcd(Target):
         self._compacted = self.revision
 
 
-async def target_at(endpoints: Endpoints, *, renumber: bool = False) -> Target:
+async def target_at(endpoints: Endpoints, *, renumber: bool = False) -> MoveTarget:
     """Find out whether a cluster is Quorate or etcd, by a load that no store carries out."""
     await endpoints.revision()
     try:

@@ -23,7 +23,7 @@ from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
 from quorate.replicated.calls.runner import run_in_store, runner_of
 from quorate.replicated.following.change_feed import until_changed
 from quorate.replicated.following.stale import read_stale, read_stale_async
-from quorate.replicated.stored_shapes import Progress, ShapeCheck
+from quorate.replicated.stored_shapes import ShapeCheck, ShapeProgress
 from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient
@@ -89,7 +89,7 @@ class _Backend:
 class ClusterBackend(_Backend):
     """Runs calls through a client."""
 
-    _progress = Progress()
+    _progress = ShapeProgress()
     _joined: Mapping[ShapeCheck | None, str] = MappingProxyType({})
     """The prefix of the latest instance of each class that its methods have called."""
 

@@ -29,7 +29,7 @@ from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.new_keys import NewKeys
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.loops import Bounds
-from quorate.replicated.transactions.prefetch import Origin, Reading
+from quorate.replicated.transactions.prefetch import Origin, RangeReading
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Range
 from storage.kv.messages.protocol import NUMBER_MAX
@@ -265,7 +265,7 @@ class Table(Container, MutableMapping[K, V]):
 
     def keys(self) -> KeysView[K]:
         """The keys, in order."""
-        return _Keys(self)
+        return _TableKeys(self)
 
     def items(self) -> ItemsView[K, V]:
         """The keys and values, in the order of the keys."""
@@ -316,7 +316,9 @@ class Table(Container, MutableMapping[K, V]):
             return results(())
         rows.note_scan(self._key, self._keys, self._codec)
         if (loop := rows.loop_at(caller, self._key, bounds)) and not loop.turns_page((start, stop, prefix)):
-            rows.prefetch().before_range(loop, (low, high), Reading(self._origin(), span_of, reverse, limit), caller)
+            rows.prefetch().before_range(
+                loop, (low, high), RangeReading(self._origin(), span_of, reverse, limit), caller
+            )
         read = rows.page if limit and not rows.is_command else rows.items
         return results(read(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
 
@@ -332,7 +334,7 @@ class Table(Container, MutableMapping[K, V]):
         check_limit(limit)
         rows, caller, span = self._rows, sys._getframe(1), self._span(start, stop, prefix)
         if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
-            rows.prefetch().before_range(loop, span, Reading(self._origin(), self._span, is_count=True), caller)
+            rows.prefetch().before_range(loop, span, RangeReading(self._origin(), self._span, is_count=True), caller)
         count = self._count(span, caller)
         return count if limit is None else min(count, limit)
 
@@ -401,7 +403,7 @@ def declared_indexes(default: object) -> Declared | None:
     return getattr(default, "_declared", None) if isinstance(default, Table) else None
 
 
-class _Keys(KeysView[K]):
+class _TableKeys(KeysView[K]):
     """The keys of a table, as a set that can be reversed."""
 
     _mapping: Table[K, Any]

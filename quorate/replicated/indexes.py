@@ -24,7 +24,7 @@ from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
 from quorate.replicated.transactions.loops import Bounds
-from quorate.replicated.transactions.prefetch import Origin, Reading
+from quorate.replicated.transactions.prefetch import Origin, RangeReading
 from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
 from storage.kv.messages.index_entries import has_none
@@ -547,7 +547,7 @@ class Index(Container, Generic[K, V]):
         index, span, caller = self._index, span_of(*asked), sys._getframe(2)
         loop = self._rows.loop_at(caller, index.stored.key, asked)
         if loop and not index.layout.is_scanned and not loop.turns_page(bounds):
-            reading = Reading(index.origin, span_of, reverse, limit, is_count)
+            reading = RangeReading(index.origin, span_of, reverse, limit, is_count)
             self._rows.prefetch().before_range(loop, span, reading, caller)
         return span
 

@@ -155,7 +155,7 @@ class _Bookmark(Struct, frozen=True, omit_defaults=True):
     """The marks that have no key yet."""
 
 
-class _Answer(NamedTuple):
+class _StepResult(NamedTuple):
     """What a call has found or left in the store, and how many rows it has passed."""
 
     bookmark: _Bookmark | None
@@ -261,7 +261,7 @@ class _Walk:
         self._look_call = self._bound(query(lambda state: self._look(state)), instance)  # noqa: PLW0108
         self._batch_call = self._bound(command(lambda state: self._batch(state)), instance)  # noqa: PLW0108
         self.backend: Backend = vars(instance)["_quorate_backend"]
-        self.answer = _Answer(None)
+        self.answer = _StepResult(None)
         self.is_done, self.rows_done, self.pause_s = False, 0, 0.0
         self._bookmark: _Bookmark | None = None
         self._size = _Size()
@@ -276,12 +276,12 @@ class _Walk:
         """Those of the latest run."""
         self._saves_defaults = change is not None
 
-    def _bound(self, method: Method[[], _Answer], instance: Replicated) -> BoundMethod[[], _Answer]:
+    def _bound(self, method: Method[[], _StepResult], instance: Replicated) -> BoundMethod[[], _StepResult]:
         method.label = self._label
         return BoundMethod(method, instance)
 
     @contextmanager
-    def step(self) -> Iterator[BoundMethod[[], _Answer]]:
+    def step(self) -> Iterator[BoundMethod[[], _StepResult]]:
         """Surround the next call, whose result the caller puts into `answer`."""
         is_look = self._bookmark is None or self._looks_left > 0
         self._tried, self._is_in_change, self._inserts = [], False, None
@@ -342,18 +342,18 @@ class _Walk:
 
     # --- within transactions ------------------------------------------------------------------------------------------
 
-    def _look(self, state: Any) -> _Answer:
+    def _look(self, state: Any) -> _StepResult:
         """Read the bookmark, or make the first one.  A command that counted the rows would lose to each insert."""
         run: Transaction = state._quorate_rows.reader()
         prefix, low, high = stored_range(getattr(state, self._field), *self._bounds)
         bounds = sha256(json.encode([low[len(prefix) :], high[len(prefix) - 1 :]])).hexdigest()[:16]
         if stored := self._stored(run, prefix, bounds):
-            return _Answer(stored, is_foreign=True)
+            return _StepResult(stored, is_foreign=True)
         last = next(run.scan(low, high, reverse=True), None)
         left = (low[len(prefix) :], last[0][len(prefix) :] + "\0") if last else None
-        return _Answer(_Bookmark(bounds, 0, run.count(low, high), left))
+        return _StepResult(_Bookmark(bounds, 0, run.count(low, high), left))
 
-    def _batch(self, state: Any) -> _Answer:
+    def _batch(self, state: Any) -> _StepResult:
         """Change the next rows, unless the stored bookmark is not the expected one."""
         bookmark, table = self._bookmark, getattr(state, self._field)
         assert bookmark, "a look comes first"
@@ -361,7 +361,7 @@ class _Walk:
         prefix = stored_range(table, None, None, None)[0]
         stored = self._stored(run, prefix, bookmark.bounds)
         if self._segment and stored != (bookmark if bookmark.done else None):
-            return _Answer(stored, is_foreign=True)
+            return _StepResult(stored, is_foreign=True)
         self._tried, self._is_in_change = [], False
         folder = self._key(prefix) + "/"
         if bookmark.marks:
@@ -378,7 +378,7 @@ class _Walk:
             bookmark = self._change_some(state, table, prefix, bookmark)
         if self._segment:
             run.put(self._key(prefix), json.encode(bookmark))
-        return _Answer(bookmark, len(self._tried))
+        return _StepResult(bookmark, len(self._tried))
 
     def _change_some(self, state: Any, table: Table[Any, Any], prefix: str, bookmark: _Bookmark) -> _Bookmark:
         """Returns the bookmark after the batch."""

@@ -34,13 +34,13 @@ _PROGRAM: Final = secrets.token_hex(4)
 """With the pid, this names a process.  Two processes of one name would only conflict more often."""
 
 
-class _Block(NamedTuple):
+class _KeyBlock(NamedTuple):
     next: int = 1
     last: int = 0
     size: int = 0
 
 
-_decode_block = msgspec.json.Decoder(_Block).decode
+_decode_block = msgspec.json.Decoder(_KeyBlock).decode
 
 
 def counter_value(stored: bytes) -> int | None:
@@ -63,7 +63,7 @@ class NewKeys:
 
     def take(self) -> int:
         """The next key.  The commit checks that it has no row."""
-        block = _Block()
+        block = _KeyBlock()
         with suppress(msgspec.DecodeError):  # A new block replaces a damaged one.
             block = _decode_block(self._run.get(self._block_key) or b"[]")
         while block.next > block.last or not self._is_free(block):
@@ -74,11 +74,11 @@ class NewKeys:
     def _stored(self, key: int) -> str:
         return self._table + self._keys.encode(key)
 
-    def _is_free(self, block: _Block) -> bool:
+    def _is_free(self, block: _KeyBlock) -> bool:
         key, later = self._stored(block.next), map(self._stored, range(block.next + 1, block.last + 1))
         return not self._rows.holds(key) and self._run.takes_as_unused(key, later)
 
-    def _new_block(self, size: int) -> _Block:
+    def _new_block(self, size: int) -> _KeyBlock:
         counter = counter_value(self._run.get(self._counter_key) or b"0")
         if counter is None:
             raise TypeError(
@@ -88,7 +88,7 @@ class NewKeys:
         if counter >= _KEY_MAX:
             raise OverflowError(f"{self._label}.add has no key left below 2**53; choose keys, or use a new table")
         highest = self._highest_from(counter)
-        block = _Block(highest + 1, min(highest + size, _KEY_MAX), size)
+        block = _KeyBlock(highest + 1, min(highest + size, _KEY_MAX), size)
         self._run.put(self._counter_key, b"%d" % block.last)
         self._run.expire(self._block_key, _BLOCK_TTL_MS)
         return block

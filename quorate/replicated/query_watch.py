@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
 from quorate.replicated.encoding.values import copy_data
-from quorate.replicated.shared_watch import Answer, TaskWatcher, ThreadWatcher, Watcher
+from quorate.replicated.shared_watch import SharedResult, TaskWatcher, ThreadWatcher, Watcher
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import run_at_once
 
@@ -32,18 +32,18 @@ class QueryWatch(Generic[R]):
 
     def __iter__(self) -> Iterator[R]:
         with closing(ThreadWatcher(*self._subject)) as watcher:
-            news = _News(watcher)
+            news = _ResultFilter(watcher)
             while True:
                 yield news.hand_out(run_at_once(news.next()))
 
     async def __aiter__(self) -> AsyncIterator[R]:
         with closing(TaskWatcher(*self._subject)) as watcher:
-            news = _News(watcher)
+            news = _ResultFilter(watcher)
             while True:
                 yield news.hand_out(await news.next())
 
 
-class _News:
+class _ResultFilter:
     """Picks the answers to yield to one loop, and skips repeated ones."""
 
     def __init__(self, watcher: Watcher) -> None:
@@ -53,7 +53,7 @@ class _News:
         self._write = 0
         self._body: LoopBody | None = None
 
-    async def next(self) -> Answer:
+    async def next(self) -> SharedResult:
         """Wait for an answer that the loop is to get.
 
         Two jobs in a row may be equal. So an equal answer is news if a queue has another item at its head. Jobs in a
@@ -74,7 +74,7 @@ class _News:
                 return answer
             await watcher.until_changed()
 
-    def hand_out(self, answer: Answer) -> Any:
+    def hand_out(self, answer: SharedResult) -> Any:
         """Begin a pass of the loop; returns a value that the loop may change."""
         self._write, self._body = LAST_WRITE.get(), LoopBody()
         value, copied = answer.outcome.value, copy_data(answer.outcome.value)

@@ -17,7 +17,7 @@ from quorate.replicated.encoding.alignment import has_objects, lacks_fields, par
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.missed_rows import missed_rows
-from quorate.replicated.encoding.unknown_fields import Draft, Part, UnknownFields
+from quorate.replicated.encoding.unknown_fields import Draft, UnknownFields, ValuePart
 from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_json
 from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
@@ -36,14 +36,14 @@ _REPAIRED_BYTES_MAX = 200_000
 """A command that only reads many old rows must not become too large for a commit."""
 
 
-class _Row(Struct, eq=False):
+class _DecodedRow(Struct, eq=False):
     codec: ValueCodec
     value: Any
     saved: bytes | None = None
     """The value's JSON when it was last read or written; None if it has been assigned since."""
     objects: list[Any] | None = None
     """The records and collections in the value when it was read, if they were listed; None after an assignment."""
-    before: Part | None = None
+    before: ValuePart | None = None
     """What the store has at this key, if that has unknown fields."""
     displaced: list[Any] | None = None
     """The values that the run has overwritten at this key."""
@@ -86,8 +86,8 @@ class Rows:
         """Why the run must write nothing, even if its method catches the error."""
         self.is_command = query is None
         self._transaction = transaction
-        self._rows: dict[str, _Row] = {}
-        self._assigned: dict[str, _Row] = {}
+        self._rows: dict[str, _DecodedRow] = {}
+        self._assigned: dict[str, _DecodedRow] = {}
         self._unread: set[str] = set()
         self._unknown = UnknownFields(lists_all=habits.has_met_unknown_fields)
         self._habits, self._arguments = habits, arguments
@@ -267,7 +267,7 @@ class Rows:
     def put(self, key: str, codec: ValueCodec, value: Any) -> None:
         """Assign a row."""
         self.writer(codec.label)
-        row, old = _Row(codec, value), self._rows.get(key)
+        row, old = _DecodedRow(codec, value), self._rows.get(key)
         if old is not None:
             row.before, row.was_deleted = old.before, old.was_deleted or old.value is ABSENT
             row.displaced = old.displaced or []
@@ -283,7 +283,7 @@ class Rows:
     def delete(self, key: str, codec: ValueCodec) -> None:
         """Delete a row, with its unknown fields."""
         self.writer(codec.label).delete(key)
-        self._rows[key] = _Row(codec, ABSENT)
+        self._rows[key] = _DecodedRow(codec, ABSENT)
         if self.reassigned is not None:
             self.reassigned.append(key)
         self._assigned.pop(key, None)
@@ -292,12 +292,12 @@ class Rows:
     def append(self, prefix: str, codec: ValueCodec, value: Any) -> None:
         """Add a row to the end of a queue."""
         # This reserves the place.  The value may still change, so `finish` writes it.
-        self._rows[self.writer(codec.label).append(prefix, b"null")] = _Row(codec, value)
+        self._rows[self.writer(codec.label).append(prefix, b"null")] = _DecodedRow(codec, value)
 
     def put_new(self, key: str, codec: ValueCodec, value: Any) -> Transaction:
         """Assign a row whose key is random, so that it replaces none; returns the transaction."""
         transaction = self.writer(codec.label)
-        self._rows[key] = _Row(codec, value)
+        self._rows[key] = _DecodedRow(codec, value)
         return transaction
 
     def finish(self) -> bool:
@@ -350,7 +350,7 @@ class Rows:
         if type(value) not in SCALARS and (self.is_command or len(self._rows) < _QUERY_ROWS_KEPT):
             # The stored bytes cannot show a change: another process orders a set differently, or knows other fields.
             known = to_json(value)
-            row = self._rows[key] = _Row(codec, value, known)
+            row = self._rows[key] = _DecodedRow(codec, value, known)
             if self.is_command:
                 row.objects, row.before = self._unknown.read(value, codec.without_dropped(raw), known)
                 row.varies = known != raw and (again := to_json(codec.decode(raw, key))) != known
@@ -375,7 +375,7 @@ class Rows:
             if codec.indexes and (missed := missed_rows(codec)) and (known := [*known]) != [*stored.values()]:
                 self.has_missed_rows |= sum(map(missed.report, stored.values(), values, known)) > 0
             if len(self._rows) < _QUERY_ROWS_KEPT and not SCALARS.issuperset(map(type, values)):
-                self._rows.update(zip(stored, map(_Row, repeat(codec), values, known), strict=True))
+                self._rows.update(zip(stored, map(_DecodedRow, repeat(codec), values, known), strict=True))
         except Exception as error:  # The method may never get to that row.
             if is_from_signal(error):
                 raise
@@ -396,7 +396,7 @@ class Rows:
                 index.warn_of_missed_rows()
         return False
 
-    def _is_incomplete(self, key: str, row: _Row, raw: bytes, gaps: Gaps) -> bool:
+    def _is_incomplete(self, key: str, row: _DecodedRow, raw: bytes, gaps: Gaps) -> bool:
         """Whether the stored form of an unchanged row lacks a field that a write would store."""
         stored, whole = self._transaction.before(key), row.codec.fill(row.value, raw, gaps) if gaps else raw
         return stored != whole and isinstance(stored, bytes) and lacks_fields(parse(stored), parse(whole))

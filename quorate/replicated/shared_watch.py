@@ -52,7 +52,7 @@ _tick: Final = count(1).__next__
 """Orders the beginnings and ends of runs and writes. Revisions would not do: a write's may be unknown."""
 
 
-class Answer:
+class SharedResult:
     """The outcome of one run.  It is watched for changes until its last holder lets go."""
 
     def __init__(self, backend: Backend, outcome: Outcome[Any], began: int) -> None:
@@ -76,11 +76,11 @@ class Answer:
             self._changed.cancel()
 
 
-class _Run:
+class _SharedRun:
     """A run that other watchers wait for."""
 
     def __init__(self, backend: ClusterBackend) -> None:
-        self.answer: Answer | None = None
+        self.answer: SharedResult | None = None
         self.has_met_outage = False
         self.is_private = False
         """Whether it came to something that cannot be shared."""
@@ -94,11 +94,11 @@ class _SharedQuery:
     def __init__(self, backend: ClusterBackend, identity: Hashable) -> None:
         self.backend, self.identity = backend, identity
         self.watchers: set[Watcher] = set()
-        self.latest: Answer | None = None
-        self._run: _Run | None = None
+        self.latest: SharedResult | None = None
+        self._run: _SharedRun | None = None
         self._lock = original("_thread", "RLock")()
 
-    def find(self, not_before: int) -> tuple[Answer | _Run, bool]:
+    def find(self, not_before: int) -> tuple[SharedResult | _SharedRun, bool]:
         """An answer to take, or else a run; and whether the caller has to make that run."""
         with self._lock:
             # In this order, since a run publishes its answer before it is over.
@@ -106,10 +106,10 @@ class _SharedQuery:
             latest = self.latest
             if latest and latest.began > not_before and not latest.changed().done():
                 return latest, False
-            self._run = running or _Run(self.backend)
+            self._run = running or _SharedRun(self.backend)
             return self._run, running is None
 
-    def publish(self, answer: Answer) -> None:
+    def publish(self, answer: SharedResult) -> None:
         """Keep an answer for the watchers that come later.  It is watched at once, so they know if it still holds."""
         answer.is_shared = True
         answer.holders.add(self)
@@ -123,7 +123,7 @@ class _SharedQuery:
             self._replace(None)
             _shared.pop(self.identity, None)
 
-    def _replace(self, answer: Answer | None) -> None:
+    def _replace(self, answer: SharedResult | None) -> None:
         earlier, self.latest = self.latest, answer
         if earlier:
             earlier.release(self)
@@ -137,7 +137,7 @@ class Watcher(ABC):
 
     def __init__(self, backend: Backend, query: Callable[[Transaction], Any], identify: Callable[[], Hashable]) -> None:
         self._backend, self._query, self._identify = backend, query, identify
-        self._answer: Answer | None = None
+        self._answer: SharedResult | None = None
         self._shared: _SharedQuery | None = None
         self._not_before = 0
 
@@ -150,7 +150,7 @@ class Watcher(ABC):
         if self._answer and self._answer.pid == os.getpid():
             await self._wait(_own_future(self._answer.changed()))
 
-    async def next_answer(self) -> Answer:
+    async def next_answer(self) -> SharedResult:
         """An answer that is later than the last one.  After the first, it waits through outages."""
         answer = None
         while answer is None:
@@ -170,13 +170,13 @@ class Watcher(ABC):
         self._hold(None)
         self._leave()
 
-    async def _try_once(self) -> Answer | None:
+    async def _try_once(self) -> SharedResult | None:
         current_guard()
         shared = self._join()
         if shared is None or len(shared.watchers) == 1 or self._answer is None:
             return await self._run_alone()
         found, is_own = shared.find(self._not_before)
-        if isinstance(found, Answer):
+        if isinstance(found, SharedResult):
             return found
         if is_own:
             return await self._run_for(shared, found)
@@ -188,11 +188,11 @@ class Watcher(ABC):
             return await self._run_alone()
         return found.answer if found.answer and found.answer.began > self._not_before else None
 
-    async def _run_alone(self) -> Answer:
+    async def _run_alone(self) -> SharedResult:
         began = _tick()
-        return Answer(self._backend, await self._run(), began)
+        return SharedResult(self._backend, await self._run(), began)
 
-    async def _run_for(self, shared: _SharedQuery, run: _Run) -> Answer:
+    async def _run_for(self, shared: _SharedQuery, run: _SharedRun) -> SharedResult:
         try:
             answer = await self._run_alone()
             # The program may have changed an argument meanwhile.
@@ -229,7 +229,7 @@ class Watcher(ABC):
         if shared:
             shared.leave(self)
 
-    def _hold(self, answer: Answer | None) -> None:
+    def _hold(self, answer: SharedResult | None) -> None:
         earlier, self._answer = self._answer, answer
         if answer:
             answer.holders.add(self)

@@ -46,7 +46,7 @@ def parts_of(definition: Definition) -> IndexParts:
     return tuple((part.name, part.kind) for part in definition.parts)
 
 
-class _Index(msgspec.Struct):
+class _IndexShape(msgspec.Struct):
     parts: IndexParts
     unique: bool
 
@@ -57,7 +57,7 @@ class StoredShape(msgspec.Struct):
     by: str
     """The name in Python.  Only it tells the next version of a class from another class with the same `name=`."""
     shape: Shape
-    indexes: dict[str, list[_Index]] = {}
+    indexes: dict[str, list[_IndexShape]] = {}
     """For `quorate import`: no other key says that an index is unique."""
 
 
@@ -67,7 +67,7 @@ class MarkedShape(StoredShape):
     leeway: list[Mark] | None = None
 
 
-class Progress(msgspec.Struct):
+class ShapeProgress(msgspec.Struct):
     """What a client has begun for one class and one list of shapes."""
 
     has_read: bool = False
@@ -87,17 +87,17 @@ class ShapeCheck:
     ) -> None:
         self._label, self._name, self._fields, self.shape = label, name, fields, shape
         self._leeway = leeway
-        self._progress: WeakKeyDictionary[Client, dict[str, Progress]] = WeakKeyDictionary()
+        self._progress: WeakKeyDictionary[Client, dict[str, ShapeProgress]] = WeakKeyDictionary()
         self._told: set[Finding] = set()
         _classes.add(self)
 
-    def after_call(self, caller: AnyClient, prefix: str, written: Collection[str]) -> Progress:
+    def after_call(self, caller: AnyClient, prefix: str, written: Collection[str]) -> ShapeProgress:
         """Begin what is still to do for an instance.  A call that has written nothing leaves no key."""
         try:
             client = async_client(caller)
             if not (key := _key_for(client, prefix)):
-                return Progress(has_read=True, has_written=True)
-            progress = self._progress.setdefault(client, {}).setdefault(key, Progress())
+                return ShapeProgress(has_read=True, has_written=True)
+            progress = self._progress.setdefault(client, {}).setdefault(key, ShapeProgress())
             has_written = not progress.has_written and any(row.startswith(prefix) for row in written)
             # uWSGI's master must have no thread when it forks.  Its workers do the check.
             if (progress.has_read and not has_written) or is_uwsgi_master():
@@ -107,14 +107,14 @@ class ShapeCheck:
             if is_from_signal(error):
                 raise
             _log.debug("the shape of %s is not checked: %r", self._label, error)
-            return Progress()
+            return ShapeProgress()
         progress.has_read = True
         progress.has_written |= has_written
         future.add_done_callback(partial(self._end, progress))
         finish_before_close(client, future)
         return progress
 
-    def _end(self, progress: Progress, future: Future[None]) -> None:
+    def _end(self, progress: ShapeProgress, future: Future[None]) -> None:
         if future.cancelled() or isinstance(error := future.exception(), NoLeader | OutcomeUnknown | Unreachable):
             progress.has_read = progress.has_written = False
         elif error:  # Such as a full store, or a list in the format of a later release.
@@ -124,7 +124,7 @@ class ShapeCheck:
         store, own = plain_store(client), StoredShape(self._label, self.shape())
         for table, layouts in self._fields.items():
             for layout in sorted(layouts, key=lambda one: one.names):
-                index = _Index(parts_of(layout.definition), layout.is_unique)
+                index = _IndexShape(parts_of(layout.definition), layout.is_unique)
                 own.indexes.setdefault(table, []).append(index)
         while True:
             found = await store.get(key)

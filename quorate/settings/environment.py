@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from quorate.settings.option_types import HostPort, Line, Name, NonEmptyPath, Place, Tags
+from quorate.settings.option_types import BackupLocation, HostPort, Line, Name, NonEmptyPath, Tags
 from transport import spelling
 from transport.address import DEFAULT_PORT
 from transport.key_text import KEY_TEXTS, is_key_text
@@ -91,7 +91,7 @@ class Setting(click.Option):
 
     def _read(self, value: Any, ctx: click.Context, opts: Mapping[str, Any]) -> Any:
         # A place keeps its spelling until it is opened: only the bucket can tell where the data is.
-        if not isinstance(value, str) or isinstance(self.type, Place):
+        if not isinstance(value, str) or isinstance(self.type, BackupLocation):
             return value
         if isinstance(self.type, Tags | Line):
             return _assignment(value)

@@ -235,7 +235,7 @@ class OutputPath(NonEmptyPath):
         return path
 
 
-class Place(StringParamType):
+class BackupLocation(StringParamType):
     """A folder or a URL for backups.  Its errors never quote it: a URL may have credentials in it."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -263,7 +263,7 @@ class OpenInput(click.File):
 TEXT: Final = Text()
 NON_EMPTY: Final = Text(non_empty)
 HOST_PORT: Final = Text(_host_port)
-PLACE: Final = Place()
+PLACE: Final = BackupLocation()
 TAGS: Final = Tags()
 TIMEOUT: Final = Seconds(0, SECONDS_MAX, min_open=True)
 FILE: Final = NonEmptyPath(dir_okay=False, path_type=Path)

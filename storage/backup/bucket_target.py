@@ -20,11 +20,11 @@ from storage.backup.target import (
     PIECE_BYTES,
     SMALL_BYTES_MAX,
     TRANSFER_PATIENCE,
-    Call,
     Entry,
     LostRaceError,
     Stored,
     Target,
+    TargetCall,
     joined,
 )
 from transport import spelling
@@ -152,7 +152,7 @@ class BucketTarget(Target):
         version = _version(found.meta["e_tag"])
         return Stored(bytes(found.bytes()), version)
 
-    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
+    def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
         store = self._store_for(len(data))
@@ -168,7 +168,7 @@ class BucketTarget(Target):
             raise OSError("it has no conditional puts: use a service that honours If-Match and If-None-Match") from None
         return _version(done["e_tag"])
 
-    def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
+    def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)
         if size <= PART_BYTES:
             self._transfers.put(name, joined(call.pieces(file)), use_multipart=False)
@@ -177,11 +177,11 @@ class BucketTarget(Target):
             at_once = 2 if size > _LARGE_BYTES else 1
             self._transfers.put(name, call.pieces(file), chunk_size=part_bytes, max_concurrency=at_once)
 
-    def _peek(self, call: Call, name: str) -> bytes:
+    def _peek(self, call: TargetCall, name: str) -> bytes:
         size = self._store.head(name)["size"]
         return bytes(self._store.get_range(name, start=0, end=min(size, 1024))) if size else b""
 
-    def _download(self, call: Call, name: str) -> Iterator[bytes]:
+    def _download(self, call: TargetCall, name: str) -> Iterator[bytes]:
         # By ranges, since the timeout is for a whole request.
         size = self._store.head(name)["size"]
         for start in range(0, size, PART_BYTES):

@@ -36,11 +36,11 @@ from storage.backup.target import (
     PIECE_BYTES,
     SMALL_BYTES_MAX,
     TRANSFER_PATIENCE,
-    Call,
     Entry,
     LostRaceError,
     Stored,
     Target,
+    TargetCall,
     joined,
 )
 
@@ -150,7 +150,7 @@ class EncryptedTarget(Target):
     async def download(self, name: str, file: BinaryIO) -> None:
         """Write an object's content into an empty file, and rewind that."""
 
-        def copy(call: Call) -> None:
+        def copy(call: TargetCall) -> None:
             try:
                 for piece in self._download(call, name):
                     call.step()
@@ -209,7 +209,7 @@ class EncryptedTarget(Target):
         if not self.keys.in_use and self.keys.before_plain_write:
             await self.keys.before_plain_write()
 
-    async def _run(self, what: str, work: Callable[[Call], T], patience: int = 1) -> T:
+    async def _run(self, what: str, work: Callable[[TargetCall], T], patience: int = 1) -> T:
         return await self._inner._run(what, work, patience)
 
     # These run in the inner target's threads.
@@ -224,17 +224,17 @@ class EncryptedTarget(Target):
         except ForgedError:
             return Stored(FORGED, stored.version, is_trusted=False)
 
-    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
+    def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         if name != _MARK and (key := self.keys.for_writing):
             data = joined(encrypt(key, self._folder + name, BytesIO(data)))
         return self._inner._put(call, name, data, replaces)
 
-    def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
+    def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
         if key := self.keys.for_writing:
             file = cast("BinaryIO", _Upload(key, self._folder + name, file))
         self._inner._upload(call, name, file)
 
-    def _download(self, call: Call, name: str) -> Iterator[bytes]:
+    def _download(self, call: TargetCall, name: str) -> Iterator[bytes]:
         return self._content(name, as_file(self._inner._download(call, name)))
 
     def _entries(self, after: str) -> list[Entry]:

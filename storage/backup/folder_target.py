@@ -18,7 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from storage.backup.target import SMALL_BYTES_MAX, Call, Entry, LostRaceError, Stored, Target
+from storage.backup.target import SMALL_BYTES_MAX, Entry, LostRaceError, Stored, Target, TargetCall
 from transport.system.disk import full_sync, lock_file, sync, unlock_file
 
 _LOCK: Final = ".quorate-target.lock"
@@ -64,7 +64,7 @@ class FolderTarget(Target):
                 raise
         return self._open(name, retries - 1)  # another process may have written it just now
 
-    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
+    def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         with self._draft([data]) as draft, self._locked(call):
             if not self._has_version(name, replaces):
                 raise LostRaceError(f"another process has written {name} at {self}")
@@ -79,7 +79,7 @@ class FolderTarget(Target):
         found = self._read(name, SMALL_BYTES_MAX)
         return found is not None and found.version == version
 
-    def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
+    def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
         with self._draft(call.pieces(file)) as draft:
             call.step()
             now = draft.stat().st_mtime  # by the clock that has dated the others
@@ -90,7 +90,7 @@ class FolderTarget(Target):
                 if other.stat().st_mtime < now - _LEFT_OVER_S:
                     other.unlink()
 
-    def _download(self, call: Call, name: str) -> Iterator[bytes]:
+    def _download(self, call: TargetCall, name: str) -> Iterator[bytes]:
         with (self._folder / name).open("rb") as file:
             yield from call.pieces(file)
 
@@ -147,7 +147,7 @@ class FolderTarget(Target):
                 draft.unlink()
 
     @contextmanager
-    def _locked(self, call: Call) -> Iterator[None]:
+    def _locked(self, call: TargetCall) -> Iterator[None]:
         with open(self._folder / _LOCK, "ab", opener=_private) as lock:
             while True:
                 try:

@@ -121,7 +121,7 @@ class Building(Struct, array_like=True, frozen=True):
     revision: int
 
 
-class _Head(Struct, array_like=True):
+class _StagingHead(Struct, array_like=True):
     outcomes: dict[int, Outcome]
     upload: Upload | None
     parts: int
@@ -129,7 +129,7 @@ class _Head(Struct, array_like=True):
     """Left out if there is none, as lower levels need it."""
 
 
-_decode_head = decoder(_Head)
+_decode_head = decoder(_StagingHead)
 
 
 class Staging:

@@ -64,7 +64,7 @@ class Entry:
     modified_at: float
 
 
-class Call:
+class TargetCall:
     """What a thread and the coroutine that waits for it know of each other."""
 
     def __init__(self) -> None:
@@ -154,7 +154,7 @@ class Target(ABC):
     async def download(self, name: str, file: BinaryIO) -> None:
         """Write an object into an empty file, and rewind that."""
 
-        def copy(call: Call) -> None:
+        def copy(call: TargetCall) -> None:
             for piece in self._download(call, name):
                 call.step()
                 file.write(piece)
@@ -169,7 +169,7 @@ class Target(ABC):
     async def delete(self, *names: str) -> None:
         """Remove objects, if they are there. After a failure any of them may be left."""
 
-        def remove(call: Call) -> None:
+        def remove(call: TargetCall) -> None:
             for start in range(0, len(names), DELETES_MAX):
                 call.step()
                 self._delete(names[start : start + DELETES_MAX])
@@ -177,10 +177,10 @@ class Target(ABC):
         if names:
             await self._run(f"delete {names[0]}{' and more' if names[1:] else ''} at", remove)
 
-    async def _run(self, what: str, work: Callable[[Call], T], patience: int = 1) -> T:
+    async def _run(self, what: str, work: Callable[[TargetCall], T], patience: int = 1) -> T:
         if not self._threads.acquire(blocking=False):
             raise TargetError(f"cannot {what} {self}: {THREADS_MAX} earlier calls still hang")
-        call, limit_s = Call(), self.patience_s * patience
+        call, limit_s = TargetCall(), self.patience_s * patience
 
         def run() -> T:
             try:
@@ -214,7 +214,7 @@ class Target(ABC):
 
     # These block, and raise what they like.
 
-    def _peek(self, call: Call, name: str) -> bytes:
+    def _peek(self, call: TargetCall, name: str) -> bytes:
         """The beginning of an object."""
         return next(self._download(call, name), b"")
 
@@ -222,13 +222,13 @@ class Target(ABC):
     def _read(self, name: str, bytes_max: int) -> Stored | None: ...
 
     @abstractmethod
-    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str: ...
+    def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str: ...
 
     @abstractmethod
-    def _upload(self, call: Call, name: str, file: BinaryIO) -> None: ...
+    def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None: ...
 
     @abstractmethod
-    def _download(self, call: Call, name: str) -> Iterator[bytes]: ...
+    def _download(self, call: TargetCall, name: str) -> Iterator[bytes]: ...
 
     @abstractmethod
     def _entries(self, after: str) -> list[Entry]: ...

@@ -18,7 +18,7 @@ from storage.chunk_stream import END_CHUNK, ChunkStream
 from storage.errors import BadSnapshotError
 from storage.kv.state import history
 from storage.kv.state.history import History, block_of
-from storage.kv.state.history_block import ELSEWHERE, Block
+from storage.kv.state.history_block import ELSEWHERE, HistoryBlock
 from storage.kv.state.records import is_whole
 from storage.kv.state.sorted_map import SortedMap
 from transport.util.decoding import Decode, decoder
@@ -29,7 +29,7 @@ _JOINED_BYTES_MAX: Final = 4 << 20
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
-class _Head(msgspec.Struct, array_like=True):
+class _HistoryHead(msgspec.Struct, array_like=True):
     """sizes: of the records before the changes, 0 for none. grown: relative to the store in the snapshot.
 
     removals: their places; None below level 6.
@@ -43,7 +43,7 @@ class _Head(msgspec.Struct, array_like=True):
     removals: list[_Natural] | None = None
 
 
-_decode_head: Decode[_Head] = decoder(_Head)
+_decode_head: Decode[_HistoryHead] = decoder(_HistoryHead)
 
 
 class FrozenHistory:
@@ -83,7 +83,7 @@ class FrozenHistory:
             yield from [b"".join(records)] if block.size <= _JOINED_BYTES_MAX else records
 
 
-def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[Block]:
+def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[HistoryBlock]:
     """The blocks of a snapshot whose store has these records. Raises BadSnapshotError."""
     heads = []
     for _ in range(count):
@@ -93,7 +93,7 @@ def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[Blo
             if not all(map(is_whole, filter(None, before))):
                 raise BadSnapshotError("a past record of the snapshot is too short")
             heads.append((head, before))
-    blocks: list[Block] = []
+    blocks: list[HistoryBlock] = []
     later: dict[bytes, bytes | None] = {}
     while heads:
         head, before = heads.pop()
@@ -116,7 +116,7 @@ def _removals(
         later[key] = before[place]
 
 
-def _head(encoded: bytes) -> _Head:
+def _head(encoded: bytes) -> _HistoryHead:
     try:
         head = _decode_head(encoded)
     except ValueError as error:

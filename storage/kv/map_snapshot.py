@@ -3,7 +3,7 @@
 Nothing is compressed to write it, and nothing is unpacked to read it. A frame is a length, and so many bytes of
 MessagePack. The layout:
 
-- the frame `_Map`; then for each block, the frame `_Block`, its frames of hot pairs, and its frames of pages
+- the frame `_Map`; then for each block, the frame `_SavedBlock`, its frames of hot pairs, and its frames of pages
 - a frame that says whether a key has a deadline
 - if so: a frame with the deadlines of each block, and the three orders (state/timers.py), each as a map.
   Those of an index are empty.
@@ -21,7 +21,7 @@ from msgspec import Meta, Struct, msgpack
 from storage.chunk_stream import ChunkStream
 from storage.errors import BadSnapshotError
 from storage.kv.state.map_block import MapBlock
-from storage.kv.state.pages import Page, even_parts, weight_of
+from storage.kv.state.pages import CompressedPage, even_parts, weight_of
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import RecordMap
 from transport.util.decoding import Decode, decoder
@@ -39,7 +39,7 @@ class _Map(Struct, array_like=True):
     size: int
 
 
-class _Block(Struct, array_like=True):
+class _SavedBlock(Struct, array_like=True):
     first: bytes
     stale: dict[bytes, None]
     deletes: int
@@ -48,9 +48,9 @@ class _Block(Struct, array_like=True):
 
 
 _decode_map: Decode[_Map] = decoder(_Map)
-_decode_block: Decode[_Block] = decoder(_Block)
+_decode_block: Decode[_SavedBlock] = decoder(_SavedBlock)
 _decode_hot: Decode[dict[bytes, bytes]] = decoder(dict[bytes, bytes])
-_decode_pages: Decode[list[Page]] = decoder(list[Page])
+_decode_pages: Decode[list[CompressedPage]] = decoder(list[CompressedPage])
 _decode_is_timed: Decode[bool] = decoder(bool)
 _decode_deadlines: Decode[list[int]] = decoder(list[Annotated[int, Meta(ge=0)]])
 
@@ -112,7 +112,7 @@ def _block_pieces(frozen: SortedMap) -> Iterator[bytes]:
     for first, block in blocks:
         hot = _in_parts(block.hot)
         runs = [block.pages[part] for part in even_parts([len(page.data) for page in block.pages], _FRAME_BYTES)]
-        yield frame_of(_Block(first, block.stale, block.deletes, len(hot), len(runs)))
+        yield frame_of(_SavedBlock(first, block.stale, block.deletes, len(hot), len(runs)))
         yield from map(frame_of, hot)
         for pages in runs:
             for page in pages:
@@ -140,7 +140,7 @@ def _read_block(stream: ChunkStream) -> tuple[bytes, MapBlock]:
     for _ in range(head.hot_frames):
         hot |= read_frame(stream, _decode_hot)
     pages = tuple(page for _ in range(head.page_frames) for page in read_frame(stream, _decode_pages))
-    if not all(map(Page.is_sound, pages)):
+    if not all(map(CompressedPage.is_sound, pages)):
         raise BadSnapshotError("a page of the snapshot does not match its checksum")
     count = len(hot) + sum(page.count for page in pages) - len(head.stale)
     return head.first, MapBlock(count, hot, pages, head.stale, head.deletes)

@@ -39,7 +39,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.history import History, KeyChange, block_of
-from storage.kv.state.history_block import Block
+from storage.kv.state.history_block import HistoryBlock
 from storage.kv.state.indexes import Entries, Indexes, IndexRow
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LeaseRow, Leases, OwnerRow
@@ -157,7 +157,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     return keys
 
 
-def _possible_steps(blocks: list[Block], floor: int) -> list[tuple[Sweep, int]]:
+def _possible_steps(blocks: list[HistoryBlock], floor: int) -> list[tuple[Sweep, int]]:
     """One step that covers each removal which may have been a step of a large delete: no snapshot has `swept`.
 
     Such a delete begins with many removals at one revision, or before the history. It spares keys written since.
@@ -257,7 +257,7 @@ def _written(one: KeyChange) -> bytes:
     return head + one.key + (one.before or b"") + (one.after or b"")
 
 
-def _tail(stream: ChunkStream, count: int, *, is_first: bool) -> list[Block]:
+def _tail(stream: ChunkStream, count: int, *, is_first: bool) -> list[HistoryBlock]:
     changes = [_change(stream, is_first=is_first) for _ in range(count)]
     return [block_of(*zip(*map(astuple, changes), strict=True))] if changes else []
 

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import pytest
 
-from commands.backups.backup_source import Progress
+from commands.backups.backup_source import ProgressLine
 from commands.exports.lines import line_of, rows_in
-from commands.exports.rows import Row
+from commands.exports.rows import ExportRow
 from commands.exports.store import Store
 from quorate import (
     Compacted,
@@ -193,7 +193,7 @@ def test_values_are_swapped_back_across_batches_as_the_dry_run_says(server, shop
     set_emails(shop, emails)
     counts(server, "export", file)
     set_emails(shop, {n: f"u{1_199 - n}" for n in emails})
-    twins = [Row(f"{SHOP}users/{n:020}", b'{"email":"twin"}') for n in (2_000, 2_001)]
+    twins = [ExportRow(f"{SHOP}users/{n:020}", b'{"email":"twin"}') for n in (2_000, 2_001)]
     file.write_bytes(file.read_bytes() + b"".join(map(line_of, twins)))
     for how in (["--dry-run"], []):
         assert counts(server, "import", file, "--overwrite", *how) == {"overwritten": 1_200, "added": 1, "taken": 1}
@@ -228,7 +228,7 @@ def test_shifted_unique_values_are_put_back_in_two_passes(server, shop, file, mo
 def test_the_shape_tells_unique_from_plain_also_in_a_deleted_instance(server, shop, file):
     delete_instance(shop)
     for number, email, fate in [(1, b"ann", "added"), (2, b"bob", "added"), (3, b"ann", "taken")]:
-        file.write_bytes(line_of(Row(f"{SHOP}users/{number:020}", b'{"email":"%s","team":"red"}' % email)))
+        file.write_bytes(line_of(ExportRow(f"{SHOP}users/{number:020}", b'{"email":"%s","team":"red"}' % email)))
         assert counts(server, "import", file) == {fate: 1}
         assert (number in shop.emails()) == (fate == "added")
 
@@ -269,7 +269,11 @@ def test_deadlines_are_kept_by_the_clusters_clock(server, client, file, monkeypa
     assert counts(server, "export", file) == {}
     client.propose(encode(TimedCommit(writes={"lasting": b"1"}, expiries={"lasting": 600_000})))
     now_ms = round(time.time() * 1000)
-    rows = Row("later", b"1", now_ms + 3_600_000), Row("over", b"1", now_ms - 5_000), Row("lasting", b"1")
+    rows = (
+        ExportRow("later", b"1", now_ms + 3_600_000),
+        ExportRow("over", b"1", now_ms - 5_000),
+        ExportRow("lasting", b"1"),
+    )
     file.write_bytes(b"".join(map(line_of, rows)))
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: now_ms / 1000 + 86_400)
@@ -280,8 +284,8 @@ def test_deadlines_are_kept_by_the_clusters_clock(server, client, file, monkeypa
 
 
 def test_a_bad_last_line_stops_all_writes(server):
-    good = b"".join(line_of(Row(f"k{n}", b"1")) for n in range(2_000))
-    for bad in (b'{"key":', line_of(Row("k0", b"2"))):
+    good = b"".join(line_of(ExportRow(f"k{n}", b"1")) for n in range(2_000))
+    for bad in (b'{"key":', line_of(ExportRow("k0", b"2"))):
         assert "stdin, line 2001" in server.cli("import", "-", stdin=good + bad).error
     assert server.state() == {}
 
@@ -334,7 +338,7 @@ def test_an_export_has_one_revision_when_history_ends_and_the_leader_dies(cluste
                     leader.kill()
 
         rewrite()
-        monkeypatch.setattr(Progress, "show", after_page)
+        monkeypatch.setattr(ProgressLine, "show", after_page)
         revision = counts(leader, "export", file, "--prefix=a/", "--prefix=b/", key=key)["revision"]
         with pytest.raises(Compacted):
             client.kv.get("b/last", revision=revision)
@@ -345,8 +349,10 @@ def test_an_export_has_one_revision_when_history_ends_and_the_leader_dies(cluste
 def test_an_import_outlasts_its_leader(cluster, file, monkeypatch):
     leader = cluster.form().leader()
     leader.wait_status("it has deadlines", lambda status: status["level"] >= 4)
-    file.write_bytes(b"".join(line_of(Row(f"k{n}", b"1")) for n in range(2_000)))
-    monkeypatch.setattr(Progress, "show", lambda it, keys, _: (it._verb, keys) == ("imported", 500) and leader.kill())
+    file.write_bytes(b"".join(line_of(ExportRow(f"k{n}", b"1")) for n in range(2_000)))
+    monkeypatch.setattr(
+        ProgressLine, "show", lambda it, keys, _: (it._verb, keys) == ("imported", 500) and leader.kill()
+    )
     assert counts(leader, "import", file) == {"added": 2_000}
     assert (len(cluster.same_state()), leader.is_running) == (2_000, False)
 
@@ -426,7 +432,7 @@ def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
 
 
 def test_an_import_names_a_prefix_without_rows_and_adds_the_others(server, file):
-    file.write_bytes(line_of(Row(SHOP + "notes/a", b'"hi"', 0)))
+    file.write_bytes(line_of(ExportRow(SHOP + "notes/a", b'"hi"', 0)))
     done = attempt(server, "import", file, f"--prefix={SHOP}notes/", f"--prefix={SHOP}members/")
     [warning] = [line for line in done.err.splitlines() if "no rows" in line]
     assert (done.json["added"], f"'{SHOP}members/'" in warning) == (1, True)
@@ -443,7 +449,7 @@ def test_the_bookmark_of_a_change_travels_with_the_rows_and_counts_as_none(serve
 
 
 def test_a_misspelled_key_stops_all_writes_unless_it_was_stored_so(server, client, shop, file):
-    file.write_bytes(line_of(Row("first", b"1")) + line_of(Row(SHOP + "users/21", b'{"email":"eve"}')))
+    file.write_bytes(line_of(ExportRow("first", b"1")) + line_of(ExportRow(SHOP + "users/21", b'{"email":"eve"}')))
     for how in (["--dry-run"], []):
         assert f"line 2: the class cannot read {SHOP}users/21: " in attempt(server, "import", file, *how).error
     assert client.kv.get("first") is None
@@ -455,7 +461,7 @@ def test_a_misspelled_key_stops_all_writes_unless_it_was_stored_so(server, clien
 
 
 def test_a_wrong_value_is_refused_once_this_release_has_written(server, client, shop, file):
-    file.write_bytes(line_of(Row(f"{SHOP}users/{21:020}", b'{"email":7}')))
+    file.write_bytes(line_of(ExportRow(f"{SHOP}users/{21:020}", b'{"email":7}')))
     assert "got `int` - at `$.email`" in attempt(server, "import", file).error
     (entry,) = json.loads(marked := server.get(key := "replicated/~shape.shop"))
     del entry["leeway"]
@@ -469,10 +475,10 @@ def test_a_wrong_value_is_refused_once_this_release_has_written(server, client, 
 def test_an_export_that_marks_no_unreadable_row_comes_back_whole(server, client, shop, file):
     (entry,) = json.loads(server.get(key := "replicated/~shape.shop"))
     broken = {SHOP + "notes/a": b"7", SHOP + "users/21": b'{"email":"eve"}'}
-    rows = b"".join(line_of(Row(*pair)) for pair in broken.items())
-    marked = line_of(Row(key, json.dumps([entry]).encode()))
+    rows = b"".join(line_of(ExportRow(*pair)) for pair in broken.items())
+    marked = line_of(ExportRow(key, json.dumps([entry]).encode()))
     del entry["leeway"]
-    older = line_of(Row(key, json.dumps([entry]).encode()))
+    older = line_of(ExportRow(key, json.dumps([entry]).encode()))
     for edited in (rows, rows + marked, older + rows, jq(rows + older, ".")):
         file.write_bytes(edited)
         assert "or add --unreadable" in attempt(server, "import", file).error
@@ -483,7 +489,9 @@ def test_an_export_that_marks_no_unreadable_row_comes_back_whole(server, client,
 
 
 def write_users(file, emails):
-    rows = (Row(f"{SHOP}users/{n:020}", b'{"email":"%s","team":"red"}' % one.encode()) for n, one in emails.items())
+    rows = (
+        ExportRow(f"{SHOP}users/{n:020}", b'{"email":"%s","team":"red"}' % one.encode()) for n, one in emails.items()
+    )
     file.write_bytes(b"".join(map(line_of, rows)))
 
 
@@ -511,7 +519,7 @@ def test_a_bulk_load_and_a_guess_yield_to_other_writers_and_skip_only_duplicates
     ):
         monkeypatch.setattr(f"commands.exports.{name}", 10)
     emails, rivals = {n: f"u{n}" for n in range(1, 81)}, {}
-    monkeypatch.setattr(Progress, "show", lambda it, rows, _: it._verb == "imported" and rivals.get(rows, int)())
+    monkeypatch.setattr(ProgressLine, "show", lambda it, rows, _: it._verb == "imported" and rivals.get(rows, int)())
 
     def put(number, email):
         client.kv.put(f"{SHOP}users/{number:020}", json.dumps({"email": email, "team": "red"}))
@@ -549,12 +557,12 @@ def test_an_import_only_raises_the_counter_of_keys(server, client, file):
     assert add() == 33
     assert counts(server, "import", file, "--overwrite") == {"added": 2}
     assert add() == 65
-    file.write_bytes(line_of(Row(counter, b"500")))
+    file.write_bytes(line_of(ExportRow(counter, b"500")))
     counts(server, "import", file, "--dry-run")
     assert add() == 66
     counts(server, "import", file)
     assert add() == 501
-    file.write_bytes(line_of(Row(counter, b"-1")))
+    file.write_bytes(line_of(ExportRow(counter, b"-1")))
     assert "needs a number" in attempt(server, "import", file).err
 
 

@@ -9,15 +9,15 @@ import pytest
 
 from quorate.client import Client
 from storage.kv.messages.commit_protocol import Fetched, IndexFetch, Retry, TimedCommit, Unindexed
-from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.index_entries import Definition, IndexPart, row_key
 from storage.kv.messages.protocol import Changed, decode_result, encode, put_many
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
 
 TABLE = "replicated/site/main/users/"
-NUMBER = Definition([Part("n")])
-OTHERS = [Definition([Part(field)]) for field in "abcdefg"]
+NUMBER = Definition([IndexPart("n")])
+OTHERS = [Definition([IndexPart(field)]) for field in "abcdefg"]
 """Builds take turns. These hold back that of NUMBER, which a busy machine would otherwise end before the snapshot."""
 ROWS = 300_000
 

@@ -79,7 +79,7 @@ def test_a_restore_outlives_a_snapshot_and_its_leader(cluster, tmp_path, monkeyp
         elif size > 2_000_000:
             terms.append(cluster.leader().status()["term"])
 
-    monkeypatch.setattr("commands.backups.backup_source.Progress.show", midway)
+    monkeypatch.setattr("commands.backups.backup_source.ProgressLine.show", midway)
     with open(write(path, names), "rb") as file:
         checked = BackupReader(file, "it")
         checked.check()

@@ -71,7 +71,7 @@ def test_a_restore_is_unseen_until_its_end_and_outlives_its_leader(cluster, tmp_
             leader.ask("raft.snapshot")
             leader.kill()
 
-    monkeypatch.setattr("commands.backups.backup_source.Progress.show", midway)
+    monkeypatch.setattr("commands.backups.backup_source.ProgressLine.show", midway)
     with open(written(tmp_path / "b", 10_000), "rb") as file:
         survey = Survey(BackupReader(file, "it"))
         assert restore_keys(Remote(leader.address, None, 5.0, "table"), file, survey, force=True, replace=True) == 1

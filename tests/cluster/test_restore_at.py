@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from actors.backups.mark import NAME, decode
 from commands.backups.restore_keys import restore_keys
-from commands.backups.restore_upload import Cluster
+from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
 from quorate import Duplicate, Replicated, SyncClient, Table, command, query
 from storage.backup.chain import moment_text
@@ -128,7 +128,7 @@ def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(c
 
 
 def test_an_undo_has_the_last_write_before_the_restore(cluster, target, tmp_path, monkeypatch, capsys):
-    server, send = founder(cluster, target), Cluster._send
+    server, send = founder(cluster, target), ClusterConnection._send
     wait_ready(server)
     server.put("seat", "Ann")
     assert server.cli("backup", str(tmp_path / "one"), *PATIENTLY).code == 0
@@ -139,7 +139,7 @@ def test_an_undo_has_the_last_write_before_the_restore(cluster, target, tmp_path
         return send(self, step, *patience)
 
     with (tmp_path / "one").open("rb") as file, monkeypatch.context() as patch:
-        patch.setattr(Cluster, "_send", write_and_send)
+        patch.setattr(ClusterConnection, "_send", write_and_send)
         remote = Remote(server.address, None, DEADLINE_S, "table")
         restore_keys(remote, file, Survey(BackupReader(file, "it")), force=False, replace=True)
     assert server.get("seat") == b"Ann"

@@ -8,7 +8,7 @@ from io import BytesIO
 
 import pytest
 
-from commands.backups.backup_source import Source
+from commands.backups.backup_source import BackupSource
 from commands.common.remote import Remote
 from quorate import SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter
@@ -108,7 +108,7 @@ def test_a_backup_is_of_one_revision_that_the_history_has_lost(cluster, dies):
             return super().write(data)
 
     file = Interrupted()
-    Source(Remote(leader.address, None, 60.0, "json")).write(file)
+    BackupSource(Remote(leader.address, None, 60.0, "json")).write(file)
     assert content(file.getvalue()) == dict.fromkeys("abcde", new if dies else old)
 
 

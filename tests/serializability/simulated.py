@@ -174,7 +174,7 @@ class TimedClient(FlakyClient):
 class _LockstepLink(LoopLink):
     """The link of a long call. Its thread and the loop never run at once, so their order follows from the seed."""
 
-    def __init__(self, client: Any, call: calls.Call) -> None:
+    def __init__(self, client: Any, call: calls.MethodCall) -> None:
         super().__init__(client, [call])
         self.asked = SimpleQueue[Awaitable[Any] | None]()
         self.answered = SimpleQueue[tuple[Any, BaseException | None]]()
@@ -196,12 +196,12 @@ class _LockstepLink(LoopLink):
         return result
 
 
-async def _settle_long(owner: runner.Runner, call: calls.Call, cache: Cache, _: object) -> None:
+async def _settle_long(owner: runner.Runner, call: calls.MethodCall, cache: Cache, _: object) -> None:
     link = _LockstepLink(owner._client, call)
     await _in_lockstep(link, Batch(link, cache, [call]).settle_long)
 
 
-async def _join_directly(batcher: Any, client: Any, call: calls.Call) -> None:
+async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> None:
     """A task's call goes as that of a thread with a local socket does."""
     if call.followers or not client._own_reads.address or client.rng.random() < 0.2:
         await _join(batcher, client, call)

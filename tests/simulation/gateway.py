@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forward, Forwarded
-from actors.gateway.data.requests import NOT_LEADER, Answer, GatewayCore, ToRaft
+from actors.gateway.data.requests import NOT_LEADER, AnswerClient, GatewayCore, ToRaft
 from actors.gateway.data.watches import WATCH
 from actors.runtime.actor import Sender
 from tests.simulation.watching import SimWatches
@@ -80,7 +80,7 @@ class SimGateway:
         now, id_ = self._process.local_now(), self._process.id
         while effects := self._core.flush(now):
             for effect in effects:
-                if isinstance(effect, Answer):
+                if isinstance(effect, AnswerClient):
                     self._simulation.answer(id_, effect.sender, effect.response)
                 elif isinstance(effect, ToRaft):
                     self._process.from_gateway(effect.message)

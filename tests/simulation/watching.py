@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from attrs import evolve
 
 from actors.gateway.admission.request_limits import GatewayLimits
-from actors.gateway.data.requests import Answer
+from actors.gateway.data.requests import AnswerClient
 from actors.gateway.data.watches import WATCH, Watches
 from actors.raft.core.messages import Follow, Read
 from actors.raft.turn import NEWS_S
@@ -102,7 +102,7 @@ class SimWatches:
 
     def _flush(self) -> None:
         for effect in self._core.flush():
-            if isinstance(effect, Answer):
+            if isinstance(effect, AnswerClient):
                 del self._open[effect.sender.ask, effect.response.id]
                 self._simulation.watchers[effect.sender.ask].answered(effect.response)
             elif self._is_lost("refused question"):

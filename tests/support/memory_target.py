@@ -7,7 +7,7 @@ from hashlib import sha256
 from threading import Event, Lock
 from typing import BinaryIO
 
-from storage.backup.target import Call, Entry, LostRaceError, Stored, Target
+from storage.backup.target import Entry, LostRaceError, Stored, Target, TargetCall
 
 
 class MemoryTarget(Target):
@@ -42,7 +42,7 @@ class MemoryTarget(Target):
             raise OSError("it is too large to be Quorate's")
         return None if data is None else Stored(data, sha256(data).hexdigest())
 
-    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
+    def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         with self._top._lock:
             found = self._read(name, 1 << 40)
             if (found and found.version) != replaces:
@@ -50,11 +50,11 @@ class MemoryTarget(Target):
             self._top.objects[self._prefix + name] = data
         return sha256(data).hexdigest()
 
-    def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
+    def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
         self._reach()
         self._top.objects[self._prefix + name] = b"".join(call.pieces(file))
 
-    def _download(self, call: Call, name: str) -> Iterator[bytes]:
+    def _download(self, call: TargetCall, name: str) -> Iterator[bytes]:
         self._reach()
         yield self._top.objects[self._prefix + name]
 

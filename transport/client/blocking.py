@@ -38,7 +38,7 @@ _LOOP_DESCRIPTORS: Final = 3
 """A selector, and two sockets that wake it."""
 
 
-class Answer(Generic[T]):
+class BlockingResult(Generic[T]):
     """The result of a call, on which a thread blocks."""
 
     __slots__ = ("_arrived", "_error", "_is_done", "_loop", "_result", "call")
@@ -88,9 +88,9 @@ class Answer(Generic[T]):
 
 
 class _LocalPromise:
-    """The promise of a call that its own thread carries out.  It gets an `Answer` if the call has to go to the loop."""
+    """The promise of a call that its own thread carries out.  It gets a `BlockingResult` if it goes to the loop."""
 
-    answer: Answer[Any] | None = None
+    answer: BlockingResult[Any] | None = None
 
     def done(self) -> bool:
         return self.answer is not None and self.answer.done()
@@ -111,7 +111,7 @@ class ClientThread(Generic[C]):
         self.pid = os.getpid()
         self.client = client
         self.loop = self._make_loop()
-        self._tasks: dict[Answer[None], asyncio.Task[None]] = {}
+        self._tasks: dict[BlockingResult[None], asyncio.Task[None]] = {}
         """The tasks created by `start`, by the answer that each completes at its end."""
         self._is_last = False
         self.loop.start(self._last)
@@ -145,11 +145,11 @@ class ClientThread(Generic[C]):
 
     def ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
         """The answer to one call."""
-        answer: Answer[Any] = Answer(self.loop)
+        answer: BlockingResult[Any] = BlockingResult(self.loop)
         answer.call = self.client._make_call(op, body, timeout_s, answer)
         return self._await(answer, self._begin)
 
-    def _await(self, answer: Answer[Any], begin: Callable[[Call], None]) -> Any:
+    def _await(self, answer: BlockingResult[Any], begin: Callable[[Call], None]) -> Any:
         has_begun = False
         try:
             self.loop.enter(begin, answer.call)
@@ -166,7 +166,7 @@ class ClientThread(Generic[C]):
             raise Unreachable(CLOSED)
         self.client._begin(call)
 
-    def _give_up(self, answer: Answer[Any]) -> None:
+    def _give_up(self, answer: BlockingResult[Any]) -> None:
         """Abandon a call whose thread was interrupted by an exception from a signal handler."""
         if not answer.done():
             answer.drop()
@@ -203,7 +203,7 @@ class ClientThread(Generic[C]):
                 self.loop.enter(call.finish)
                 call.promise.set_result(result)
                 return result
-            answer: Answer[bytes] = Answer(self.loop)
+            answer: BlockingResult[bytes] = BlockingResult(self.loop)
             answer.call, promise.answer = call, answer
             from_port: bytes = self._await(answer, partial(self._go_on, origin))
         except BaseException as error:
@@ -225,7 +225,9 @@ class ClientThread(Generic[C]):
         else:
             self.client._begin(call)
 
-    def start(self, work: Callable[[], Coroutine[Any, Any, None]], over: Answer[None], *answers: Answer[Any]) -> None:
+    def start(
+        self, work: Callable[[], Coroutine[Any, Any, None]], over: BlockingResult[None], *answers: BlockingResult[Any]
+    ) -> None:
         """Run a coroutine on the loop.  At its end, `over` and the answers that have not come are its result or error.
 
         The loop's own thread begins it: the handler of a signal could end this one half-way.
@@ -248,7 +250,7 @@ class ClientThread(Generic[C]):
 
         self.loop.enter(self.loop.call_soon, begin)
 
-    def stop(self, over: Answer[None]) -> None:
+    def stop(self, over: BlockingResult[None]) -> None:
         """Cancel the task that `start` created for this answer, if there is one."""
 
         def cancel() -> None:

@@ -25,8 +25,8 @@ from transport.client.dealer import (
     use_key,
 )
 from transport.client.frames import decode_answer
-from transport.host_names import Answer, probe
-from transport.liveness import Progress, stays_on_host
+from transport.host_names import Reached, probe
+from transport.liveness import ConnectionProgress, stays_on_host
 from transport.protocol import OF_OTHER_CLUSTER, Code, Response
 from transport.system.loops import add_reader, remove_reader
 from transport.wire import WireError
@@ -65,7 +65,7 @@ async def asks_for_keys(address: Address) -> bool:
 def is_server_at(address: Address) -> bool:
     """Whether a server listens there, whatever its key.  A proxy without a server hangs up instead.  Blocks."""
     found = probe(address, _PATIENCE_S)
-    if not isinstance(found, Answer):
+    if not isinstance(found, Reached):
         return False
     try:
         with socket.create_connection((found.at.host, found.at.port), _PATIENCE_S) as connection:
@@ -127,7 +127,7 @@ class ClientLink:
         self._closed = False
         self._pause_ms = RECONNECT_MS
         self._is_pausing = False
-        self._progress: Progress | None = None
+        self._progress: ConnectionProgress | None = None
         self._opened_at = 0.0
         events = OPENED | CONNECTED | DISCONNECTED
         self._socket, self._monitor = make_client_socket(ctx, address, key, events)
@@ -227,7 +227,7 @@ class ClientLink:
                 break
             if event & OPENED:
                 self._opened_at = self._loop.time()
-                self._progress = Progress(fd, self._opened_at)
+                self._progress = ConnectionProgress(fd, self._opened_at)
                 self.is_on_this_host = stays_on_host(fd)
                 continue
             is_lost = bool(event & DISCONNECTED)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED
-from transport.keys import Grant
+from transport.keys import KeyGrant
 from transport.protocol import (
     GATEWAY,
     LIMITED_REQUEST,
@@ -36,7 +36,7 @@ _UNREAD = {"MailboxFull": Code.OVERLOADED}
 """Errors that come before a request is handled, so it is safe to retry at another server."""
 
 
-def encode_request(request: Request, origin: Origin = CLIENT, grant: Grant | None = None) -> bytes:
+def encode_request(request: Request, origin: Origin = CLIENT, grant: KeyGrant | None = None) -> bytes:
     """The frame of a request. It is an ask: if the gateway crashes over it, its server answers that.
 
     origin: from `of_cluster`, if the client knows its cluster. grant: for a client with a limited key file.

@@ -27,7 +27,7 @@ from transport.client.connection import ClientLink
 from transport.client.errors import RequestFailed
 from transport.client.frames import encode_request
 from transport.client.requests import STALL_S, Call, Calls
-from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, READ_BYTES, TICKET, Ticket, framed, proof
+from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, READ_BYTES, TICKET, SocketTicket, framed, proof
 from transport.protocol import (
     LINEARIZABLE,
     SESSION_PROPOSE,
@@ -57,7 +57,7 @@ _CLEAR_GAIN: Final = 0.85
 _NO_ANSWER: Final = Response(0, Code.OUTCOME_UNKNOWN, b"")
 _OK: Final = Code.OK.value
 _NO_QUERIES: Final = encode_payload([[], LINEARIZABLE])
-_TICKET_OR_NONE: Final[Any] = Ticket | None
+_TICKET_OR_NONE: Final[Any] = SocketTicket | None
 
 _decode_ticket = decoder(_TICKET_OR_NONE)
 _decode_response = decoder(Response)
@@ -71,7 +71,7 @@ class NotSentError(Exception):
 class Pool:
     """The connections of one ticket.  It has no lock, since a signal's handler may use it in the middle of a call."""
 
-    def __init__(self, ticket: Ticket) -> None:
+    def __init__(self, ticket: SocketTicket) -> None:
         self._ticket = ticket
         self._idle: list[UnixSocket] = []
         self._open: set[ref[UnixSocket]] = set()

@@ -38,7 +38,7 @@ from transport.client.errors import (
 )
 from transport.client.frames import decode_answer, encode_request
 from transport.frozen_texts import IN_DOUBT
-from transport.host_names import Answer, probe
+from transport.host_names import Reached, probe
 from transport.operations import operation
 from transport.protocol import Code, Request, Stale, age_s, decode_payload, encode_payload
 from transport.system.users import own_user
@@ -197,10 +197,10 @@ class OneServerClient:
                 )
         raise TurnedAway(handshake_error(self._address, self._key))
 
-    def _try_tcp(self, deadline: float, tried: Collection[Address] = ()) -> Answer:
+    def _try_tcp(self, deadline: float, tried: Collection[Address] = ()) -> Reached:
         """Connect by plain TCP, which says why a server cannot be reached; ZeroMQ only says that it cannot."""
         found = probe(self._address, max(0.001, deadline - time.monotonic()), tried)
-        if isinstance(found, Answer):
+        if isinstance(found, Reached):
             return found
         if found.is_refused:
             raise Unreachable(

@@ -37,7 +37,7 @@ class QuorumReads:
         if now < self._pause_until or call.deadline <= now or self._calls.pace_s > PATIENCE_S / 2:
             return False
         ends = min(call.deadline, now + PATIENCE_S)
-        read = _Read(self, call, 1 + len(followers), ends + PAUSE_S)
+        read = _QuorumRead(self, call, 1 + len(followers), ends + PAUSE_S)
         for address in (leader, *followers):
             asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), call.for_store, traces=call.traces)
             if not self._calls.send_to(now, address, [asked]):
@@ -45,14 +45,14 @@ class QuorumReads:
                 return False
         return True
 
-    def give_up(self, read: _Read) -> None:
+    def give_up(self, read: _QuorumRead) -> None:
         """Fall back to an ordinary read: the servers' replies have not confirmed this one."""
         self._pause_until = read.pause_until
         self._calls.add(read.call)
 
 
 @define(eq=False)
-class _Read:
+class _QuorumRead:
     """One query in flight.  attestations: the servers' reports of their terms.  leader: the leader's report."""
 
     reads: QuorumReads
@@ -92,7 +92,7 @@ class _Read:
 class _AnswerPromise:
     """The promise of one server's answer."""
 
-    read: _Read
+    read: _QuorumRead
     is_done: bool = False
 
     def done(self) -> bool:

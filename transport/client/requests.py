@@ -43,7 +43,7 @@ from transport.client.errors import (
 )
 from transport.client.frames import encode_request
 from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED
-from transport.keys import Grant
+from transport.keys import KeyGrant
 from transport.limits import BYTES_UNDER_WAY_MAX, COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.operations import OPERATIONS
 from transport.protocol import (
@@ -367,7 +367,7 @@ class Calls:
     pause: Callable[[int], float]
     origin: Origin = field(default=CLIENT, init=False)
     """Names the client's cluster, once that is known (transport/protocol.py)."""
-    grant: Grant | None = field(default=None, init=False)
+    grant: KeyGrant | None = field(default=None, init=False)
     """What a client with a limited key file may do."""
     session: ClientSession | None = field(default=None, init=False)
     session_error: ClientError | None = field(default=None, init=False)

@@ -47,7 +47,7 @@ def ignore_resets(connection: Connection) -> None:
 
 
 @define
-class _Caller:
+class _BrakedConnection:
     """A connection while the listener is behind.
 
     taken: the bytes that the listener had taken from it at the last check.
@@ -69,7 +69,7 @@ class Brake:
         self._checks_behind = 0
         self._least_resident = 0
         self._pause_s = _CHECK_S
-        self._callers: dict[int, _Caller] = {}  # by inode
+        self._callers: dict[int, _BrakedConnection] = {}  # by inode
         self._held: dict[int, int] = {}  # descriptors by inode
         # A real thread under gevent too, and so real locks.
         self._lock = original("_thread", "allocate_lock")()
@@ -168,7 +168,7 @@ class Brake:
             return
         taken = known.taken
         lead = bytes_read(fd) - taken
-        caller = self._callers.setdefault(inode, _Caller(taken, lead))
+        caller = self._callers.setdefault(inode, _BrakedConnection(taken, lead))
         if is_full:
             self._hold(fd, inode)
         elif has_read and taken == caller.taken:

@@ -24,7 +24,7 @@ from transport.address_choice import Route, probe_soon
 from transport.descriptors import DescriptorsError, check_descriptors
 from transport.errors import AddressError
 from transport.frozen_texts import CONNECTION_REFUSED
-from transport.host_names import Answer
+from transport.host_names import Reached
 from transport.keys import ClusterKey, Ring
 from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.link import HANDSHAKE_HOLDS, Link, LinkState
@@ -368,17 +368,17 @@ class Dialer:
             answer = await probe_soon(target, _PROBE_TIMEOUT_S)
             if address in self._cuts:
                 return
-            if not isinstance(answer, Answer) and answer.is_refused:
+            if not isinstance(answer, Reached) and answer.is_refused:
                 self._report_dead(address)
                 if self._is_one_way(address):
                     self._explain(address, _ONE_WAY)
                 return
         if self._is_up(address):
             return
-        if isinstance(answer, Answer) and self._down.get(address) == 0:
+        if isinstance(answer, Reached) and self._down.get(address) == 0:
             self._redial(address)  # back already: once, it need not wait for ZeroMQ's next attempt
             return
-        if not isinstance(answer, Answer):
+        if not isinstance(answer, Reached):
             if self._is_one_way(address):
                 self._explain(address, f"{answer.why}; {_ONE_WAY}")
             else:

@@ -25,7 +25,7 @@ from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.listener import Listener, OnFrames
 from transport.links.port import bound_address, peer_host, take_port
 from transport.links.sockets import ZapHandler
-from transport.local_socket import Ticket
+from transport.local_socket import SocketTicket
 from transport.wire import Letter, Stamp
 
 _GREETING_BYTES: Final = 64
@@ -53,7 +53,7 @@ class Demux:
         self.drops = drops
         self.targets: Sequence[Address] = ()
         """The listeners, in the order in which they are tried."""
-        self.callers: set[Caller] = set()
+        self.callers: set[InboundConnection] = set()
         self._opening: asyncio.Task[None] | None = None
         self._server: asyncio.Server | None = None
 
@@ -81,12 +81,12 @@ class Demux:
     async def _serve(self, listening: socket.socket) -> None:
         # In two steps: `close` may come between them, and must find the server that it has to close.
         self._server = await self.loop.create_server(
-            lambda: Caller(self), sock=listening.dup(), backlog=self.limits.backlog, start_serving=False
+            lambda: InboundConnection(self), sock=listening.dup(), backlog=self.limits.backlog, start_serving=False
         )
         await self._server.start_serving()
 
 
-class Caller(asyncio.Protocol):
+class InboundConnection(asyncio.Protocol):
     """A connection from outside, led to one listener."""
 
     outer: asyncio.Transport
@@ -201,7 +201,7 @@ class _Callee(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: InboundConnection) -> None:
         self._caller = caller
         self.received = 0
 
@@ -314,7 +314,7 @@ class Entrance:
         peer = listener.peer(routing_id) if listener else ("", 0)
         return next((peer_host(caller.outer) for caller in self._demux.callers if caller.inner == peer), peer[0])
 
-    def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> Ticket | None:
+    def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> SocketTicket | None:
         """A client's ticket for the local socket; None if there is no socket, or its key was retired meanwhile."""
         listener = self._by_mark.get(routing_id[-1:])
         if listener is None:

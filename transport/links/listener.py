@@ -90,7 +90,7 @@ def refusal(header: Header, origin: Origin, user: str | None, cluster_id: str) -
     return OTHER_CLUSTER if origin.sender and header.to != GOSSIP else ""
 
 
-class Session(Struct):
+class PeerSession(Struct):
     """What is known of a connection from a server."""
 
     origin: Origin
@@ -109,7 +109,7 @@ class Sessions:
 
     def __init__(self, limits: LinkLimits) -> None:
         self._limits = limits
-        self.known: dict[bytes, Session] = {}
+        self.known: dict[bytes, PeerSession] = {}
         """By connection; none for one whose sender is unknown or forgotten."""
         self.gaps = 0
 
@@ -121,7 +121,7 @@ class Sessions:
             return
         if session is None and len(self.known) >= self._limits.sessions_max:
             del self.known[next(iter(self.known))]
-        self.known[connection] = Session(origin)
+        self.known[connection] = PeerSession(origin)
 
     def received(self, connection: bytes, sequence: int, size: int) -> bool:
         """Count a frame of `size` bytes. True when it is time to acknowledge up to it."""

@@ -18,7 +18,16 @@ from typing import TYPE_CHECKING, Final
 
 from transport.limits import LinkLimits
 from transport.links.context import Drops
-from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, PROOF_BYTES, READ_BYTES, Ticket, framed, proof
+from transport.local_socket import (
+    LENGTH,
+    LOCAL_BYTES_MAX,
+    NONCE_BYTES,
+    PROOF_BYTES,
+    READ_BYTES,
+    SocketTicket,
+    framed,
+    proof,
+)
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, RESPONSE, decode_payload, encode_payload
 from transport.system.forks import cover, tell_forks
 from transport.system.unix_sockets import NO_SIGPIPE, UnixSocket, new_name, remove_name
@@ -77,7 +86,7 @@ class LocalListener:
         self.unsent_bytes = 0
         self.requests = 0
 
-    def ticket(self, routing_id: bytes, port: int, *, is_limited: bool) -> Ticket | None:
+    def ticket(self, routing_id: bytes, port: int, *, is_limited: bool) -> SocketTicket | None:
         """A ticket for a client of the port; None if the system gives no socket."""
         try:
             self._socket = self._socket or self._open()
@@ -85,7 +94,7 @@ class LocalListener:
             self._drops.count(_DROPPED, f"no local socket, so clients use the port: {error}", level=logging.DEBUG)
             return None
         holder = encode_payload([routing_id, LIMITED_REQUEST if is_limited else REQUEST, self._cluster_id()])
-        return Ticket(self._name, os.geteuid(), port, holder, self._secret_of(holder))
+        return SocketTicket(self._name, os.geteuid(), port, holder, self._secret_of(holder))
 
     def _secret_of(self, holder: bytes) -> bytes:
         return hmac.digest(self._secret, holder, "sha256")

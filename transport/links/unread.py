@@ -106,7 +106,7 @@ _OTHERS_MEASURED: Final = 4
 
 
 @define
-class _Reader:
+class _ReadingConnection:
     """A connection, and the bytes that were sent on it.
 
     sent: what the kernel will have counted when everything is read.
@@ -134,7 +134,7 @@ class UnreadAnswers:
         self._one_max = limits.unread_bytes_max
         self._all_max = limits.all_unread_bytes_max
         self._taken = taken
-        self.readers: dict[bytes, _Reader] = {}
+        self.readers: dict[bytes, _ReadingConnection] = {}
         self.behind: dict[bytes, None] = {}
         """Connections that had not taken everything, the last measured one at the end."""
         self._bytes = 0
@@ -147,7 +147,7 @@ class UnreadAnswers:
             reader = self.readers.pop(old)
             self.readers[old] = reader
             self._measure(old)
-        self.readers[routing_id] = _Reader(connection, self._taken(connection.fd) if connection.inode else 0)
+        self.readers[routing_id] = _ReadingConnection(connection, self._taken(connection.fd) if connection.inode else 0)
 
     def note(self, routing_id: bytes, size: int) -> None:
         """Count bytes that were sent on a connection."""
@@ -220,7 +220,7 @@ class UnreadAnswers:
             self.behind[routing_id] = None
         return reader.waiting
 
-    def _set_waiting(self, reader: _Reader, waiting: int) -> None:
+    def _set_waiting(self, reader: _ReadingConnection, waiting: int) -> None:
         self._bytes += waiting - reader.waiting
         self._bytes_of[reader.key_file] += waiting - reader.waiting
         reader.waiting = waiting

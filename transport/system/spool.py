@@ -39,7 +39,7 @@ _ATOMIC_BYTES: Final[int] = getattr(select, "PIPE_BUF", 512)
 _POLL_S: Final = 0.005
 
 
-class _Backlog:
+class _UnwrittenTexts:
     """Unwritten texts, each with its place in the order of all writes."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class Spool:
         self.dropped = 0
         """The lines that found no room, or that the system has refused."""
         self._told = 0
-        self._ordinary, self._audit, self._places = _Backlog(), _Backlog(), count()
+        self._ordinary, self._audit, self._places = _UnwrittenTexts(), _UnwrittenTexts(), count()
         # Reentrant, since destructors and signal handlers log too.
         self._lock = original("_thread", "RLock")()
         self._is_writing = False
@@ -105,7 +105,7 @@ class Spool:
         with self._lock:
             self._trim(self._ordinary, _LAST_BYTES)
 
-    def _trim(self, backlog: _Backlog, size: int) -> None:
+    def _trim(self, backlog: _UnwrittenTexts, size: int) -> None:
         while backlog.size > size and len(backlog.texts) > 1:
             self._drop(backlog.take())
 

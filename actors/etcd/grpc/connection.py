@@ -65,7 +65,7 @@ def _status_block(code: int, message: str, has_begun: bool) -> bytes:
     return header_block(status if has_begun else _GRPC | status)
 
 
-class Call:
+class GrpcCall:
     """One call: its headers, and its bytes in both directions."""
 
     task: asyncio.Task[None] | None = None
@@ -249,7 +249,7 @@ class Call:
             connection.expire_at(deadline)
         return True
 
-    def start(self, serve: Callable[[Call], Awaitable[None]]) -> asyncio.Task[None]:
+    def start(self, serve: Callable[[GrpcCall], Awaitable[None]]) -> asyncio.Task[None]:
         """Serve the call in a task, which is cancelled if the client gives up.  `serve` may raise EtcdError."""
         self.connection.calls[self.stream.id] = self
         self.task = task = self.connection.loop.create_task(self._run(serve))
@@ -261,7 +261,7 @@ class Call:
         if self.task is not None and not self.task.cancelling():
             self.task.cancel()
 
-    async def _run(self, serve: Callable[[Call], Awaitable[None]]) -> None:
+    async def _run(self, serve: Callable[[GrpcCall], Awaitable[None]]) -> None:
         try:
             await serve(self)
         except Exception as error:
@@ -288,10 +288,10 @@ class Call:
 class GrpcConnection(asyncio.BufferedProtocol):
     """The protocol of a connection.  begin: takes each new call, and has to end it or `start` it."""
 
-    def __init__(self, begin: Callable[[Call], object], throttle: DecodeThrottle) -> None:
+    def __init__(self, begin: Callable[[GrpcCall], object], throttle: DecodeThrottle) -> None:
         self.h2 = Http2(CALLS_PER_CONNECTION_MAX)
         self.loop = asyncio.get_running_loop()
-        self.calls: dict[int, Call] = {}
+        self.calls: dict[int, GrpcCall] = {}
         """The calls that have a task, by the id of their stream."""
         self.sent = 0
         """The bytes of all responses so far."""
@@ -302,7 +302,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self._begin = begin
         self._throttle = throttle
         self._buffer = memoryview(bytearray(BYTES_PER_READ))
-        self._blocked: dict[Call, tuple[memoryview, asyncio.Future[None]]] = {}
+        self._blocked: dict[GrpcCall, tuple[memoryview, asyncio.Future[None]]] = {}
         """The calls that wait for room, with their unsent bytes.  The next to send comes first."""
         self._rests = self._is_flush_due = self._is_late_flush_due = self._is_closing = False
         self._pinged_at = 0.0
@@ -321,7 +321,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
     def _expire(self) -> None:
         now = self.loop.time()
         for stream in [one for one in self.h2.streams.values() if one.deadline <= now]:
-            call = self.calls.get(stream.id) or Call(self, stream)  # one without a task has sent nothing
+            call = self.calls.get(stream.id) or GrpcCall(self, stream)  # one without a task has sent nothing
             call.end(*PAST_DEADLINE)
             call.cancel()
         self.expire_at(max(now + _EXPIRY_S, min((one.deadline for one in self.h2.streams.values()), default=inf)))
@@ -373,7 +373,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
             if stream.id in self.calls:
                 self.calls[stream.id].on_news()
             elif stream.is_open:
-                self._begin(Call(self, stream))
+                self._begin(GrpcCall(self, stream))
         if self._blocked and self.h2.has_new_room:
             self._send_blocked()
         if news and len(self.h2.output) == _PING_BYTES:
@@ -440,7 +440,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    async def send_later(self, call: Call, data: memoryview) -> None:
+    async def send_later(self, call: GrpcCall, data: memoryview) -> None:
         """Return when the client has had room for these bytes."""
         sent = self.loop.create_future()
         self._blocked[call] = data, sent

@@ -50,7 +50,7 @@ logger("hpack").setLevel(logging.INFO)
 
 
 @frozen
-class Block:
+class HeaderBlock:
     """A header block, and whether it is well-formed as the head of a request, or as its trailers."""
 
     headers: Headers
@@ -67,7 +67,7 @@ class HeaderDecoder:
         self._decoder = Decoder(HEADER_BYTES_MAX)
         self._has_table = True
 
-    def decode(self, block: bytes) -> tuple[Block, float]:
+    def decode(self, block: bytes) -> tuple[HeaderBlock, float]:
         """The block, and the seconds of its `grpc-timeout`: `inf` for none, or BAD_TIMEOUT.  Raises ProtocolError.
 
         Among the headers of a call of gRPC, that field may have lost its value.
@@ -97,7 +97,7 @@ def header_block(headers: Mapping[str, str]) -> bytes:
 
 
 @lru_cache(maxsize=256)
-def _around_timeout(before: bytes, after: bytes) -> Block | None:
+def _around_timeout(before: bytes, after: bytes) -> HeaderBlock | None:
     """The block of a call of gRPC around its `grpc-timeout`.  None also if that name is inside another field."""
     *fields, begun = _fields(before) if before else [b""]
     if begun not in _WITH_NEW_NAME:
@@ -118,7 +118,7 @@ def _seconds(timeout: bytes) -> float:
 
 
 @lru_cache(maxsize=256)
-def _without_table(block: bytes) -> tuple[Block, float]:
+def _without_table(block: bytes) -> tuple[HeaderBlock, float]:
     """Field by field, since most fields are known also where one changes, such as `traceparent`."""
     fields = [*map(_field, _fields(block))]
     if sum(_FIELD_BYTES + len(name) + len(value) for name, value in fields) > HEADER_BYTES_MAX:
@@ -126,7 +126,7 @@ def _without_table(block: bytes) -> tuple[Block, float]:
     return _checked(fields)
 
 
-def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[Block, float]:
+def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[HeaderBlock, float]:
     headers = dict(fields)
     pseudo = [name for name, _ in fields if name[:1] == b":"]
     is_valid = all(map(_is_allowed, fields))
@@ -134,7 +134,7 @@ def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[Block, float]:
     length = headers.get(b"content-length")
     if length is not None:
         is_request &= all(value == length for name, value in fields if name == b"content-length")
-    block = Block(headers, is_request, is_valid and not pseudo, int(length) if is_request and length else None)
+    block = HeaderBlock(headers, is_request, is_valid and not pseudo, int(length) if is_request and length else None)
     return block, _seconds(headers[_TIMEOUT]) if _TIMEOUT in headers else inf
 
 

@@ -45,7 +45,7 @@ from actors.etcd.grpc.frames import (
     content_of,
     frame,
 )
-from actors.etcd.grpc.headers import Block, HeaderDecoder
+from actors.etcd.grpc.headers import HeaderBlock, HeaderDecoder
 from actors.etcd.grpc.limits import CONTINUATIONS_MAX, CONTROL_FRAMES_MAX, HEADER_BYTES_MAX, SETTINGS_MAX
 
 CONNECTION_WINDOW: Final = 4 << 20
@@ -71,7 +71,7 @@ class Stream:
         "unread",
     )
 
-    def __init__(self, number: int, block: Block, timeout_s: float, send_window: int) -> None:
+    def __init__(self, number: int, block: HeaderBlock, timeout_s: float, send_window: int) -> None:
         self.id = number
         self.headers = block.headers
         self.owed = block.body_bytes
@@ -265,7 +265,7 @@ class Http2:
             if flags & END_STREAM:
                 stream.is_whole = True
 
-    def _on_trailers(self, flags: int, number: int, trailers: Block) -> None:
+    def _on_trailers(self, flags: int, number: int, trailers: HeaderBlock) -> None:
         stream = self.streams.get(number)
         if stream and not stream.is_whole and not (trailers.is_trailers and flags & END_STREAM):
             self._refuse(number, Reason.PROTOCOL_ERROR)

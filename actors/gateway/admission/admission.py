@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
 
 from actors.gateway.admission.budget import Pool, Slots
 from actors.gateway.admission.lease_rights import NoLeasesError, rights_of, with_rights
-from actors.gateway.admission.memory import Memory, Reader, Reservation
+from actors.gateway.admission.memory import Memory, Reservation, ResponseReader
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, DecodeThrottle
 from actors.gateway.admission.permissions import why_refused
 from actors.keyring.keyring import Keyring
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from actors.gateway.admission.rate_limit import RateLimit
-    from actors.gateway.admission.tokens import Grant, Role, Tokens
+    from actors.gateway.admission.tokens import Role, TokenGrant, Tokens
     from actors.identity import Identity
     from storage.kv.messages.protocol import Rights
-    from transport.keys import Grant as KeyGrant
+    from transport.keys import KeyGrant
     from transport.protocol import LimitedRequest, Request
 
 T = TypeVar("T")
@@ -145,11 +145,11 @@ class Caller:
     """Set when the request is passed on to the store.  From then on a write cannot be called back."""
 
     _reservations: tuple[Reservation, ...] = ()
-    _grant: Grant | None = None
-    _found_in: list[Grant] | None = None
+    _grant: TokenGrant | None = None
+    _found_in: list[TokenGrant] | None = None
 
     # What the call has relied on.  A stream may name any number of keys, so only their common prefix is kept.
-    _admitted_by: Grant | None = None
+    _admitted_by: TokenGrant | None = None
     _role: Role = "read"
     _prefix: tuple[str, ...] = ()
     _ended_by: tuple[Reason, str] | None = None
@@ -201,11 +201,11 @@ class Caller:
             if reservation is not self.answer:
                 reservation.release()
 
-    def send(self, reader: Reader, sending: Awaitable[None]) -> Awaitable[None]:
+    def send(self, reader: ResponseReader, sending: Awaitable[None]) -> Awaitable[None]:
         """Wait for `sending`.  A client that reads nothing meanwhile is dropped, and named in the log."""
         return self.admission.memory.send(self.client, reader, sending)
 
-    def grant(self) -> Grant | None:
+    def grant(self) -> TokenGrant | None:
         """What its token allows now; None where no token is needed.  Raises without a valid token."""
         if self.admission.tokens is None:
             return None
@@ -297,7 +297,7 @@ class Caller:
         self._reservations += (Reservation(pool, self.client),)
         return self._reservations[-1]
 
-    def _find_grant(self) -> Grant | None:
+    def _find_grant(self) -> TokenGrant | None:
         """Look up the token's grant.  The token is hashed once, and again only after the file has changed."""
         tokens = self.admission.tokens
         if tokens is not None and self._found_in is not tokens.grants:

@@ -66,7 +66,7 @@ class Reservation:
                 reservation._granted.set()
 
 
-class Reader(Protocol):
+class ResponseReader(Protocol):
     """The client's end of a call."""
 
     def taken(self) -> object:
@@ -81,10 +81,10 @@ class Memory:
 
     def __init__(self) -> None:
         self.budget: Budget[Reservation] = Budget()
-        self._readers: dict[Reader, tuple[Hashable, Stall]] = {}
+        self._readers: dict[ResponseReader, tuple[Hashable, Stall]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    async def send(self, client: Hashable, reader: Reader, sending: Awaitable[None]) -> None:
+    async def send(self, client: Hashable, reader: ResponseReader, sending: Awaitable[None]) -> None:
         """Wait for `sending`, and drop the reader if it stalls meanwhile."""
         self._readers[reader] = client, Stall()
         self._timer = self._timer or asyncio.get_running_loop().call_later(STALL_CHECK_S, self._drop_stalled)

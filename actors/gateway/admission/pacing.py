@@ -83,7 +83,7 @@ class _Work:
     size: int
 
 
-class Backlog:
+class ThrottledWork:
     """Holds throttled work for an actor, whose handlers cannot wait.  Each connection's work is done in order.
 
     The connections of one key file share its time and its room, and are served round-robin.

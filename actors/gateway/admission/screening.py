@@ -26,11 +26,11 @@ REQUEST_VALUES_MAX: Final = 256 << 10
 """A `Client` puts at most so many bytes into a batch."""
 
 
-class _Read(Struct, array_like=True):
+class _ReadPayload(Struct, array_like=True):
     parts: Raw
 
 
-class _Session(Struct, array_like=True):
+class _SessionPayload(Struct, array_like=True):
     session: Raw
     acknowledged: Raw
     first: Raw
@@ -40,8 +40,8 @@ class _Session(Struct, array_like=True):
 _AROUND_PARTS: Final = {
     "propose": None,
     "watch": None,
-    "read": decoder(_Read),
-    SESSION_PROPOSE: decoder(_Session),
+    "read": decoder(_ReadPayload),
+    SESSION_PROPOSE: decoder(_SessionPayload),
 }
 _TXN, _LOAD = tag_bytes(Txn), tag_bytes(LoadRequest)
 """The tag of etcd's transactions contains the first, too."""

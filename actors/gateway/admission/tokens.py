@@ -54,7 +54,7 @@ class TokenFileError(QuorateError):
     exit_code = 2
 
 
-class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TokenGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What the holder of a token may do."""
 
     name: str
@@ -69,13 +69,13 @@ class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    token: list[Grant] = []
+    token: list[TokenGrant] = []
 
 
 class Tokens:
     """The tokens of one server."""
 
-    def __init__(self, grants: Iterable[Grant], path: Path | None = None) -> None:
+    def __init__(self, grants: Iterable[TokenGrant], path: Path | None = None) -> None:
         self._path = path
         self._read = self._seen = state_of(path)
         self.on_change: Callable[[], None] = lambda: None
@@ -116,13 +116,13 @@ class Tokens:
         }
         Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.error else OK)
 
-    def _take(self, grants: Iterable[Grant]) -> None:
+    def _take(self, grants: Iterable[TokenGrant]) -> None:
         self.grants = list(grants)
         """The current grants.  Each reload of the file makes a new list."""
         self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in self.grants]
         self.on_change()
 
-    def grant(self, header: str) -> Grant | None:
+    def grant(self, header: str) -> TokenGrant | None:
         """What the token of an Authorization header allows; None for an unknown token."""
         token = header[len(_SCHEME) :].strip() if header[: len(_SCHEME)].lower() == _SCHEME else ""
         digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
@@ -133,7 +133,7 @@ class Tokens:
         return found
 
 
-def read_grants(path: Path) -> list[Grant]:
+def read_grants(path: Path) -> list[TokenGrant]:
     """Read a file of tokens.  Raises TokenFileError."""
     try:
         with path.open("rb") as file:

@@ -21,7 +21,7 @@ from transport.util.text import counted
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from actors.gateway.data.requests import Answer
+    from actors.gateway.data.requests import AnswerClient
     from actors.gossip.member import Member
     from actors.gossip.messages import MembersView
     from actors.identity import Identity
@@ -54,9 +54,9 @@ class Leaderless:
         self._has_target = has_target
         self._context = context
         self._identity = identity
-        self._answers: list[Answer] = []
+        self._answers: list[AnswerClient] = []
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: AnswerClient) -> None:
         """Send this answer with the reason added."""
         self._answers.append(answer)
         if len(self._answers) == 1:

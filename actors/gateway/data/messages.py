@@ -74,7 +74,7 @@ class Finish(Struct, frozen=True):
 
 
 @message("gateway.tick", urgent=True)
-class Tick(Struct, frozen=True):
+class GatewayTick(Struct, frozen=True):
     """The gateway's timer, for deadlines and retries."""
 
 

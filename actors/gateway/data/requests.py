@@ -117,7 +117,7 @@ _decode_query = msgspec.msgpack.Decoder(tuple[bytes | list[bytes], str]).decode
 _decode_nonce = msgspec.msgpack.Decoder(bytes).decode
 
 
-class Answer(Struct, frozen=True):
+class AnswerClient(Struct, frozen=True):
     """Answer a client."""
 
     sender: Sender
@@ -137,7 +137,7 @@ class ToGateway(Struct, frozen=True):
     message: Forward | Forwarded
 
 
-Effect = Answer | ToRaft | ToGateway
+Effect = AnswerClient | ToRaft | ToGateway
 
 
 @define
@@ -168,7 +168,7 @@ class Phase(Enum):
     """The leader's gateway."""
 
 
-class Kind(Enum):
+class RequestKind(Enum):
     """What a client asks for.  It decides how the answer is encoded."""
 
     RAW = auto()
@@ -185,7 +185,7 @@ class Kind(Enum):
 
 
 # Every request meets these, and a member of an enum is slow to look up.
-_LOCAL, _FORWARDED, _RAW, _QUERY = Phase.LOCAL, Phase.FORWARDED, Kind.RAW, Kind.QUERY
+_LOCAL, _FORWARDED, _RAW, _QUERY = Phase.LOCAL, Phase.FORWARDED, RequestKind.RAW, RequestKind.QUERY
 
 
 def refusal(request_id: int, code: str, why: str = "") -> Response:
@@ -252,7 +252,7 @@ class ClientCall:
 
     def apply_rate_limit(self, rate: RateLimit) -> bool:
         """Leave out what is over the client's rate; False if that is everything."""
-        share = rate.share(self.sender.client, self.parts, whole=self.kind is Kind.RAW)
+        share = rate.share(self.sender.client, self.parts, whole=self.kind is RequestKind.RAW)
         if 0 < len(share) < self.count:
             parts = self.parts[share.start : share.stop]
             if self.reads:
@@ -290,7 +290,7 @@ class ClientCall:
 
     def prepare_retry(self) -> bool:
         """Prepare another attempt at what failed; False if that could apply a command twice, or would not help."""
-        repeatable = TRY_ELSEWHERE if self.kind is Kind.RAW else TRY_ELSEWHERE | {Code.OUTCOME_UNKNOWN}
+        repeatable = TRY_ELSEWHERE if self.kind is RequestKind.RAW else TRY_ELSEWHERE | {Code.OUTCOME_UNKNOWN}
         if not repeatable.issuperset(self.failures.values()):
             return False
         self.positions = sorted(self.failures)
@@ -311,7 +311,7 @@ class ClientCall:
         result = self.results[0]
         if self.kind is _QUERY:
             return Response(self.id, OK, encode_payload([result, *watermark]))
-        if self.kind is Kind.QUERIES:
+        if self.kind is RequestKind.QUERIES:
             result = self._padded(result, *self.put_off) if self.put_off else result
             return Response(self.id, OK, encode_payload([msgspec.Raw(result), *watermark]))
         envelope, content = result[:1], result[1:]
@@ -349,32 +349,32 @@ class ClientCall:
         return refusal(self.id, Code.OUTCOME_UNKNOWN, f"no answer from the leader: it may or may not be applied{many}")
 
 
-_Parsed = tuple[Kind, Sequence[bytes], Sequence[bytes], str]
+_Parsed = tuple[RequestKind, Sequence[bytes], Sequence[bytes], str]
 """Commands or queries in their envelopes, the client's without them, and the consistency of a read, else ""."""
 
 
 def _parse_raw(payload: bytes) -> _Parsed:
     commands = _decode_commands(payload)
-    return Kind.RAW, [RAW + command for command in commands], commands, ""
+    return RequestKind.RAW, [RAW + command for command in commands], commands, ""
 
 
 def _parse_session(payload: bytes) -> _Parsed:
     batch = _decode_session(payload)
     # Unknown fields stay out of the log: they may nest too deeply for another server (storage/kv/messages/nesting.py).
     known = payload if payload[0] == _SESSION_HEAD else encode_payload(batch)
-    return Kind.SESSION, [SESSION + known], batch.commands, ""
+    return RequestKind.SESSION, [SESSION + known], batch.commands, ""
 
 
 def _parse_open(payload: bytes) -> _Parsed:
     nonce = _decode_nonce(payload)
     if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + OWNER_BYTES):
         raise ValueError(f"a session is opened with {NONCE_BYTES} random bytes, not {len(nonce)}")
-    return Kind.OPEN, [OPEN + nonce], [nonce], ""
+    return RequestKind.OPEN, [OPEN + nonce], [nonce], ""
 
 
 def _parse_restore(payload: bytes) -> _Parsed:
     decode_step(payload)
-    return Kind.RESTORE, [RESTORE + payload], [payload], ""
+    return RequestKind.RESTORE, [RESTORE + payload], [payload], ""
 
 
 def _parse_read(payload: bytes) -> _Parsed:
@@ -385,7 +385,7 @@ def _parse_read(payload: bytes) -> _Parsed:
         return _QUERY, [RAW + asked], [asked], consistency
     if consistency == ATTESTED:
         raise ValueError(f"an {ATTESTED} read is one query, not several")
-    return Kind.QUERIES, [wrap_queries(asked)], asked, consistency
+    return RequestKind.QUERIES, [wrap_queries(asked)], asked, consistency
 
 
 _PARSERS: Final[dict[str, Callable[[bytes], _Parsed]]] = {
@@ -401,7 +401,7 @@ class TooLargeError(Exception):
     """A request exceeds a limit; the text says which."""
 
 
-def _check_sizes(kind: Kind, commands: Sequence[bytes], parts: Sequence[bytes], limits: GatewayLimits) -> None:
+def _check_sizes(kind: RequestKind, commands: Sequence[bytes], parts: Sequence[bytes], limits: GatewayLimits) -> None:
     largest, bytes_max = max(map(len, parts), default=0), limits.command_bytes_max
     if len(parts) > limits.commands_per_request_max:
         raise TooLargeError(
@@ -409,7 +409,7 @@ def _check_sizes(kind: Kind, commands: Sequence[bytes], parts: Sequence[bytes], 
         )
     if largest > bytes_max:
         raise TooLargeError(f"a command of {largest} bytes is over the limit of {bytes_max}")
-    if kind is Kind.SESSION and len(commands[0]) > bytes_max + ENVELOPE_BYTES_MAX:
+    if kind is RequestKind.SESSION and len(commands[0]) > bytes_max + ENVELOPE_BYTES_MAX:
         size = sum(map(len, parts))
         raise TooLargeError(f"{size} bytes of a session's commands in one request are over the limit of {bytes_max}")
 
@@ -552,10 +552,15 @@ class GatewayCore:
             self._refuse(sender, request.id, Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}")
             return
         if not call.commands:
-            self._effects.append(Answer(sender, call.response(self._watermark)))
-        elif self.rate and sender.routing_id and call.kind is not Kind.OPEN and not call.apply_rate_limit(self.rate):
+            self._effects.append(AnswerClient(sender, call.response(self._watermark)))
+        elif (
+            self.rate
+            and sender.routing_id
+            and call.kind is not RequestKind.OPEN
+            and not call.apply_rate_limit(self.rate)
+        ):
             # Only clients of the links: HTTP and etcd's API count their own.
-            self._effects.append(Answer(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
+            self._effects.append(AnswerClient(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
         elif not self._admit(call):
             self._refuse(sender, request.id, Code.OVERLOADED)
         elif not call.reads and (call.size > SMALL_WRITE_BYTES or self._window.queues):
@@ -640,7 +645,7 @@ class GatewayCore:
         """
         self.leader = msg
         for call in [*self._sent_calls()]:
-            may_move = call.phase is Phase.FORWARDED and call.kind not in (Kind.RAW, Kind.RESTORE)
+            may_move = call.phase is Phase.FORWARDED and call.kind not in (RequestKind.RAW, RequestKind.RESTORE)
             if call.leader == msg.leader:
                 call.give_up_at = None
             elif msg.leader and may_move and now < call.deadline:
@@ -777,7 +782,7 @@ class GatewayCore:
                 room -= len(command) + _BYTES_PER_COMMAND
         timeout_ms = max(1, int((max(call.deadline for call in calls) - now) * 1000))
         # Not for etcd's API: its clients come in crowds, and early commits cost the leader a message for each entry.
-        expected = [_expected(call) for call in calls if call.kind is Kind.SESSION and call.sender.routing_id]
+        expected = [_expected(call) for call in calls if call.kind is RequestKind.SESSION and call.sender.routing_id]
         may_wait = self._is_first and len(expected) == len(calls)
         for batch in batches:
             self._effects.append(ToGateway(address, Forward(self._epoch, reads, batch, timeout_ms, may_wait=may_wait)))
@@ -852,7 +857,7 @@ class GatewayCore:
             (self.reads if call.reads else self.writes).add(now - call.began, call.count)
         elif response.code == Code.OUTCOME_UNKNOWN:
             self.stats.unknown_outcomes += 1
-        self._effects.append(Answer(call.sender, response))
+        self._effects.append(AnswerClient(call.sender, response))
         if call.is_in_window:
             self._window.end(call)
         self._close(call)
@@ -880,7 +885,7 @@ class GatewayCore:
 
     def _refuse(self, sender: Sender, request_id: int, code: str, why: str = "") -> None:
         self.stats.refused += 1
-        self._effects.append(Answer(sender, refusal(request_id, code, why)))
+        self._effects.append(AnswerClient(sender, refusal(request_id, code, why)))
 
 
 def _expected(call: ClientCall) -> tuple[int, bytes, int, int]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from actors.gateway.data.messages import Forward
-from actors.gateway.data.requests import OK, READ, Answer, ClientCall, Effect, GatewayCore, PeerCall, ToGateway
+from actors.gateway.data.requests import OK, READ, AnswerClient, ClientCall, Effect, GatewayCore, PeerCall, ToGateway
 from transport.protocol import SESSION_OPEN, Code, Request
 from transport.telemetry.spans import as_parents, begin, fail
 from transport.telemetry.tracing import Parents, chosen
@@ -51,7 +51,7 @@ class TracedCore(GatewayCore):
         """End the spans of what is answered, and add the parents to what is forwarded."""
         effects = super().flush(now)
         for index, effect in enumerate(effects):
-            if isinstance(effect, Answer):
+            if isinstance(effect, AnswerClient):
                 self._end((effect.sender, effect.response.id), effect.response.code)
             elif isinstance(effect, ToGateway):
                 if isinstance(effect.message, Forward):

@@ -4,8 +4,8 @@ A watch is a long poll, repeated each time from the revision of the last answer.
 no queue for a slow watcher, and a watch can go on at any other server.  A watcher that falls behind the history of the
 store is told "compacted", but only if it has missed a change of its own keys.
 
-1. One reader (`_Reader`) serves all waiting watches.  When Raft's actor says that it has applied entries, the reader
-   asks the store for every change after its cursor.  Watches are found by the changed key (pending_watches.py).
+1. One reader (`_ChangeReader`) serves all waiting watches.  When Raft's actor says that it has applied entries, the
+   reader asks the store for every change after its cursor.  Watches are found by the changed key (pending_watches.py).
 2. A watch from before the cursor begins with a search of the store's history (`_Search`), and waits if that finds
    nothing.  When a server dies, thousands come to another one at once.  So all ranges share one search, which looks
    through the history once, and all watches about one key share another.
@@ -35,7 +35,7 @@ from attrs import define
 
 from actors.gateway.admission.budget import SMALL_BYTES, Slots
 from actors.gateway.data.pending_watches import ChangesFor, PendingWatch, PendingWatches
-from actors.gateway.data.requests import Answer, refusal
+from actors.gateway.data.requests import AnswerClient, refusal
 from actors.raft.core.messages import Follow, Read
 from storage.envelope import RAW
 from storage.kv.messages.etcd_protocol import RangeWatch
@@ -79,7 +79,7 @@ _MakeResponse = Callable[[PendingWatch], Response]
 
 
 @define
-class _Reader:
+class _ChangeReader:
     """Reads all changes, for all waiting watches.  cursor: the revision up to which it has read."""
 
     cursor: int = 0
@@ -115,7 +115,7 @@ class Watches:
         self.raw_count = 0
         """How many of them stand for the watchers of etcd's API."""
         self._slots = Slots()
-        self._reader = _Reader()
+        self._reader = _ChangeReader()
         self._waiting = PendingWatches()
         """Watches that the reader serves."""
         self._new_keys: dict[Span, list[PendingWatch]] = {}
@@ -222,7 +222,7 @@ class Watches:
 
     def raft_died(self) -> None:
         """Raft's actor died, and its answers are lost: all queries are sent again."""
-        self._reader = _Reader(self._reader.cursor)
+        self._reader = _ChangeReader(self._reader.cursor)
         searches, self._searches = self._searches, {}
         for search in searches.values():
             self._search(search)
@@ -239,10 +239,10 @@ class Watches:
             self._checked = now
             self._check_for_losses()
 
-    def flush(self) -> list[Answer | Read | Follow]:
+    def flush(self) -> list[AnswerClient | Read | Follow]:
         """The effects of all events since the last flush: a portion of the answers, and messages to Raft's actor."""
         self._end_waits()
-        effects: list[Answer | Read | Follow] = [*self._next_responses()]
+        effects: list[AnswerClient | Read | Follow] = [*self._next_responses()]
         self._begin_searches()
         if self._queries:
             effects.append(Read(self._queries))
@@ -317,7 +317,7 @@ class Watches:
             self._until_next_large = max(0, self._until_next_large - 1)
             yield self._answered.popleft()
 
-    def _next_responses(self) -> Iterator[Answer]:
+    def _next_responses(self) -> Iterator[AnswerClient]:
         """The next portion, the oldest first."""
         size = 0
         for pending, make_response in islice(self._take_answered(), self._limits.watches_per_turn):
@@ -325,7 +325,7 @@ class Watches:
             self.count -= 1
             self.raw_count -= pending.is_raw
             self._slots.release(pending.sender.client)
-            yield Answer(pending.sender, response)
+            yield AnswerClient(pending.sender, response)
             size += len(response.payload)
             if size >= self._limits.watch_bytes_per_turn:
                 break

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final, Literal
 
-from actors.events.stream import Feed, Page
+from actors.events.stream import EventFeed, EventPage
 from transport.telemetry.audit import AUDIT
 from transport.telemetry.logs import last_resort, trace_of
 
@@ -124,7 +124,7 @@ class LogTap(logging.Handler):
     def __init__(self, run: str, name: str = ROOT) -> None:
         super().__init__()
         self._name = name
-        self._feeds = {level: Feed(run) for level in NUMBERS}
+        self._feeds = {level: EventFeed(run) for level in NUMBERS}
         self._leases: dict[str, asyncio.TimerHandle] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -140,8 +140,8 @@ class LogTap(logging.Handler):
             self._release(level)
         self._loop = None
 
-    async def read(self, level: Level, cursor: str, wait_s: float) -> Page:
-        """The lines of that level and above after a cursor (see `Feed.read`)."""
+    async def read(self, level: Level, cursor: str, wait_s: float) -> EventPage:
+        """The lines of that level and above after a cursor (see `EventFeed.read`)."""
         self._lease(level, wait_s + LEASE_S)
         return await self._feeds[level].read(cursor, wait_s)
 

@@ -31,7 +31,7 @@ UNREAD_S: Final = 60.0
 _log = logger("quorate.raft")
 
 
-class View:
+class BackupView:
     """A frozen view of the keys, without those that large deletes have yet to remove: no restore would go on."""
 
     def __init__(self, keys: Keyspace) -> None:
@@ -97,14 +97,14 @@ class Views:
     """The views of the backups in progress."""
 
     def __init__(self) -> None:
-        self.open: dict[int, tuple[View | StateView, float]] = {}
+        self.open: dict[int, tuple[BackupView | StateView, float]] = {}
         """By the backup's number, with the time of its last page; the oldest first."""
 
     def page(
         self, now: float, number: int, start: str, keys: Keyspace, *, keep: bool = False
     ) -> BackupPage | StatePage | None:
         """A page of a backup, which begins with the keys as they are now; None if its view was dropped."""
-        return self._page(now, number, start, lambda: View(keys), keep=keep)
+        return self._page(now, number, start, lambda: BackupView(keys), keep=keep)
 
     def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:
         """A page of a program's own state, or a refusal if its `snapshot` fails."""
@@ -120,7 +120,7 @@ class Views:
             return {"ok": False, "reason": f"{machine.app}.snapshot fails: {machine_error_text(error)}"}
 
     def _page(
-        self, now: float, number: int, start: str, begin: Callable[[], View | StateView], *, keep: bool = False
+        self, now: float, number: int, start: str, begin: Callable[[], BackupView | StateView], *, keep: bool = False
     ) -> BackupPage | StatePage | None:
         if start and number not in self.open:
             return None

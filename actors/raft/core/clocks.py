@@ -27,7 +27,7 @@ FORGOTTEN_AFTER_ELECTIONS: Final = 4
 """The clock of a silent server counts for this many election timeouts."""
 
 
-class _Reading(NamedTuple):
+class _ClockReading(NamedTuple):
     offset: int
     asked_ms: int
     heard_ms: int = 0
@@ -56,7 +56,7 @@ class Clocks:
         self._own = 0
         """That of this server's clock, at the last decision."""
         self._doubted_ms = 0
-        self._readings: dict[str, _Reading] = {}
+        self._readings: dict[str, _ClockReading] = {}
 
     # --- the leader -----------------------------------------------------------------------------------------------
 
@@ -86,11 +86,11 @@ class Clocks:
 
     def on_answer(self, peer: str, answer: ClockAnswer) -> None:
         """A peer has read its clock, at some moment since the question."""
-        last = self._readings.get(peer) or _Reading(self._offset or self._own, self._doubted_ms)
+        last = self._readings.get(peer) or _ClockReading(self._offset or self._own, self._doubted_ms)
         if answer.asked_ms >= last.asked_ms:
             # The offset moves only as far as the answer proves. So a slow answer does not look like a slow clock.
             least, most = answer.own_ms - self._now_ms(), answer.own_ms - answer.asked_ms
-            self._readings[peer] = _Reading(min(max(last.offset, least), most), answer.asked_ms, self._now_ms())
+            self._readings[peer] = _ClockReading(min(max(last.offset, least), most), answer.asked_ms, self._now_ms())
             self._decide()
 
     def errors_ms(self) -> dict[str, int]:

@@ -45,7 +45,7 @@ class Clock(Protocol):
 
 
 @define
-class _Waiting:
+class _WaitingReads:
     """A batch of waiting reads: local tokens, and (peer, request) of followers."""
 
     tokens: list[int] = field(factory=list)
@@ -61,7 +61,7 @@ class _Round:
 
     number: int
     index: int
-    reads: _Waiting
+    reads: _WaitingReads
     ask_all_at: float
     """When to stop relying on the bare majority that was asked."""
     began_at: float
@@ -90,7 +90,7 @@ class Reads:
         self._state = state
         self._leader = leader
         self._follower = follower
-        self._new = _Waiting()
+        self._new = _WaitingReads()
         self._round: _Round | None = None
         self._held: list[_Held] = []
         self._remote: dict[int, _Remote] = {}
@@ -189,7 +189,7 @@ class Reads:
                 self._release()
             self._finish_round()
             if self._new and self._round is None and self._leader.is_established:
-                reads, self._new = self._new, _Waiting()
+                reads, self._new = self._new, _WaitingReads()
                 ask_all_at = self._state.now + ASK_ALL_AFTER_HEARTBEATS * self._state.timing.heartbeat_s
                 floor, began_at = self._leader.announcements.floor(), self._state.now
                 self._round = _Round(self._leader.confirm(), floor, reads, ask_all_at, began_at)
@@ -222,7 +222,7 @@ class Reads:
             self.failed.extend(remote.tokens)
         for read in self._held:
             read.answer(-1)
-        self._new, self._round, self._held, self.is_held = _Waiting(), None, [], False
+        self._new, self._round, self._held, self.is_held = _WaitingReads(), None, [], False
         self._remote.clear()
 
     def _release(self) -> None:

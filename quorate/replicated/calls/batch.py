@@ -23,7 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from quorate.errors import Compacted, StoreFull
-from quorate.replicated.calls.call import Call, Leave
+from quorate.replicated.calls.call import Leave, MethodCall
 from quorate.replicated.calls.contention import Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import Cache, Fetcher
@@ -50,9 +50,9 @@ _DELETION_POLL_S: Final = 0.05
 class Batch:
     """Calls of one instance on their way to an answer."""
 
-    _meets_others: Callable[[Call], bool] | None = None
+    _meets_others: Callable[[MethodCall], bool] | None = None
 
-    def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
+    def __init__(self, link: Link, cache: Cache, calls: list[MethodCall]) -> None:
         if any(call.chained for call in calls):
             calls = [one for call in calls for one in call.with_chained()]
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
@@ -85,7 +85,7 @@ class Batch:
         if self._fetcher.view.is_open:
             await self._fetcher.view.close()
 
-    def settle_direct(self, meets_others: Callable[[Call], bool] | None = None) -> None:
+    def settle_direct(self, meets_others: Callable[[MethodCall], bool] | None = None) -> None:
         """As `settle`, for one command beside its server. The cache must hold no rows, and is left without any.
 
         meets_others: is asked before a commit and after a loss. If true, the call is left open, for a shared batch.
@@ -124,10 +124,10 @@ class Batch:
         finally:
             self._snapshot.on_miss = None
 
-    def _open_calls(self) -> list[Call]:
+    def _open_calls(self) -> list[MethodCall]:
         return [call for call in self._calls if not call.is_over]
 
-    def _calls_in_time(self) -> list[Call]:
+    def _calls_in_time(self) -> list[MethodCall]:
         """End the calls that are late, and the chained calls that were left behind."""
         for call in self._calls:
             if not call.is_over and call.time_to_try <= 0:
@@ -215,18 +215,18 @@ class Batch:
             self._calls = []
         return not self._calls
 
-    def _next_calls(self) -> list[Call]:
+    def _next_calls(self) -> list[MethodCall]:
         """The calls of this attempt. Those that have lost only because of others go first, and without them."""
-        calls, free = self._open_calls(), dict[Call, None]()
+        calls, free = self._open_calls(), dict[MethodCall, None]()
         for call in calls:
             if not call.contested and (call.follows is None or call.follows in free):
                 free[call] = None
         return [*free] or calls
 
-    async def _run_all(self, calls: list[Call]) -> list[Call]:
+    async def _run_all(self, calls: list[MethodCall]) -> list[MethodCall]:
         """Run the calls, and answer those that only read; returns those that are ready for a commit."""
-        waiting: dict[Call, Question | None] = dict.fromkeys(calls)
-        pending, done = Pending(), list[Call]()
+        waiting: dict[MethodCall, Question | None] = dict.fromkeys(calls)
+        pending, done = Pending(), list[MethodCall]()
         for fetches in range(_FETCHES + 1):
             waiting = self._run_each(waiting, pending, done)
             if self._fetcher.is_fresh:
@@ -245,10 +245,10 @@ class Batch:
         return done
 
     def _run_each(
-        self, waiting: dict[Call, Question | None], pending: Pending, done: list[Call]
-    ) -> dict[Call, Question | None]:
+        self, waiting: dict[MethodCall, Question | None], pending: Pending, done: list[MethodCall]
+    ) -> dict[MethodCall, Question | None]:
         """Run each call once, and add those that finish to `done`; returns the others, each with what it missed."""
-        stopped: dict[Call, Question | None] = {}
+        stopped: dict[MethodCall, Question | None] = {}
         dependent_miss: Question | None = None
         calls = iter(waiting)
         # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
@@ -284,7 +284,7 @@ class Batch:
             dependent_miss = missed if is_dependent else None
         return stopped
 
-    def _run(self, call: Call, pending: Pending) -> bool:
+    def _run(self, call: MethodCall, pending: Pending) -> bool:
         if not call.run(self._snapshot, pending):
             return False
         if call.transaction.writes or not call.transaction.saw_pending:
@@ -297,7 +297,7 @@ class Batch:
             call.transaction, call.value, call.error = after
         return True
 
-    def _answer_readers(self, calls: list[Call]) -> list[Call]:
+    def _answer_readers(self, calls: list[MethodCall]) -> list[MethodCall]:
         others = []
         for call in calls:
             if call.transaction.writes or call.transaction.saw_pending:
@@ -323,7 +323,7 @@ class Batch:
         finally:
             call.running_s -= monotonic() - began
 
-    def _count_fetch(self, call: Call) -> bool:
+    def _count_fetch(self, call: MethodCall) -> bool:
         """Before a fetch inside a method: returns whether it counts towards the timeout. It may end the call."""
         if not self._timed_fetches or is_long_scan(self._snapshot.missed[-1]):
             self._timed_fetches = 0
@@ -336,7 +336,7 @@ class Batch:
             call.end(error=Leave.ALONE)
         return True
 
-    async def _commit(self, calls: list[Call], took_s: float) -> None:
+    async def _commit(self, calls: list[MethodCall], took_s: float) -> None:
         snapshot, runs = self._snapshot, [call.transaction for call in calls]
         commit = partial(encode_commit, runs, snapshot, snapshot.revision)
         command = commit(self._contention.ticket(runs, took_s))

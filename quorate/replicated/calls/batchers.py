@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from quorate.internals import has_local_socket
 from quorate.replicated.calls.batch import Batch
-from quorate.replicated.calls.call import Call, Clock, Leave, Outcome
+from quorate.replicated.calls.call import Clock, Leave, MethodCall, Outcome
 from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LocalLink, LoopLink, blocking_link
@@ -58,7 +58,7 @@ class _Batcher:
     def __init__(self, scope: str, timeout_s: float) -> None:
         self.clock = Clock()
         self._scope, self._lease_s = scope, min(timeout_s / 4, LEASE_MAX_S)
-        self._waiting: deque[Call] = deque()
+        self._waiting: deque[MethodCall] = deque()
         self._cache = Cache(scope)
         self._free = [self._cache]
         """The cache while nobody drives. One `pop` both tests for it and takes it."""
@@ -84,7 +84,7 @@ class _Batcher:
                 cache = self._cache = Cache(self._scope)
             self._free = [cache]
 
-    def _next_batch(self, cache: Cache, calls: list[Call]) -> bool:
+    def _next_batch(self, cache: Cache, calls: list[MethodCall]) -> bool:
         """Renew the lease, and move the next calls into `calls`; False if this driver is done."""
         if self._cache is cache:
             self._lease_end = self.clock.now() + self._lease_s
@@ -92,7 +92,7 @@ class _Batcher:
                 calls.extend(islice(iter(self._waiting.popleft, None), BATCH_CALLS_MAX))
         return bool(calls)
 
-    def _rescue(self, calls: list[Call]) -> None:
+    def _rescue(self, calls: list[MethodCall]) -> None:
         """After a driver was interrupted: queue its unsent calls again, and end the sent ones with OutcomeUnknown."""
         for call in reversed(calls):
             if call.is_sent or call.ending is not None:
@@ -108,14 +108,14 @@ class ThreadBatcher(_Batcher):
         super().__init__(scope, timeout_s)
         self._hub, self._pid = hub, os.getpid()
         self._lone_caller = 0
-        self._under_way: set[Call] = set()
+        self._under_way: set[MethodCall] = set()
         """The calls that have found a local socket, direct or not."""
         self._direct_caches: list[Cache] = []
         self._crowded_until = 0.0
         self._contested_until: dict[str, float] = {}
         """By the label of a method."""
 
-    def settle(self, client: SyncClient, call: Call) -> None:
+    def settle(self, client: SyncClient, call: MethodCall) -> None:
         """Block until the call has an ending."""
         if not has_local_socket(client):
             self._share(client, call)
@@ -131,7 +131,7 @@ class ThreadBatcher(_Batcher):
         if call.was_turned_back or (call.runs and call.transaction.saw_pending):
             self._contested_until[call.label] = monotonic() + SHARING_S
 
-    def _should_share(self, call: Call) -> bool:
+    def _should_share(self, call: MethodCall) -> bool:
         if len(self._under_way) > DIRECT_CALLS_MAX and call.began >= self._crowded_until - SHARING_S / 2:
             self._crowded_until = call.began + SHARING_S
             # An interrupt may have left a call here.
@@ -139,7 +139,7 @@ class ThreadBatcher(_Batcher):
         is_contested = call.began < self._contested_until.get(call.label, 0.0)
         return is_contested or call.began < self._crowded_until or bool(call.chained)
 
-    def _settle_direct(self, client: SyncClient, call: Call) -> None:
+    def _settle_direct(self, client: SyncClient, call: MethodCall) -> None:
         try:
             cache = self._direct_caches.pop()
         except IndexError:
@@ -151,7 +151,7 @@ class ThreadBatcher(_Batcher):
             Batch(LocalLink(client, calls), cache, calls).settle_direct(self._meets_others)
         self._direct_caches.append(cache)
 
-    def _meets_others(self, call: Call) -> bool:
+    def _meets_others(self, call: MethodCall) -> bool:
         """Whether a direct call is at odds with other threads. They would only queue for reservations one by one."""
         if len(self._under_way) == 1:
             return False
@@ -162,7 +162,7 @@ class ThreadBatcher(_Batcher):
         self._contested_until[call.label] = monotonic() + SHARING_S
         return True
 
-    def _share(self, client: SyncClient, call: Call) -> None:
+    def _share(self, client: SyncClient, call: MethodCall) -> None:
         caller = threading.get_ident()
         if self._lone_caller == caller:
             self._lease_end = 0.0  # A signal's handler cannot wait for the call that it has interrupted.
@@ -180,7 +180,7 @@ class ThreadBatcher(_Batcher):
             if self._waiting:
                 self._start_driver(client)
 
-    def _wait(self, client: SyncClient, call: Call) -> None:
+    def _wait(self, client: SyncClient, call: MethodCall) -> None:
         alarm = threading.Lock()
         alarm.acquire()
         call.wake = lambda: _release(alarm)
@@ -198,7 +198,7 @@ class ThreadBatcher(_Batcher):
                     self._waiting.remove(call)
                     self._wake_first()
 
-    def _first(self) -> Call | None:
+    def _first(self) -> MethodCall | None:
         try:
             return self._waiting[0]
         except IndexError:
@@ -221,7 +221,7 @@ class ThreadBatcher(_Batcher):
                         self._waiting.popleft().end(error=Leave.ALONE)
 
     def _drive(self, client: SyncClient, cache: Cache) -> None:
-        calls: list[Call] = []
+        calls: list[MethodCall] = []
         try:
             while self._next_batch(cache, calls := []):
                 stay_in_process(self._pid)
@@ -249,13 +249,13 @@ class LoopBatcher(_Batcher):
     def __init__(self, scope: str, timeout_s: float, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(scope, timeout_s)
         self.long_calls = asyncio.Semaphore(LONG_CALLS_MAX)
-        self.open_calls: dict[Call, None] = {}
+        self.open_calls: dict[MethodCall, None] = {}
         """The calls whose tasks wait, oldest first."""
         self._loop = loop
         self._drivers: set[asyncio.Task[None]] = set()
         self._next_tick = 0.0
 
-    def join(self, client: AnyClient, call: Call) -> asyncio.Future[None]:
+    def join(self, client: AnyClient, call: MethodCall) -> asyncio.Future[None]:
         """Queue a call; the future is done when it has an ending. Its task then takes it out of `open_calls`."""
         ended: asyncio.Future[None] = self._loop.create_future()
         call.wake = MethodType(_resolve, ended)  # one object, where a closure has three
@@ -273,7 +273,7 @@ class LoopBatcher(_Batcher):
             self._drivers.add(self._loop.create_task(self._drive(client, cache), name="quorate calls"))
 
     async def _drive(self, client: AnyClient, cache: Cache) -> None:
-        calls: list[Call] = []
+        calls: list[MethodCall] = []
         try:
             while self._next_batch(cache, calls := []):
                 began = self.clock.now()
@@ -323,7 +323,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _blame(calls: list[Call], error: BaseException) -> bool:
+def _blame(calls: list[MethodCall], error: BaseException) -> bool:
     """End one call with an error of its driver, so that the error is neither lost nor met for ever.
 
     It is the call whose method was running, or else the first.

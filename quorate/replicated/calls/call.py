@@ -1,4 +1,4 @@
-"""`Call`: one call of a method, from its caller to its outcome.
+"""`MethodCall`: one call of a method, from its caller to its outcome.
 
 A call's caller and the driver of its batch may be two threads, and share no lock: an exception could leave one held.
 They agree through two flags. The caller sets `is_over` and then reads `is_sent`; the driver sets `is_sent` and then
@@ -115,7 +115,7 @@ class Clock(Struct, eq=False):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Call:
+class MethodCall:
     """One call of a method, and what its latest run came to."""
 
     method: Callable[[Transaction], Any]
@@ -168,7 +168,7 @@ class Call:
     """A key over which it lost, if that is known."""
     chained: Sequence[tuple[Invocation[Any], Guard]] = ()
     """The calls that its commit may take along, until a batch takes them."""
-    follows: Call | None = None
+    follows: MethodCall | None = None
     """The call after which it has to come, in the same commit."""
     batch_clock: Clock | None = None
     """In a batch of threads: stands still while any of its methods runs."""
@@ -210,11 +210,11 @@ class Call:
 
     # --- for its batch ------------------------------------------------------------------------------------------------
 
-    def with_chained(self) -> list[Call]:
+    def with_chained(self) -> list[MethodCall]:
         """The call, and for its first batch also the calls chained to it."""
         calls, chained, self.chained = [self], self.chained, ()
         for method, guard in chained:
-            call = Call(method, guard, self.time_left, self._clock, self.pid)
+            call = MethodCall(method, guard, self.time_left, self._clock, self.pid)
             call.context, call.follows = self.context, calls[-1]
             calls.append(call)
         return calls
@@ -391,7 +391,7 @@ class Call:
         if self.is_over and (self.ending is not None or not self.is_sent):
             self.end(error=Leave.ALONE)
 
-    def again(self) -> Call:
+    def again(self) -> MethodCall:
         """The call as it goes on alone. It is a copy, since its old batch may still be running this one."""
         call = copy(self)
         call.ending = call.wake = call.batch_clock = None

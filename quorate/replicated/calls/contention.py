@@ -17,7 +17,7 @@ from time import monotonic
 from typing import Final
 
 from quorate.errors import Conflict
-from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.links import Link, decoded
 from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction
@@ -92,7 +92,7 @@ class Contender:
             return WideTicket(self.reservations_key, self.owner, hold_ms, round(1_000 * commit_s), other_keys)
         return Ticket(self.reservations_key, self.owner, hold_ms, round(1_000 * commit_s))
 
-    def place(self, calls: list[Call], stored: bytes) -> tuple[int, int, list[Range]]:
+    def place(self, calls: list[MethodCall], stored: bytes) -> tuple[int, int, list[Range]]:
         """How many rivals of these calls are ahead in the stored queue, how many are in it, and what is contested."""
         queue = Reservations.decoded(stored)
         own = [span for one in queue if one.owner == self.owner for span in one.ranges]
@@ -109,7 +109,7 @@ class Contention:
     def __init__(self, link: Link, contender: Contender, snapshot: Snapshot) -> None:
         self._link, self._contender, self._snapshot = link, contender, snapshot
         self._losses = 0
-        self._losers: list[Call] = []
+        self._losers: list[MethodCall] = []
         self._is_eager = not contender.has_just_committed
         """Whether it goes on as soon as no rival is ahead, and leaves the last one no run of commits."""
         self._has_waited = False
@@ -169,7 +169,7 @@ class Contention:
                 call.conflicts = max(0, call.conflicts - 1)
         _note_contested(losers, joined(map(_range_of, self._snapshot.changed)))
 
-    def lose(self, calls: list[Call], error: ClientError | None = None) -> None:
+    def lose(self, calls: list[MethodCall], error: ClientError | None = None) -> None:
         """Count a loss, and end the calls that give up: with this error, or else the contested ones with a Conflict."""
         self._losses += 1
         for call in calls:
@@ -181,7 +181,7 @@ class Contention:
                 why = f"other writers kept changing {call.contested_rows}: read fewer rows, or try again"
                 call.end(error=error or Conflict(f"{why}; nothing was written", self._snapshot.revision))
 
-    async def after_loss(self, calls: list[Call], retry: Retry) -> None:
+    async def after_loss(self, calls: list[MethodCall], retry: Retry) -> None:
         """Wait until the next attempt is due, or until one of these calls is late or turns out not to be contested."""
         self._losers = calls
         if not retry.is_blocked:
@@ -204,7 +204,7 @@ class Contention:
                 break
         self._is_eager = monotonic() >= due  # once its reservation has begun, no rival has a run
 
-    async def _look(self, calls: list[Call], wait: _Wait) -> bool:
+    async def _look(self, calls: list[MethodCall], wait: _Wait) -> bool:
         """Fetch the queue, and near its head the rows too; returns whether the calls can go on with those."""
         snapshot = self._snapshot
         questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
@@ -266,7 +266,7 @@ def _range_of(question: Question) -> Range:
     return (question, question + "\0") if isinstance(question, str) else question[:2]
 
 
-def _note_contested(calls: list[Call], contested: list[Range]) -> None:
+def _note_contested(calls: list[MethodCall], contested: list[Range]) -> None:
     """Set each call's `contested` to a key that it has used in these ranges, or to "". If none has one, all stay."""
     keys = [_contested_key(call, contested) for call in calls] if contested else []
     if any(keys):
@@ -274,7 +274,7 @@ def _note_contested(calls: list[Call], contested: list[Range]) -> None:
             call.contested = key
 
 
-def _contested_key(call: Call, contested: list[Range]) -> str:
+def _contested_key(call: MethodCall, contested: list[Range]) -> str:
     run = call.transaction
     reads = [*map(_range_of, [*run.read, *run.guessed]), *run.read_spans, *run.counted]
     for spans in (reads, map(_range_of, run.writes)):

@@ -16,7 +16,7 @@ from time import perf_counter
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
-from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.transactions.transaction import Scan
 from transport.client.errors import ClientError
 from transport.telemetry import tracing
@@ -111,7 +111,7 @@ class Meter:
 
     __slots__ = ("_began", "call")
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: MethodCall) -> None:
         self.call = call
         self._began = perf_counter()
 
@@ -141,7 +141,7 @@ class Meter:
             _warn(call, took_s, cause)
 
 
-def _attributes(call: Call) -> dict[str, str | int]:
+def _attributes(call: MethodCall) -> dict[str, str | int]:
     attributes: dict[str, str | int] = {
         "quorate.runs": call.runs,
         "quorate.fetches": call.fetches,
@@ -155,7 +155,7 @@ def _attributes(call: Call) -> dict[str, str | int]:
     return attributes
 
 
-def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | None:
+def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Cause | None:
     """Why a call deserves a warning, if it does."""
     if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
@@ -182,16 +182,16 @@ def _cause(call: Call, took_s: float, error: BaseException | None) -> Cause | No
     return Cause.ROWS if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s else Cause.WAITING
 
 
-def _scan_of(call: Call) -> Scan:
+def _scan_of(call: MethodCall) -> Scan:
     return call.transaction.longest_scan if call.runs else Scan()
 
 
-def _rows_of(call: Call) -> int:
+def _rows_of(call: MethodCall) -> int:
     run = call.transaction
     return len({*run.read, *run.scanned, *run.writes})
 
 
-def _warn(call: Call, took_s: float, cause: Cause) -> None:
+def _warn(call: MethodCall, took_s: float, cause: Cause) -> None:
     first = object()
     if _warned.setdefault((call.label, cause), first) is first:
         scan = _scan_of(call)
@@ -209,7 +209,7 @@ def _field_of(key: str) -> str:
     return ""
 
 
-def traced_for(calls: list[Call]) -> AbstractContextManager[None]:
+def traced_for(calls: list[MethodCall]) -> AbstractContextManager[None]:
     """Within it, a request gets a span under each of these calls that waits for it, whichever task sends it."""
     if not tracing.is_on():
         return nullcontext()

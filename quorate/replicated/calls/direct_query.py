@@ -9,7 +9,7 @@ from __future__ import annotations
 from time import monotonic
 
 from quorate.replicated.calls.batch import Batch
-from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LocalLink
 from quorate.replicated.transactions.snapshot import fetch_of
@@ -26,7 +26,7 @@ class DirectQuery:
     _batch: Batch | None = None
     _error: BaseException | None = None
 
-    def __init__(self, link: LocalLink, cache: Cache, call: Call) -> None:
+    def __init__(self, link: LocalLink, cache: Cache, call: MethodCall) -> None:
         self._link, self._cache, self._call = link, cache, call
 
     def settle(self) -> None:

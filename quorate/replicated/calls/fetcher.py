@@ -16,7 +16,7 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.contention import Contender
 from quorate.replicated.calls.frozen_view import FrozenView
 from quorate.replicated.calls.links import Link
@@ -67,7 +67,7 @@ class OwnServerNotes:
                     return True
         return False
 
-    def may_fetch_again(self, calls: list[Call]) -> bool:
+    def may_fetch_again(self, calls: list[MethodCall]) -> bool:
         """Whether one of these calls is the first of its method, or of one that has lately needed several fetches."""
         left, may = self._fetches_again, False
         for label in {call.label for call in calls}:
@@ -75,7 +75,7 @@ class OwnServerNotes:
             left[label], may = max(0, batches - 1), may or batches > 0
         return may
 
-    def note_fetch_again(self, calls: list[Call]) -> None:
+    def note_fetch_again(self, calls: list[MethodCall]) -> None:
         """Remember that the methods of these calls have needed a second fetch."""
         self._fetches_again.update((call.label, _REMEMBERED_BATCHES) for call in calls)
 
@@ -116,7 +116,7 @@ class Fetcher:
         self._is_at_own_revision = False
         self._attempts = 0
 
-    def begin_attempt(self, calls: list[Call], *, is_current: bool = False) -> None:
+    def begin_attempt(self, calls: list[MethodCall], *, is_current: bool = False) -> None:
         """Have the next fetch move on. Only the first attempt of commands may read an old state.
 
         is_current: whether rivals leave the cached rows alone, so that commands need not fetch them.
@@ -138,13 +138,13 @@ class Fetcher:
         if self._has_own_server and self._attempts == 1 and self._snapshot.on_miss and calls:
             self._resume(calls[0])
 
-    def _resume(self, call: Call) -> None:
+    def _resume(self, call: MethodCall) -> None:
         """Continue a long query at the fresh revision that its first batch got, which saves a trip between hosts."""
         if call.is_query and call.fresh_revision is not None:
             self._snapshot.learn(Fetch([], [], []), Fetched([], [], [], call.fresh_revision))
             self.is_fresh = True
 
-    def is_settled(self, calls: list[Call]) -> bool:
+    def is_settled(self, calls: list[MethodCall]) -> bool:
         """Whether these calls, which lack no row, need no further fetch."""
         if self.is_fresh:
             return True
@@ -155,7 +155,7 @@ class Fetcher:
         is_trusted = self._is_current or (self._cache.is_trusted and not self._may_be_old)
         return (is_blind or is_trusted) and all(call.transaction.writes for call in calls)
 
-    def _unchecked_guesses(self, calls: list[Call]) -> list[str]:
+    def _unchecked_guesses(self, calls: list[MethodCall]) -> list[str]:
         """The replaced rows that are only taken to be absent. A local read is cheaper than a lost commit."""
         if not self._is_at_own_revision:
             return []
@@ -167,7 +167,7 @@ class Fetcher:
             self._cache.own.note_commit(pending, revision, was_unconfirmed=self.is_unconfirmed)
         self.is_unconfirmed = False
 
-    async def fetch(self, calls: list[Call]) -> bool:
+    async def fetch(self, calls: list[MethodCall]) -> bool:
         """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
         for call in calls:
             call.fetches += 1
@@ -185,7 +185,7 @@ class Fetcher:
                 self._snapshot.give_up_prefetching()
         return holds
 
-    async def _fetch(self, calls: list[Call]) -> bool:
+    async def _fetch(self, calls: list[MethodCall]) -> bool:
         if self.is_unconfirmed and not self._snapshot.missed:
             self._snapshot.missed += self._unchecked_guesses(calls)
         if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
@@ -200,7 +200,7 @@ class Fetcher:
             [*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot, *snapshot.expected], None
         )
 
-    async def _fetch_unconfirmed(self, calls: list[Call]) -> bool | None:
+    async def _fetch_unconfirmed(self, calls: list[MethodCall]) -> bool | None:
         """Fetch from this host's server; returns whether the runs hold, or None if a linearizable fetch is needed."""
         snapshot = self._snapshot
         self._may_be_old = False
@@ -215,7 +215,7 @@ class Fetcher:
         self.is_unconfirmed = self._is_at_own_revision = True
         return snapshot.learn(query, answer)
 
-    async def _fetch_fresh(self, calls: list[Call]) -> bool:
+    async def _fetch_fresh(self, calls: list[MethodCall]) -> bool:
         """Fetch linearizably; returns whether the runs so far hold."""
         snapshot, query, answer = self._snapshot, self._first_query(), None
         # Even where the leader answers sooner, the own server catches up for its answer, and can serve the rest.
@@ -233,7 +233,7 @@ class Fetcher:
         self.is_fresh, self.is_unconfirmed, self._may_be_old = True, False, False
         return holds and not is_outdated
 
-    async def _fetch_more(self, calls: list[Call]) -> bool:
+    async def _fetch_more(self, calls: list[MethodCall]) -> bool:
         """Fetch at the snapshot's revision, which names the same state on every server."""
         snapshot, answer = self._snapshot, None
         query = fetch_of([*snapshot.missed, *snapshot.expected], snapshot.revision)

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Final
 
 from quorate.errors import StoreFull
-from quorate.replicated.calls.call import Call, Leave
+from quorate.replicated.calls.call import Leave, MethodCall
 from quorate.replicated.calls.links import IndexUnready, Link, decoded
 from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
@@ -28,7 +28,7 @@ _POLL_MIN_S: Final = 0.01
 _POLL_MAX_S: Final = 0.25
 
 
-async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answer: Unindexed) -> None:
+async def prepare_index(link: Link, snapshot: Snapshot, calls: list[MethodCall], answer: Unindexed) -> None:
     """Return once the calls that are still open can try again."""
     index = snapshot.indexes[answer.key]
     users = [call for call in calls if call.runs and index.key in call.transaction.indexes]
@@ -56,14 +56,14 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
             users[0].end(error=Leave.ALONE)
 
 
-async def check_build(link: Link, call: Call, index: StoredIndex) -> None:
+async def check_build(link: Link, call: MethodCall, index: StoredIndex) -> None:
     """Wait for an index that a call has defined on a large table, and have the servers check its entries."""
     call.new_index = None
     await _wait_for_build(link, [call], index, 0)
     await _check(link, [call], check_entries(index))
 
 
-async def _check(link: Link, calls: list[Call], check: Check) -> bool:
+async def _check(link: Link, calls: list[MethodCall], check: Check) -> bool:
     """Make the requests of a check; returns whether rows are left unchecked. Their time counts as the build's."""
     answer = None
     while _is_awaited(calls):
@@ -78,17 +78,17 @@ async def _check(link: Link, calls: list[Call], check: Check) -> bool:
     return False
 
 
-def _is_awaited(calls: list[Call]) -> bool:
+def _is_awaited(calls: list[MethodCall]) -> bool:
     return any(not call.is_over and call.time_left > 0 for call in calls)
 
 
-def _allow_for_build(calls: list[Call], seconds: float) -> None:
+def _allow_for_build(calls: list[MethodCall], seconds: float) -> None:
     for call in calls:
         call.building_s += seconds
         call.extend(seconds)
 
 
-async def _provide(link: Link, calls: list[Call], index: StoredIndex, answer: Unindexed) -> bool:
+async def _provide(link: Link, calls: list[MethodCall], index: StoredIndex, answer: Unindexed) -> bool:
     """Make the servers build an index; returns False if they will not."""
     if answer.state == "missing" and await _is_needless(link, calls, index):
         return False
@@ -98,7 +98,7 @@ async def _provide(link: Link, calls: list[Call], index: StoredIndex, answer: Un
     return await _define(link, index) if answer.state == "missing" else has_dropped
 
 
-async def _is_needless(link: Link, calls: list[Call], index: StoredIndex) -> bool:
+async def _is_needless(link: Link, calls: list[MethodCall], index: StoredIndex) -> bool:
     """Whether only queries ask, and the table is empty. They must leave no key in a misspelt or deleted instance."""
     if not all(call.is_query for call in calls):
         return False
@@ -155,7 +155,7 @@ def _shape(definition: Definition) -> tuple[object, ...]:
     return tuple((part.name, part.kind) for part in definition.parts)
 
 
-async def _wait_for_build(link: Link, calls: list[Call], index: StoredIndex, done: int) -> None:
+async def _wait_for_build(link: Link, calls: list[MethodCall], index: StoredIndex, done: int) -> None:
     """A scan would take as long, and no commit could validate it. So time counts only if the build stands still."""
     probe, pause_s = ForStore(encode(IndexFetch([], [(*index.span(), False, 1)], []))), _POLL_MIN_S
     moved_at = monotonic()

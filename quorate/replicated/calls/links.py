@@ -25,7 +25,7 @@ from quorate.internals import (
     thread_of,
 )
 from quorate.key_value import result_of
-from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.transactions.store_source import finish_builds
 from quorate.sync_client import AnyClient, SyncClient
@@ -57,7 +57,7 @@ class Link(ABC):
     is_local = False
     """Whether it uses the local socket of this host's server."""
 
-    def __init__(self, client: Any, calls: list[Call]) -> None:
+    def __init__(self, client: Any, calls: list[MethodCall]) -> None:
         self._client, self._calls = client, calls
 
     async def read(self, query: bytes) -> bytes:
@@ -115,7 +115,7 @@ class Link(ABC):
 class LoopLink(Link):
     """A link that never blocks the running loop, and needs no thread."""
 
-    def __init__(self, client: AnyClient, calls: list[Call]) -> None:
+    def __init__(self, client: AnyClient, calls: list[MethodCall]) -> None:
         super().__init__(async_client(client), calls)
         self._is_on_own_loop = self._client is not client
 
@@ -177,7 +177,7 @@ class LocalLink(BlockingLink):
         return propose_own_blocking(self._client, command, timeout_s=self._begin_request())
 
 
-def blocking_link(client: SyncClient, calls: list[Call]) -> BlockingLink:
+def blocking_link(client: SyncClient, calls: list[MethodCall]) -> BlockingLink:
     """The shortest way that a thread has to the cluster."""
     return LocalLink(client, calls) if has_local_socket(client) else BlockingLink(client, calls)
 
@@ -185,7 +185,7 @@ def blocking_link(client: SyncClient, calls: list[Call]) -> BlockingLink:
 class ThreadLink(BlockingLink):
     """A link over a Client, for a thread other than that of its loop."""
 
-    def __init__(self, client: Client, calls: list[Call], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, client: Client, calls: list[MethodCall], loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(client, calls)
         self._loop = loop
 

@@ -23,7 +23,7 @@ from msgspec import Struct
 from quorate.internals import connection_of, timeout_of
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher, ThreadBatcher
-from quorate.replicated.calls.call import Call, Clock, Guard, Leave, Outcome, is_in_method
+from quorate.replicated.calls.call import Clock, Guard, Leave, MethodCall, Outcome, is_in_method
 from quorate.replicated.calls.costs import Meter, is_counted
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, blocking_link
@@ -58,7 +58,7 @@ _batchers: WeakKeyDictionary[AnyClient, _Batchers] = WeakKeyDictionary()
 
 def runner_of(client: AnyClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
-    if is_in_method.get() and not has_interrupted(Call.run.__code__):
+    if is_in_method.get() and not has_interrupted(MethodCall.run.__code__):
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
     pid, connection = os.getpid(), connection_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
@@ -79,7 +79,7 @@ class Runner(Struct):
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
         client = self._client
         assert isinstance(client, SyncClient), "the backend has refused a Client"
-        call, hub = Call(method, guard, timeout_of(client), Clock(), self._batchers.pid), hub_of_caller()
+        call, hub = MethodCall(method, guard, timeout_of(client), Clock(), self._batchers.pid), hub_of_caller()
         batcher_of = self._batchers.of_queries if call.is_query else self._batchers.of_commands
         batcher: ThreadBatcher = batcher_of(ThreadBatcher, scope, hub)
         with Meter(call) as meter:
@@ -103,7 +103,7 @@ class Runner(Struct):
         client = self._client
         batcher_of = self._batchers.of_queries if getattr(method, "is_query", False) else self._batchers.of_commands
         batcher: LoopBatcher = batcher_of(LoopBatcher, scope, asyncio.get_running_loop())
-        call = first = Call(method, guard, timeout_of(client), batcher.clock, self._batchers.pid)
+        call = first = MethodCall(method, guard, timeout_of(client), batcher.clock, self._batchers.pid)
         with Meter(call) as meter:
             try:
                 await batcher.join(client, call)
@@ -119,7 +119,7 @@ class Runner(Struct):
                 batcher.open_calls.pop(first, None)
             return call.outcome()
 
-    async def _settle_long(self, call: Call, cache: Cache, threads: asyncio.Semaphore) -> None:
+    async def _settle_long(self, call: MethodCall, cache: Cache, threads: asyncio.Semaphore) -> None:
         """Run a task's long call in a thread of its own: the loop's default pool is the program's."""
         client, calls, loop = self._client, [call], asyncio.get_running_loop()
         link = blocking_link(client, calls) if isinstance(client, SyncClient) else ThreadLink(client, calls, loop)
@@ -134,7 +134,7 @@ class Runner(Struct):
 
 def run_in_store(store: KeyValueStore, method: Callable[[Transaction], T], scope: str) -> Outcome[T]:
     """Call a method on a store in this process, with the requests that a new client would make."""
-    call = Call(method, None, inf, Clock())
+    call = MethodCall(method, None, inf, Clock())
     with Meter(call) as meter:
         run_at_once(Batch(StoreLink(store, [call]), Cache(scope), [call]).settle())
         while isinstance(call.ending, Leave):

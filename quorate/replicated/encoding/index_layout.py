@@ -40,7 +40,7 @@ from storage.kv.messages.index_entries import (
     ROW_ITEMS_MAX,
     TEXT_CHARS_MAX,
     Definition,
-    Part,
+    IndexPart,
     has_none,
     tree_of,
 )
@@ -115,7 +115,7 @@ class _Attribute(NamedTuple):
     name: str
     kind: Any
     """The class of its values, or of their items."""
-    part: Part
+    part: IndexPart
     """Its kind is that of one item, if the attribute is a collection."""
     form: Form | None = None
     """What a serializer makes of its values."""
@@ -125,7 +125,7 @@ class _Attribute(NamedTuple):
 class Scanned(Definition):
     """An index on a field that servers cannot index, as when `model_dump` moves it. Each run makes it from the rows."""
 
-    def __init__(self, parts: list[Part], codec: ValueCodec, layout: IndexLayout) -> None:
+    def __init__(self, parts: list[IndexPart], codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(parts)
         self._codec, self._layout = codec, layout
 
@@ -358,7 +358,7 @@ def _as_stored(attribute: _Attribute, record: Any) -> _Attribute | None:
             default = _default_json([*map(form, given)]) if isinstance(given, _LISTS) else default
         elif default and (stored := form(given)) is not OMITTED:
             default = to_json(stored)
-    return _Attribute(name, kind, Part(place, order, default), form, collection)
+    return _Attribute(name, kind, IndexPart(place, order, default), form, collection)
 
 
 def _default_json(default: Any) -> bytes:
@@ -421,7 +421,7 @@ def _attribute_of(record: Any, name: str, table: str) -> _Attribute:
         default = b"[]"
     elif not field.required and field.default_factory is msgspec.NODEFAULT:
         default = b"null"
-    return _Attribute(name, kind, Part(place, _ORDERS.get(kind, "plain"), default), collection=collection)
+    return _Attribute(name, kind, IndexPart(place, _ORDERS.get(kind, "plain"), default), collection=collection)
 
 
 def _model_field(model: Any, name: str, label: str) -> described.Field:

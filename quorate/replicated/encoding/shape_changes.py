@@ -98,7 +98,7 @@ def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[Finding]:
     elif before.kind == "Table" and _key_form(before.of[0]) != _key_form(after.of[0]):
         yield Finding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", _MIGRATE)
     else:
-        for reading in (_Reading(old, new, name, Harm.UNREADABLE), _Reading(new, old, name, Harm.ROLLBACK)):
+        for reading in (_ReadCheck(old, new, name, Harm.UNREADABLE), _ReadCheck(new, old, name, Harm.ROLLBACK)):
             yield from reading.findings()
 
 
@@ -114,7 +114,7 @@ def _plain_kind(one: Type) -> str:
     return type(msgspec.json.decode(one.name)).__name__ if one.kind == "member" else one.kind
 
 
-class _Reading:
+class _ReadCheck:
     """What goes wrong when code of one shape reads what code of another has written to a field of the class."""
 
     def __init__(self, writer: Shape, reader: Shape, field: str, harm: Harm) -> None:

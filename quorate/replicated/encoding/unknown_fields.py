@@ -1,9 +1,9 @@
 """Keeps the fields that other code has stored when this code rewrites a row.
 
 Unknown fields belong to the object that was decoded, as in Protocol Buffers.  When a row is read, its value is laid
-beside the stored JSON, and each record gets a `Part` that holds what it did not decode.  When a row is written, its
-value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the one
-whose place it takes.  If the owner of a field is in doubt, the command is refused.
+beside the stored JSON, and each record gets a `ValuePart` that holds what it did not decode.  When a row is written,
+its value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the
+one whose place it takes.  If the owner of a field is in doubt, the command is refused.
 
 A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 """
@@ -39,7 +39,7 @@ from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_jso
 
 
 @dataclass(slots=True, eq=False)
-class Part:
+class ValuePart:
     """A record or a collection as it was read."""
 
     value: Any
@@ -48,7 +48,7 @@ class Part:
     stored: Any
     fields: dict[Any, Any] = field(default_factory=dict)
     """The unknown fields by name, or by position in a record that is stored as an array."""
-    inner: dict[Any, Part] = field(default_factory=dict)
+    inner: dict[Any, ValuePart] = field(default_factory=dict)
     held: dict[Any, Any] = field(default_factory=dict)
     """The objects in a record's fields, which a copy of the record shares."""
     is_opaque: bool = False
@@ -74,7 +74,7 @@ class Draft:
     raw: bytes
     gaps: Gaps
     """They are filled last, since the rows that were read have them too."""
-    before: Part | None
+    before: ValuePart | None
     """What the store has at the key."""
     displaced: list[Any]
     """The values that the run has overwritten at the key."""
@@ -101,10 +101,10 @@ class UnknownFields(msgspec.Struct, eq=False):
     """Whether it has left out the objects of a row, and so cannot `merge`."""
     _read: list[list[Any]] = []
     """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
-    _parts: dict[int, Part] = {}
+    _parts: dict[int, ValuePart] = {}
     _in_opaque: set[int] = set()
 
-    def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, Part | None]:
+    def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, ValuePart | None]:
         """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
         part = None if stored == known else self.replaced(value, stored, known)
         if not (self.found or self.lists_all):
@@ -116,7 +116,7 @@ class UnknownFields(msgspec.Struct, eq=False):
             self._register(part)
         return objects, part
 
-    def replaced(self, value: Any, stored: bytes, known: bytes) -> Part | None:
+    def replaced(self, value: Any, stored: bytes, known: bytes) -> ValuePart | None:
         """The part of a value that is overwritten unseen, if it has unknown fields."""
         if stored == known:
             return None
@@ -137,7 +137,7 @@ class UnknownFields(msgspec.Struct, eq=False):
         merge.refuse_moved_equals()
         return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
 
-    def _register(self, part: Part) -> None:
+    def _register(self, part: ValuePart) -> None:
         if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
             first = self._parts.setdefault(id(part.value), part)
             if (first.has_unknown or part.has_unknown) and first.stored != part.stored:
@@ -147,10 +147,10 @@ class UnknownFields(msgspec.Struct, eq=False):
             self._register(inner)
 
 
-def _find(value: Any, known: Any, stored: Any) -> Part:
+def _find(value: Any, known: Any, stored: Any) -> ValuePart:
     """Lay a value beside its stored JSON."""
     value = unwrapped(value)
-    part = Part(value, known, stored, held=members(value) if is_record(value) else {})
+    part = ValuePart(value, known, stored, held=members(value) if is_record(value) else {})
     if type(known) is not type(stored) or not isinstance(known, dict | list):
         return part
     inner = children(value, known)
@@ -192,7 +192,7 @@ def _array_length(record: Any) -> int:
 class _Addition:
     """The unknown fields of `part` go to `tree`, the new JSON of `value`."""
 
-    part: Part
+    part: ValuePart
     value: Any
     tree: Any
 
@@ -200,10 +200,10 @@ class _Addition:
 class _Merge:
     """Finds the owners of unknown fields in the rows that a command writes."""
 
-    def __init__(self, parts: dict[int, Part], in_opaque: set[int], were_read: set[int], alive: set[int]) -> None:
+    def __init__(self, parts: dict[int, ValuePart], in_opaque: set[int], were_read: set[int], alive: set[int]) -> None:
         self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
-        self._inherited: set[Part] = set()
-        self._new: list[tuple[Draft, Any, Part | None]] = []
+        self._inherited: set[ValuePart] = set()
+        self._new: list[tuple[Draft, Any, ValuePart | None]] = []
         """The records that the method made, and the part that each inherits."""
         self._unplaced: list[tuple[Draft, Any, Any]] = []
         """Those that inherit nothing, each with its JSON."""
@@ -223,7 +223,7 @@ class _Merge:
 
     def refuse_stray_copies(self) -> None:
         """Raise TypeError if a new record may be a copy of a removed one, whose fields would be lost or swapped."""
-        gone: dict[tuple[type, Any, int], list[Part]] = defaultdict(list)
+        gone: dict[tuple[type, Any, int], list[ValuePart]] = defaultdict(list)
         for part in self._parts.values():
             if part.own_fields() and id(part.value) not in self._alive:
                 for name, item in part.held.items():
@@ -246,7 +246,7 @@ class _Merge:
 
     def refuse_moved_equals(self) -> None:
         """Raise TypeError if a new record equals one that had unknown fields elsewhere in the stored row."""
-        lost: dict[str, dict[tuple[type, bytes], Part]] = {}
+        lost: dict[str, dict[tuple[type, bytes], ValuePart]] = {}
         for draft, record, tree in self._unplaced:
             if draft.key not in lost:
                 orphans = () if draft.before is None else self._orphans(draft.before)
@@ -255,14 +255,14 @@ class _Merge:
                 why = f"a new {type(record).__name__} equals one that had {_listed(part)} in another place"
                 raise _refusal(draft, f"{why}; {_IN_PLACE}")
 
-    def _orphans(self, part: Part) -> Iterator[Part]:
+    def _orphans(self, part: ValuePart) -> Iterator[ValuePart]:
         """The records whose unknown fields nothing has taken."""
         if part.own_fields() and part not in self._inherited and id(part.value) not in self._alive:
             yield part
         for inner in part.inner.values():
             yield from self._orphans(inner)
 
-    def _visit(self, draft: Draft, value: Any, tree: Any, before: Part | None, additions: list[_Addition]) -> None:
+    def _visit(self, draft: Draft, value: Any, tree: Any, before: ValuePart | None, additions: list[_Addition]) -> None:
         value = unwrapped(value)
         part = self._part_for(value, before)
         if part is not None and part.is_opaque:
@@ -290,7 +290,7 @@ class _Merge:
             self._refuse_hidden(value, shown, part)
 
     def _visit_omitted(
-        self, draft: Draft, value: Any, tree: Any, earlier: dict[Any, Part], additions: list[_Addition]
+        self, draft: Draft, value: Any, tree: Any, earlier: dict[Any, ValuePart], additions: list[_Addition]
     ) -> list[Any]:
         """A record that equals a default is written after all, if it has unknown fields.  Returns all such records."""
         left_out = omitted(value, tree) if isinstance(tree, dict) else {}
@@ -301,7 +301,7 @@ class _Merge:
                 tree[name] = inner
         return [item for item, _ in left_out.values()]
 
-    def _note_record(self, draft: Draft, record: Any, tree: Any, part: Part | None) -> None:
+    def _note_record(self, draft: Draft, record: Any, tree: Any, part: ValuePart | None) -> None:
         if id(record) not in self._were_read and not isinstance(record, Envelope):
             self._new.append((draft, record, part))
             if part is None:
@@ -309,7 +309,7 @@ class _Merge:
         if part is not None:
             self._inherited.add(part)
 
-    def _is_unchanged(self, value: Any, tree: Any, part: Part) -> bool:
+    def _is_unchanged(self, value: Any, tree: Any, part: ValuePart) -> bool:
         """Whether a value is the opaque part that was read, or a deep copy of it."""
         now, then = [id(item) for item in _records_in(value)], [id(item) for item in part.records]
         if isinstance(value, set | frozenset):
@@ -318,7 +318,7 @@ class _Merge:
             is_equal, has_its_records = tree == part.known, now == then
         return is_equal and (has_its_records or self._were_read.isdisjoint(now))
 
-    def _part_for(self, value: Any, before: Part | None) -> Part | None:
+    def _part_for(self, value: Any, before: ValuePart | None) -> ValuePart | None:
         """An object's own part, or else the one that it inherits."""
         if id(value) in self._in_opaque:
             raise _DoubtError(_opaque(value))
@@ -337,7 +337,7 @@ class _Merge:
             raise _DoubtError(f"a new {type(value).__name__} may be a copy of the one that it has displaced; {_COPIED}")
         return None  # The fields have moved away with their record.
 
-    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: Part | None = None) -> None:
+    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: ValuePart | None = None) -> None:
         """Raise _DoubtError if a serializer's output has no place for the unknown fields of a record in the value."""
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
@@ -359,13 +359,15 @@ class _Merge:
         new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
         return any(collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
 
-    def _has_orphans(self, part: Part) -> bool:
+    def _has_orphans(self, part: ValuePart) -> bool:
         """Whether a part has unknown fields, at any depth, whose record is gone."""
         if not part.has_unknown or id(part.value) in self._alive:
             return False
         return bool(part.fields) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
 
-    def _earlier_items(self, value: Any, items: dict[Any, Any], tree: list[Any], part: Part) -> dict[Any, Part]:
+    def _earlier_items(
+        self, value: Any, items: dict[Any, Any], tree: list[Any], part: ValuePart
+    ) -> dict[Any, ValuePart]:
         """The part that each new item of a list, tuple or set takes the place of."""
         old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
@@ -407,21 +409,23 @@ class _Merge:
         return found
 
 
-def _has_unknown_keys(part: Part) -> bool:
+def _has_unknown_keys(part: ValuePart) -> bool:
     """Whether a dict or a collection, at any depth, has something unknown that belongs to no record in it."""
     is_owner = part.is_opaque or (isinstance(part.value, dict) and bool(part.fields))
     return is_owner or any(map(_has_unknown_keys, part.inner.values()))
 
 
-def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_places: bool) -> dict[Any, Part]:
+def _pair_equal(
+    new: dict[Any, tuple[Any, Any]], gone: dict[Any, ValuePart], keeps_places: bool
+) -> dict[Any, ValuePart]:
     """Pair new items with the equal ones that are gone, as after a deep copy."""
-    old: dict[tuple[type, bytes], list[Part]] = defaultdict(list)
+    old: dict[tuple[type, bytes], list[ValuePart]] = defaultdict(list)
     for part in gone.values():
         old[type(part.value), content_of(part.value, part.known)].append(part)
     places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
     for place, (item, tree) in new.items():
         places[type(item), content_of(item, tree)].append(place)
-    found: dict[Any, Part] = {}
+    found: dict[Any, ValuePart] = {}
     for content, heirs in places.items():
         parts = old.get(content, [])
         stay = keeps_places and [gone.get(place) for place in heirs] == parts
@@ -432,7 +436,7 @@ def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_pl
     return found
 
 
-def _likeness(tree: Any, part: Part | None) -> int:
+def _likeness(tree: Any, part: ValuePart | None) -> int:
     """The number of fields in which a new item equals an old one."""
     known = None if part is None else part.known
     if isinstance(tree, dict) and isinstance(known, dict):
@@ -442,17 +446,17 @@ def _likeness(tree: Any, part: Part | None) -> int:
     return 0
 
 
-def _shared(record: Any, part: Part) -> list[Any]:
+def _shared(record: Any, part: ValuePart) -> list[Any]:
     """The objects that a new record shares with an old one, as after `replace`, `evolve` or `model_copy`."""
     return [item for name, item in members(record).items() if name in part.held and item is part.held[name]]
 
 
-def _is_made_from(record: Any, part: Part) -> bool:
+def _is_made_from(record: Any, part: ValuePart) -> bool:
     """Whether a new record holds an object that it can only have from the old one."""
     return any(_is_telling(item, record) and not _is_interned(item) for item in _shared(record, part))
 
 
-def _may_be_copy(record: Any, part: Part) -> bool:
+def _may_be_copy(record: Any, part: ValuePart) -> bool:
     """Whether a record may be a copy. Shared small numbers and letters count only if at most one field differs."""
     shared = _shared(record, part)
     return _is_made_from(record, part) or (
@@ -541,7 +545,7 @@ def _has_same_classes(draft: Draft, raw: bytes) -> bool:
     return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([draft.value])))
 
 
-def _was_used(part: Part, name: Any) -> bool:
+def _was_used(part: ValuePart, name: Any) -> bool:
     """Whether a record would have been read differently without a stored field."""
     if not isinstance(part.stored, dict) or isinstance(part.value, dict):
         return False
@@ -549,7 +553,7 @@ def _was_used(part: Part, name: Any) -> bool:
     return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
 
 
-def _listed(part: Part) -> str:
+def _listed(part: ValuePart) -> str:
     return f"{', '.join(map(repr, part.own_fields())):.80}" if isinstance(part.stored, dict) else "further fields"
 
 

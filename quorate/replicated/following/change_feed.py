@@ -44,46 +44,46 @@ LINGER_S: Final = 5.0
 """A poll outlasts its readers by up to this long, since they come back after their next run."""
 
 
-class _Target(NamedTuple):
+class _WatchedKeys(NamedTuple):
     """A key, or all keys with a prefix."""
 
     key: str
     is_prefix: bool
 
-    def covers(self, other: _Target) -> bool:
+    def covers(self, other: _WatchedKeys) -> bool:
         return other.key.startswith(self.key) if self.is_prefix else self == other
 
 
-class _Reader:
+class _WaitingQuery:
     """One run of a query, which waits for a change."""
 
     def __init__(self, read: Transaction, revision: int) -> None:
         self.read, self.revision = read, revision
         self.woken: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        self.polls: dict[_Target, _Poll] = {}
+        self.polls: dict[_WatchedKeys, _Poll] = {}
 
     def wake(self, error: BaseException | None = None) -> None:
         if not self.woken.done():
             self.woken.set_result(error)
 
 
-class _Place(NamedTuple):
+class _Subscription(NamedTuple):
     """A reader's wait for one target. It has missed no change of it up to `revision`."""
 
     revision: int
-    target: _Target
-    reader: _Reader
+    target: _WatchedKeys
+    reader: _WaitingQuery
 
 
 async def until_changed(client: Client, read: Transaction, revision: int) -> None:
     """Return once something that a run has read may have changed after its revision."""
-    reader, feeds = _Reader(read, revision), dict[str, _Feed]()
+    reader, feeds = _WaitingQuery(read, revision), dict[str, _ScopeFeed]()
     try:
         for target in _targets(read):
             if scope := _scope(client, target.key):
                 if scope not in feeds:
                     feeds[scope] = _feed_for(client, scope, revision)
-                feeds[scope].add(_Place(revision, target, reader))
+                feeds[scope].add(_Subscription(revision, target, reader))
         if error := await reader.woken:
             raise copy(error)
     finally:
@@ -91,16 +91,16 @@ async def until_changed(client: Client, read: Transaction, revision: int) -> Non
             poll.remove(target, reader)
 
 
-def _feed_for(client: Client, scope: str, revision: int) -> _Feed:
-    shared: _Feed = feeds_of(client).setdefault(scope, _Feed(client, scope))
-    return _Feed(client, scope) if shared.is_far_ahead_of(revision) else shared
+def _feed_for(client: Client, scope: str, revision: int) -> _ScopeFeed:
+    shared: _ScopeFeed = feeds_of(client).setdefault(scope, _ScopeFeed(client, scope))
+    return _ScopeFeed(client, scope) if shared.is_far_ahead_of(revision) else shared
 
 
-def _targets(read: Transaction) -> set[_Target]:
+def _targets(read: Transaction) -> set[_WatchedKeys]:
     spans = {(key_bytes(start), key_bytes(end)) for start, end in read.read_spans + read.counted if start < end}
-    tables = {_Target(reads.index.table, True) for reads in read.indexes.values()}
-    prefixes = tables | {_Target(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
-    return prefixes | {_Target(key, False) for key in read.read}
+    tables = {_WatchedKeys(reads.index.table, True) for reads in read.indexes.values()}
+    prefixes = tables | {_WatchedKeys(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
+    return prefixes | {_WatchedKeys(key, False) for key in read.read}
 
 
 def _whole_characters(prefix: bytes) -> bytes:
@@ -123,11 +123,11 @@ def _scope(client: Client, key: str) -> str:
     return max("/".join(names) + "/", granted, key=len)
 
 
-def _field(target: _Target) -> list[str]:
+def _field(target: _WatchedKeys) -> list[str]:
     return target.key.split("/", 4)[3:4]
 
 
-class _Feed:
+class _ScopeFeed:
     """The polls of one scope. The shared one is among its client's feeds until they have ended."""
 
     def __init__(self, client: Client, scope: str) -> None:
@@ -140,12 +140,12 @@ class _Feed:
         """Whether a poll might have to go back too far for a reader with this revision."""
         return any(poll.recent_after > revision + REWIND_MAX for poll in self._polls)
 
-    def add(self, place: _Place) -> None:
+    def add(self, place: _Subscription) -> None:
         """Find a poll for a reader, or make one."""
         poll = next((poll for poll in self._polls if poll.target.covers(place.target)), None)
         (poll or self._make_poll(place)).add(place)
 
-    def _make_poll(self, place: _Place) -> _Poll:
+    def _make_poll(self, place: _Subscription) -> _Poll:
         """A poll for the target alone, or one that replaces its siblings if they are too many."""
         siblings = [poll for poll in self._polls if not self._is_split or _field(poll.target) == _field(place.target)]
         moved = []
@@ -154,7 +154,7 @@ class _Feed:
         targets = {place.target, *(one.target for one in moved)}
         prefix = commonprefix([target.key for target in targets])  # noqa: RUF071 - keys, not paths
         after = min((one.revision for one in moved), default=place.revision)
-        poll = _Poll(self, _Target(prefix, len(targets) > 1 or place.target.is_prefix), after)
+        poll = _Poll(self, _WatchedKeys(prefix, len(targets) > 1 or place.target.is_prefix), after)
         self._polls.append(poll)
         for one in moved:
             poll.add(one)
@@ -174,7 +174,7 @@ class _Feed:
             place.reader.wake(error)
         self.sweep_later()
 
-    def _end(self, poll: _Poll) -> list[_Place]:
+    def _end(self, poll: _Poll) -> list[_Subscription]:
         self._polls.remove(poll)
         return poll.stop()
 
@@ -200,9 +200,9 @@ class _Feed:
 class _Poll:
     """Follows the changes of one target, for the readers of the targets that it covers."""
 
-    def __init__(self, feed: _Feed, target: _Target, after: int) -> None:
+    def __init__(self, feed: _ScopeFeed, target: _WatchedKeys, after: int) -> None:
         self._feed, self.target = feed, target
-        self.readers: dict[_Target, set[_Reader]] = {}
+        self.readers: dict[_WatchedKeys, set[_WaitingQuery]] = {}
         self._prefix_lengths: Counter[int] = Counter()
         """How many of the prefixes in `readers` have each length."""
         self._unread = 0
@@ -225,13 +225,17 @@ class _Poll:
         if task:
             task.cancel()
 
-    def stop(self) -> list[_Place]:
+    def stop(self) -> list[_Subscription]:
         """Ask no more; returns the places of its readers."""
         self._cancel()
         readers, self.readers = self.readers, {}
-        return [_Place(max(one.revision, self._revision), target, one) for target in readers for one in readers[target]]
+        return [
+            _Subscription(max(one.revision, self._revision), target, one)
+            for target in readers
+            for one in readers[target]
+        ]
 
-    def add(self, place: _Place) -> None:
+    def add(self, place: _Subscription) -> None:
         """Take a reader, and wake it if it has missed a change already."""
         revision, target, reader = place
         if revision < self.recent_after:
@@ -245,14 +249,14 @@ class _Poll:
         reader.polls[target] = self
         self._has_new_reader.set()
 
-    def _has_missed(self, place: _Place) -> bool:
+    def _has_missed(self, place: _Subscription) -> bool:
         if not place.target.is_prefix:
             return self._recent.get(place.target.key, 0) > place.revision
         later = takewhile(lambda key: self._recent[key] > place.revision, reversed(self._recent))
         read, values = place.reader.read, self._values
         return any(read.is_changed_by(key, values[key]) if key in values else read.has_read(key) for key in later)
 
-    def remove(self, target: _Target, reader: _Reader) -> None:
+    def remove(self, target: _WatchedKeys, reader: _WaitingQuery) -> None:
         """Let a reader go."""
         if target not in self.readers:
             return  # The poll has ended.
@@ -306,10 +310,10 @@ class _Poll:
                 self._values.pop(key, None)
         return unread
 
-    def _readers_of(self, key: str, value: bytes | None) -> Iterator[_Reader]:
-        yield from self.readers.get(_Target(key, False), ())
+    def _readers_of(self, key: str, value: bytes | None) -> Iterator[_WaitingQuery]:
+        yield from self.readers.get(_WatchedKeys(key, False), ())
         for length in self._prefix_lengths:
-            readers = self.readers.get(_Target(key[:length], True), ())
+            readers = self.readers.get(_WatchedKeys(key[:length], True), ())
             yield from (one for one in readers if one.read.is_changed_by(key, value))
 
     def _ended(self, task: asyncio.Task[None]) -> None:

@@ -52,7 +52,7 @@ _RECENT_BYTES: Final = LIST_BYTES_MAX // 4
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 
 
-class View(NamedTuple):
+class CopyView(NamedTuple):
     """What a query reads.  fresh_at: the `boot_time` at which it was up to date, -inf if that is unknown."""
 
     excerpt: Excerpt
@@ -62,7 +62,7 @@ class View(NamedTuple):
 class LocalCopy:
     """The copy of the keys with one prefix.  It is among its client's copies for as long as it follows the store."""
 
-    def __init__(self, client: Client, prefix: str, view: View) -> None:
+    def __init__(self, client: Client, prefix: str, view: CopyView) -> None:
         self.view = view
         self.is_used = True
         self._client = client
@@ -96,7 +96,7 @@ class LocalCopy:
 
     def _publish(self, excerpt: Excerpt, fresh_at: float) -> None:
         excerpt.shrink(max(0, self._share - self._recent_bytes))
-        self.view = View(excerpt, fresh_at)
+        self.view = CopyView(excerpt, fresh_at)
 
     async def _follow(self) -> None:
         used_at = boot_time()
@@ -177,7 +177,7 @@ class LocalCopy:
         self._publish(*view)
 
 
-async def open_view(client: Client, prefix: str) -> View:
+async def open_view(client: Client, prefix: str) -> CopyView:
     """The view of a prefix's copy, which is begun if there is room for it."""
     if prefix not in copies_of(client):
         view = await load(client, prefix, FIRST_ROWS if len(copies_of(client)) < COPIES_MAX else 1)
@@ -186,7 +186,7 @@ async def open_view(client: Client, prefix: str) -> View:
     return copies_of(client)[prefix].view if prefix in copies_of(client) else view
 
 
-async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> View:
+async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> CopyView:
     """The first rows with a prefix, as one server has them now.  seen: a revision that queries have read."""
     asked_at = boot_time()
     stale = await client.kv.list_stale(prefix, limit=limit)
@@ -197,7 +197,7 @@ async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> View:
     excerpt.set_span((start, key_bytes(page.next) or end))
     for row in page.items:
         excerpt.set_row(key_bytes(row.key), row.value)
-    return View(excerpt, _fresh_at(asked_at, stale.age_s))
+    return CopyView(excerpt, _fresh_at(asked_at, stale.age_s))
 
 
 async def ask_quorum_instead(client: Client, behind: Stale[T], read: Callable[..., Awaitable[T]]) -> Stale[T]:

@@ -20,7 +20,7 @@ from quorate.key_value import check_key, result_of
 from quorate.replicated.calls.client_loop import submit, wait_for
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.following.excerpt import Excerpt, Miss
-from quorate.replicated.following.local_copy import View, ask_quorum_instead, load, open_view
+from quorate.replicated.following.local_copy import CopyView, ask_quorum_instead, load, open_view
 from quorate.replicated.transactions.guesses import Guesses
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
@@ -67,7 +67,7 @@ def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]
 
 def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
     copy = copies_of(client).get(prefix)
-    view: View = copy.view if copy else wait_for(submit(client, partial(open_view, client, prefix)))
+    view: CopyView = copy.view if copy else wait_for(submit(client, partial(open_view, client, prefix)))
     restarts = 0
     while True:
         try:

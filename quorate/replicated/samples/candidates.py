@@ -12,7 +12,7 @@ from string import printable
 from typing import Any, Final, Literal, NamedTuple
 
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.samples.trees import ABSENT, Place, children
+from quorate.replicated.samples.trees import ABSENT, TreePath, children
 
 FILLER: Final = "9"
 """Long texts repeat it.  No change of case affects it."""
@@ -63,7 +63,7 @@ _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
 class Edit(NamedTuple):
     """Another value for one place of a row."""
 
-    place: Place
+    place: TreePath
     value: Any
     role: Literal["edge", "option", "spare"] = "edge"
     """Each option of a union must get a sample.  A spare serves where the class refuses the usual value."""
@@ -83,7 +83,7 @@ class Candidates:
         self._records = shape.records
         self._seen: set[str] = set()
 
-    def of(self, kind: Type, place: Place = ()) -> tuple[Any, list[Edit]]:
+    def of(self, kind: Type, place: TreePath = ()) -> tuple[Any, list[Edit]]:
         """A usual value of a type, and the edits that lead to the others."""
         if kind.kind == "union":
             return self._union(kind, place)
@@ -107,7 +107,7 @@ class Candidates:
         values, spares = _scalars(kind), _SPARES.get(kind.kind, ())
         return values[0], [*(Edit(place, one) for one in values), *(Edit(place, one, "spare") for one in spares)]
 
-    def _union(self, kind: Type, place: Place) -> tuple[Any, list[Edit]]:
+    def _union(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
         options = [self.of(one, place) for one in sorted(kind.of, key=lambda one: one.kind == "None")]
         first, edits = options[0]
         if kind.of[-1].kind == "member" and not children(first):
@@ -118,7 +118,7 @@ class Candidates:
             edits += [Edit(place, 0), Edit(place, reduce(or_, bits))]
         return first, edits
 
-    def _record(self, kind: Type, place: Place) -> tuple[Any, list[Edit]]:
+    def _record(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
         if kind.name in self._seen:
             return self._repeated(kind, place)
         self._seen.add(kind.name)
@@ -128,7 +128,7 @@ class Candidates:
             edits += inner if name in record.required else [*inner, Edit((*place, name), ABSENT)]
         return values if record.positions is None else [values[name] for name in sorted(values, key=int)], edits
 
-    def _repeated(self, kind: Type, place: Place, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
+    def _repeated(self, kind: Type, place: TreePath, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
         """A small value for a record that has its samples elsewhere.  It may hold itself."""
         if not any(kind.record_names()):
             value, edits = self.of(kind, place)

@@ -22,7 +22,7 @@ from quorate.replicated.samples.meanings import (
     member_names,
     sort_key,
 )
-from quorate.replicated.samples.trees import ABSENT, Place, children, diff, get, leaves, patched, put, text_of
+from quorate.replicated.samples.trees import ABSENT, TreePath, children, diff, get, leaves, patched, put, text_of
 from quorate.replicated.samples.writer import Writer, refusal
 
 _EXAMPLES: Final = 3
@@ -43,7 +43,7 @@ class Subject(NamedTuple):
     codec: ValueCodec
     indexes: Sequence[IndexLayout] = ()
 
-    def locate(self, shape: Shape, place: Place) -> tuple[str, list[Type]]:
+    def locate(self, shape: Shape, place: TreePath) -> tuple[str, list[Type]]:
         """The path by which findings name a place in a row, and the types that it may have."""
         path, types = self.field, [*shape.fields[self.field].of[self.part].options()]
         for step in place:
@@ -102,7 +102,7 @@ class Review:
         gaps = sorted({subject.locate(self._new, place)[0] for place in writer.gaps})
         return found, History(versions, gaps, sorted(self._varies), accepted)
 
-    def _path(self, place: Place) -> str:
+    def _path(self, place: TreePath) -> str:
         return self._subject.locate(self._old, place)[0]
 
     def _is_repeatable(self, sample: Sample) -> bool:
@@ -115,7 +115,7 @@ class Review:
         return all(is_literal(one, self._codec.decode(to_json(sample.row), "")) for one in defaults)
 
     def _note_members(self, versions: list[Version]) -> None:
-        members: set[tuple[Place, str]] = set()
+        members: set[tuple[TreePath, str]] = set()
         for _, meaning in (sample for version in versions for sample in version):
             members.update((place, name) for place, leaf in leaves(meaning) for name in member_names(leaf))
         for place, name in members:
@@ -154,7 +154,7 @@ class Review:
             self._note_change(self._path(place), old, new, is_default=self._lacks(row, place))
         yield Sample(row, meant), Sample(row, means)
 
-    def _lacks(self, row: Any, place: Place) -> bool:
+    def _lacks(self, row: Any, place: TreePath) -> bool:
         """Whether a place of a meaning is in a field that the row does not have."""
         for size in range(1, len(place) + 1):
             if get(row, place[:size]) == ABSENT:
@@ -183,7 +183,7 @@ class Review:
     def _fresh_traits(self) -> list[set[object]]:
         return [*map(_traits, self._fresh)]
 
-    def _repaired(self, row: Any) -> tuple[Any, dict[Place, str]]:
+    def _repaired(self, row: Any) -> tuple[Any, dict[TreePath, str]]:
         """The nearest row that can be read, and the places that are refused, with the reasons.
 
         The other values of the row stay samples: real rows of its version may pass the new rule.
@@ -191,7 +191,7 @@ class Review:
         own = _traits(row)
         distances = [(len(own - other), len(other)) for other in self._fresh_traits]
         repaired = self._fresh[distances.index(min(distances))] if distances else ABSENT
-        left, refused = diff(repaired, row, splits_arrays=True), dict[Place, str]()
+        left, refused = diff(repaired, row, splits_arrays=True), dict[TreePath, str]()
         while True:  # A value may be refused only until another one is in place.
             for place, value in left.items():
                 if why := refusal(self._codec, changed := put(repaired, place, value)):
@@ -202,7 +202,7 @@ class Review:
                 return repaired, refused
             left, refused = {place: left[place] for place in refused}, {}
 
-    def _differences(self, old: Any, new: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
+    def _differences(self, old: Any, new: Any, place: TreePath) -> Iterator[tuple[TreePath, Any, Any]]:
         if old == VARIES or not diff(old, new):
             return
         path, types = self._subject.locate(self._old, place)

@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
-Place: TypeAlias = tuple[str, ...]
+TreePath: TypeAlias = tuple[str, ...]
 """The keys and positions that lead to a value."""
-Patch: TypeAlias = dict[Place, Any]
+Patch: TypeAlias = dict[TreePath, Any]
 
 ABSENT: Final = "<absent>"
 
@@ -25,7 +25,7 @@ def children(tree: Any) -> dict[str, Any]:
     return tree if isinstance(tree, dict) else {}
 
 
-def leaves(tree: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:
+def leaves(tree: Any, place: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
     """The values that hold no others."""
     if not (inner := children(tree)):
         yield place, tree
@@ -33,14 +33,14 @@ def leaves(tree: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:
         yield from leaves(item, (*place, step))
 
 
-def get(tree: Any, place: Place) -> Any:
+def get(tree: Any, place: TreePath) -> Any:
     """The value at a place, or ABSENT."""
     for step in place:
         tree = children(tree).get(step, ABSENT)
     return tree
 
 
-def put(tree: Any, place: Place, value: Any) -> Any:
+def put(tree: Any, place: TreePath, value: Any) -> Any:
     """A tree with another value at a place, if it has the holder of that place.  ABSENT ends an array there."""
     if not place:
         return value
@@ -60,7 +60,7 @@ def patched(tree: Any, patch: Patch) -> Any:
     return tree
 
 
-def diff(old: Any, new: Any, place: Place = (), *, splits_arrays: bool = False) -> Patch:
+def diff(old: Any, new: Any, place: TreePath = (), *, splits_arrays: bool = False) -> Patch:
     """The patch that turns one tree into another.  splits_arrays: also one of another length changes item by item."""
     if old is new or (old == new and repr(old) == repr(new)):  # To `==`, True is 1.
         return {}

@@ -12,20 +12,20 @@ from typing import Any, Final, NamedTuple
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.samples.candidates import Edit
 from quorate.replicated.samples.meanings import looks_generated
-from quorate.replicated.samples.trees import ABSENT, Place, diff, get, leaves, patched, put
+from quorate.replicated.samples.trees import ABSENT, TreePath, diff, get, leaves, patched, put
 
 _SWEEPS: Final = 30
 """A search gives up after it has tried each edit on this many rows."""
 
 
-class Refusal(NamedTuple):
+class RowRefusal(NamedTuple):
     """Why a class does not take a row.  lines: where in its code."""
 
     reasons: tuple[str, ...]
     lines: tuple[int, ...]
 
 
-def refusal(codec: ValueCodec, row: Any, *, writes: bool = False) -> Refusal | None:
+def refusal(codec: ValueCodec, row: Any, *, writes: bool = False) -> RowRefusal | None:
     """None if the class reads a row, and can write it if that is asked."""
     try:
         value = codec.decode(to_json(row), "")
@@ -38,8 +38,8 @@ def refusal(codec: ValueCodec, row: Any, *, writes: bool = False) -> Refusal | N
         lines = tuple(line for _, line in walk_tb(cause.__traceback__))
         if hasattr(cause, "error_count"):
             reasons = (f"{'.'.join(map(str, one['loc']))}: {one['msg']}".lstrip(": ") for one in cause.errors())
-            return Refusal((*reasons,), lines)
-        return Refusal((str(cause) or type(cause).__name__,), lines)
+            return RowRefusal((*reasons,), lines)
+        return RowRefusal((str(cause) or type(cause).__name__,), lines)
     return None
 
 
@@ -48,13 +48,13 @@ class Writer:
 
     def __init__(self, codec: ValueCodec, *, omits: bool) -> None:
         self._codec, self._omits = codec, omits
-        self.gaps: set[Place] = set()
+        self.gaps: set[TreePath] = set()
         """The places that have no sample, or none of some option."""
 
     def rows(self, usual: Any, edits: Sequence[Edit], earlier: Sequence[Any]) -> list[Any]:
         """A usual row as it is stored, and then its variants.  earlier: rows whose values may fill the gaps."""
         rows: list[Any] = []
-        gaps: set[Place] = {()}
+        gaps: set[TreePath] = {()}
         for hint in (usual, *earlier):
             start = patched(usual, {place: one for place, one in diff(usual, hint).items() if one != ABSENT})
             if gaps and (row := self._search(start, edits)) != ABSENT:
@@ -102,7 +102,7 @@ class Writer:
         elif not option.is_empty or self._written(found)[1] <= self.gaps:
             yield from self._variants(row, found, option.inner)
 
-    def _written(self, row: Any) -> tuple[Any, set[Place]]:
+    def _written(self, row: Any) -> tuple[Any, set[TreePath]]:
         """A row as the class stores it, and the places that differ each time.  Those keep the given value."""
         first, second = (json.loads(self._codec.encode(self._codec.decode(to_json(row), ""))) for _ in range(2))
         unstable = {*diff(first, second)}
@@ -120,7 +120,7 @@ class Writer:
 
     def _climb(self, rows: list[Any], edits: Sequence[Edit]) -> Any:
         """Edit one place at a time.  A row that is refused for fewer or new reasons has come further."""
-        seen: set[Refusal] = set()
+        seen: set[RowRefusal] = set()
         visits: Counter[tuple[int, ...]] = Counter()
         queue: list[tuple[int, int, int, Any]] = []
         for _ in range(_SWEEPS):

@@ -52,7 +52,7 @@ class Origin(NamedTuple):
     by: StoredIndex | None = None
 
 
-class Reading(NamedTuple):
+class RangeReading(NamedTuple):
     """How one place in a method reads ranges. span_of: makes a range of that place's `Bounds`."""
 
     origin: Origin
@@ -177,7 +177,7 @@ class Prefetch:
             self._guesses.snapshot.expect(expected)
             self._note_ahead(table, [*_stored([key], prefix, keys), *expected])
 
-    def before_range(self, loop: Loop, span: Range, reading: Reading, caller: FrameType) -> None:
+    def before_range(self, loop: Loop, span: Range, reading: RangeReading, caller: FrameType) -> None:
         """Have the fetch of a range's first page, or of its count, bring those of the loop's next passes."""
         snapshot, index = self._guesses.snapshot, reading.origin.by
         is_count = reading.is_count and (index is None or snapshot.may_count_places)

@@ -72,7 +72,7 @@ class Restart(BaseException):
     """Ends a run that needs rows which are not here yet. `except Exception` does not catch it."""
 
 
-class Source(Protocol):
+class RowSource(Protocol):
     """One consistent state of the store."""
 
     def get(self, key: str, /) -> bytes | None:
@@ -231,7 +231,7 @@ class Transaction:
     """When each key was deleted, or set after that. Time is the number of scans that have begun."""
     _sorted: _WrittenKeys | None = None
 
-    def __init__(self, source: Source, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
+    def __init__(self, source: RowSource, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
         self._source = source
         self.pending = pending or Pending()
         self.guesses = guesses
@@ -661,7 +661,7 @@ def _check_bounds(*bounds: str) -> None:
 
 
 def encode_commit(
-    runs: Sequence[Transaction], source: Source, revision: int, ticket: Ticket | None = None, *, is_old: bool = False
+    runs: Sequence[Transaction], source: RowSource, revision: int, ticket: Ticket | None = None, *, is_old: bool = False
 ) -> bytes:
     """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge.
 

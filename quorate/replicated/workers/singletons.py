@@ -135,7 +135,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
             run = None
             try:
                 async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
-                    run = _Run(Fence(self._name, lock))
+                    run = _WorkThread(Fence(self._name, lock))
                     self._start_thread(partial(run.call, self._work, home))
                     await self._supervise(client, run)
             except ClientError as error:
@@ -148,7 +148,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
                 await run.has_ended.wait()
             await asyncio.sleep(RESTART_S)
 
-    async def _supervise(self, client: Client, run: _Run) -> None:
+    async def _supervise(self, client: Client, run: _WorkThread) -> None:
         """Wait until the work fails or has to end.  The lock is kept while the work cleans up."""
         try:
             await run.has_failed.wait()
@@ -159,7 +159,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
                     await run.has_ended.wait()
 
 
-class _Run:
+class _WorkThread:
     """One run of the work, on a thread of its own."""
 
     def __init__(self, fence: Fence) -> None:

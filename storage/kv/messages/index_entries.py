@@ -95,7 +95,7 @@ _STEPS: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 _ABSENT: Final = object()
 
 
-class Part(NamedTuple):
+class IndexPart(NamedTuple):
     """An attribute of the rows."""
 
     name: str | int
@@ -108,7 +108,7 @@ class Part(NamedTuple):
 class Definition:
     """The attributes by which an index orders a table. Raises ValueError for what no index can have."""
 
-    def __init__(self, parts: Sequence[Part]) -> None:
+    def __init__(self, parts: Sequence[IndexPart]) -> None:
         self.parts = tuple(parts)
         stored = [[name, kind, None if default is None else default.decode()] for name, kind, default in parts]
         self.value = json.dumps(stored, separators=(",", ":")).encode()
@@ -206,7 +206,9 @@ def definition_in(value: bytes) -> Definition | None:
         return None
     try:
         stored = _decode_parts(value)
-        made = Definition([Part(name, kind, None if text is None else text.encode()) for name, kind, text in stored])
+        made = Definition(
+            [IndexPart(name, kind, None if text is None else text.encode()) for name, kind, text in stored]
+        )
     except UNDECODABLE:
         return None
     is_small = all(type(part.name) is str or abs(int(part.name)) < DEFINITION_BYTES_MAX for part in made.parts)

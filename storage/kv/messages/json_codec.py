@@ -64,7 +64,7 @@ class _Value(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
             raise TransactionError(f"value_base64 of {shortened(self.value_base64)}: {error}") from None
 
 
-class _Compare(_Value, forbid_unknown_fields=True, kw_only=True):
+class _JsonCompare(_Value, forbid_unknown_fields=True, kw_only=True):
     key: str
     test: Test = "=="
     revision: int | None = None
@@ -79,7 +79,7 @@ class _Compare(_Value, forbid_unknown_fields=True, kw_only=True):
         return Compare(self.key, "revision", self.test, self.revision)
 
 
-class _Put(_Value, tag="put", tag_field="op", forbid_unknown_fields=True, kw_only=True):
+class _JsonPut(_Value, tag="put", tag_field="op", forbid_unknown_fields=True, kw_only=True):
     key: str
     lease: int = 0
 
@@ -104,9 +104,9 @@ class _Get(msgspec.Struct, tag="get", tag_field="op", forbid_unknown_fields=True
 
 
 class _Txn(msgspec.Struct, forbid_unknown_fields=True):
-    then: list[_Put | _Delete | _Get]
-    when: list[_Compare] = []
-    otherwise: list[_Put | _Delete | _Get] = []
+    then: list[_JsonPut | _Delete | _Get]
+    when: list[_JsonCompare] = []
+    otherwise: list[_JsonPut | _Delete | _Get] = []
 
 
 _ERROR_CHARS_MAX = 1_000

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from storage.kv.messages.keys import Span
-from storage.kv.state.history_block import ELSEWHERE, Block
+from storage.kv.state.history_block import ELSEWHERE, HistoryBlock
 from storage.kv.state.history_block import KeyChange as KeyChange
 from storage.kv.state.read_views import CallViews, ReadViews
 from storage.kv.state.records import revision_of
@@ -82,14 +82,14 @@ class KeyChanges(Struct, tag="key_changes", array_like=True, frozen=True):
 class History:
     """A window over the changes. floor: everything after this revision is known."""
 
-    def __init__(self, floor: int = 0, blocks: Sequence[Block] = (), retention: Retention | None = None) -> None:
+    def __init__(self, floor: int = 0, blocks: Sequence[HistoryBlock] = (), retention: Retention | None = None) -> None:
         self.floor = floor
         self.retention = retention or Retention()
         self._blocks = [*blocks]
         """The full blocks. The open one comes after them."""
         self._full_count = sum(len(block.keys) for block in blocks)
         self._full_bytes = sum(block.size for block in blocks)
-        self._recent: deque[tuple[Block, int]] = deque()
+        self._recent: deque[tuple[HistoryBlock, int]] = deque()
         """The full blocks that hold the records after their changes, each with about the size of those."""
         self._compacted = 0
         """Changes before this revision are to be dropped."""
@@ -107,7 +107,7 @@ class History:
         """The removals that do not count yet."""
         self._spared_before = 0, 0
         """The share of earlier periods."""
-        self._held: list[Block] = []
+        self._held: list[HistoryBlock] = []
         self._held_after = maxsize
         self._before_end: Callable[[], None] | None = None
 
@@ -187,11 +187,11 @@ class History:
         self._after: list[bytes | None] = []
         self._bytes = 0
         self._grown_before, self._grown_max = self.grown, self.grown + max(self._recent_max, BYTES_MAX // _BLOCKS)
-        self._open = Block(self._revisions, self._keys, self._before, self._after)
+        self._open = HistoryBlock(self._revisions, self._keys, self._before, self._after)
 
-    def _frozen_block(self) -> Block:
+    def _frozen_block(self) -> HistoryBlock:
         columns = self._revisions[:], tuple(self._keys), tuple(self._before), tuple(self._after)
-        return Block(*columns, self._bytes, self._time_ms, self.grown)
+        return HistoryBlock(*columns, self._bytes, self._time_ms, self.grown)
 
     def _end_block(self) -> None:
         self._blocks.append(self._frozen_block())
@@ -222,7 +222,7 @@ class History:
                 break
         self.tombstones = self.tombstones.plus(removals)
 
-    def _is_due(self, oldest: Block) -> bool:
+    def _is_due(self, oldest: HistoryBlock) -> bool:
         count, size, retention = len(self) - self._spared, self.size - self._spared_bytes, self.retention
         if oldest.revisions[-1] < self._compacted or size > retention.size or count > retention.size // ROOM_PER_CHANGE:
             return True
@@ -252,7 +252,7 @@ class History:
                     yield from self._changes(block, places, records)
                 first = end
 
-    def _changes(self, block: Block, places: Iterable[int], records: SortedMap | None) -> Iterator[KeyChange]:
+    def _changes(self, block: HistoryBlock, places: Iterable[int], records: SortedMap | None) -> Iterator[KeyChange]:
         for place in places:
             revision, key, after = block.revisions[place], block.keys[place], block.after[place]
             if after is ELSEWHERE and records is not None:
@@ -280,7 +280,7 @@ class History:
         keys = merge(*(block.removed(span, reverse=reverse) for block, _ in self._since(revision)), reverse=reverse)
         return (key for key, _ in groupby(keys))
 
-    def _since(self, revision: int) -> Iterator[tuple[Block, int]]:
+    def _since(self, revision: int) -> Iterator[tuple[HistoryBlock, int]]:
         """The blocks with changes after a revision, each with the place of the first."""
         blocks = self._blocks
         if blocks and revision < blocks[-1].revisions[-1]:
@@ -315,7 +315,7 @@ class History:
             new._hold_aside([*self._held, *unread, self._frozen_block()])
         return new
 
-    def _hold_aside(self, blocks: list[Block]) -> None:
+    def _hold_aside(self, blocks: list[HistoryBlock]) -> None:
         for block in blocks:
             block.shed()
         self._held += blocks
@@ -354,7 +354,7 @@ class History:
 
     # --- for snapshots ------------------------------------------------------------------------------------------------
 
-    def frozen(self, store_bytes: int) -> tuple[list[Block], list[Block]]:
+    def frozen(self, store_bytes: int) -> tuple[list[HistoryBlock], list[HistoryBlock]]:
         """All blocks as of now: those that a snapshot leaves out, and the later ones that it has."""
         blocks = [*self._blocks, self._frozen_block()] if self._keys else [*self._blocks]
         first = len(blocks)
@@ -379,7 +379,9 @@ class History:
         return changes[::-1]
 
 
-def _record_after(block: Block, place: int, later: Iterable[tuple[Block, int]], records: SortedMap) -> bytes | None:
+def _record_after(
+    block: HistoryBlock, place: int, later: Iterable[tuple[HistoryBlock, int]], records: SortedMap
+) -> bytes | None:
     """The record after a change in a block that has shed it."""
     if block.after[place] is None:
         return None
@@ -389,7 +391,7 @@ def _record_after(block: Block, place: int, later: Iterable[tuple[Block, int]], 
     return _record_at(key, block.revisions[place], records.get(key), later)
 
 
-def _record_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tuple[Block, int]]) -> bytes | None:
+def _record_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tuple[HistoryBlock, int]]) -> bytes | None:
     if now is None or revision_of(now) > revision:
         for block, first in later:
             if (place := block.find(key, first)) is not None:
@@ -399,7 +401,7 @@ def _record_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tup
 
 def block_of(
     revisions: Sequence[int], keys: Sequence[bytes], before: Sequence[bytes | None], after: Sequence[bytes | None]
-) -> Block:
+) -> HistoryBlock:
     """A full block with these columns."""
     size = CHANGE_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, filter(None, before)))
-    return Block(array("Q", revisions), tuple(keys), tuple(before), tuple(after), size)
+    return HistoryBlock(array("Q", revisions), tuple(keys), tuple(before), tuple(after), size)

@@ -34,7 +34,7 @@ class KeyChange(Struct, array_like=True, frozen=True, gc=False):
 
 
 @define(eq=False)
-class Block:
+class HistoryBlock:
     """Changes in whole revisions. Its indexes are made by the first question that needs them, and cost puts nothing."""
 
     revisions: Sequence[int]

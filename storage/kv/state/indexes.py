@@ -65,7 +65,7 @@ class Entries(RecordMap):
     HAS_ORDERS = False
 
 
-class Index:
+class TableIndex:
     """One definition on one table."""
 
     __slots__ = ("definition", "entries", "key", "next_row", "owed_rows", "size", "sorter", "table", "unread")
@@ -149,22 +149,22 @@ class Indexes:
         self.level = level
         """A definition of a later level is an ordinary key, as it is to the servers that do not know that level."""
         self.is_on = level >= 4
-        self.of_table: dict[bytes, list[Index]] = {}
-        self.building: dict[bytes, Index] = {}
+        self.of_table: dict[bytes, list[TableIndex]] = {}
+        self.building: dict[bytes, TableIndex] = {}
         """The indexes that are not ready. The first takes the next step."""
         self.size = 0
         """The bytes of all entries."""
         self.list_count = 0
         """How many indexes have a list."""
-        self._by_key: dict[bytes, Index] = {}
+        self._by_key: dict[bytes, TableIndex] = {}
         self._waiting = SortedMap()
         """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
 
-    def get(self, key: bytes) -> Index | None:
+    def get(self, key: bytes) -> TableIndex | None:
         """The index of the definition with this key, ready or not."""
         return self._by_key.get(key)
 
-    def of_row(self, key: bytes) -> list[Index]:
+    def of_row(self, key: bytes) -> list[TableIndex]:
         """The indexes of the table that has this key."""
         return self.of_table.get(key[: len(key) - len(key.split(b"/", 4)[-1])], [])
 
@@ -231,7 +231,7 @@ class Indexes:
         if index:
             self._build(records, index, AT_ONCE_ROWS)
 
-    def _begin(self, records: SortedMap, key: bytes, table: bytes) -> Index | None:
+    def _begin(self, records: SortedMap, key: bytes, table: bytes) -> TableIndex | None:
         if key in self._by_key or (definition := _defined(key, records.get(key))) is None:
             return None
         if definition.level > self.level:
@@ -239,12 +239,12 @@ class Indexes:
         if len(self.of_table.get(table, ())) >= INDEXES_MAX:
             self._waiting.put(key, b"")
             return None
-        index = self._by_key[key] = self.building[key] = Index(key, table, definition)
+        index = self._by_key[key] = self.building[key] = TableIndex(key, table, definition)
         self.of_table.setdefault(table, []).append(index)
         self.list_count += definition.has_list
         return index
 
-    def _begin_next(self, records: SortedMap, dropped: bytes, table: bytes) -> Index | None:
+    def _begin_next(self, records: SortedMap, dropped: bytes, table: bytes) -> TableIndex | None:
         """Give the place of a dropped index to the table's first waiting definition."""
         span = prefix_span(dropped[: dropped.rindex(b"/") + 1])
         # A transaction of etcd's may have removed one that is not noted yet.
@@ -259,7 +259,7 @@ class Indexes:
             if table := _table_of(key):
                 self._begin(records, key, table)
 
-    def _drop(self, index: Index) -> None:
+    def _drop(self, index: TableIndex) -> None:
         del self._by_key[index.key]
         self.list_count -= index.definition.has_list
         self.building.pop(index.key, None)
@@ -278,7 +278,7 @@ class Indexes:
             self.building[index.key] = index
             rows -= 1 + self._build(records, index, rows)
 
-    def _build(self, records: SortedMap, index: Index, rows: int) -> int:
+    def _build(self, records: SortedMap, index: TableIndex, rows: int) -> int:
         """Move the cursor by about so many rows; returns how many it counted."""
         assert index.next_row is not None, "only an index that is not ready is built"
         _, counted, index.next_row = _next_rows(records, index, index.next_row, rows)
@@ -289,12 +289,12 @@ class Indexes:
             index.owed_rows = 0
         return counted
 
-    def _finish(self, records: SortedMap, index: Index) -> None:
+    def _finish(self, records: SortedMap, index: TableIndex) -> None:
         self._work(records, index, maxsize)
         index.next_row = None
         del self.building[index.key]
 
-    def _work(self, records: SortedMap, index: Index, work: int) -> int:
+    def _work(self, records: SortedMap, index: TableIndex, work: int) -> int:
         """Do about so much of an index's work; returns how much was not needed."""
         while work > 0 and index.unread is not None:
             # Indexes that are at the same row share its decoding. One with a list goes at its own pace.
@@ -427,14 +427,14 @@ def sampled_rows(records: SortedMap, span: Span) -> dict[bytes, bytes]:
     return first | last
 
 
-def _estimated_items(records: SortedMap, index: Index) -> int:
+def _estimated_items(records: SortedMap, index: TableIndex) -> int:
     """Twice what a sample suggests. A spare step costs little, and a missing one delays the restore's commit."""
     rows = sampled_rows(records, span := prefix_span(index.table))
     return 2 * sum(map(index.weight, rows.values())) * records.count(*span) // max(len(rows), 1)
 
 
 def _next_rows(
-    records: SortedMap, index: Index, start: bytes, most: int
+    records: SortedMap, index: TableIndex, start: bytes, most: int
 ) -> tuple[list[tuple[bytes, bytes]], int, bytes | None]:
     """About so many rows from a key on, how many they count as, and the key after them; None at the table's end."""
     pairs: list[tuple[bytes, bytes]] = []

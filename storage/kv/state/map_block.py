@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from storage.kv.state.pages import NOTED_PART, Page, is_scant, pages_of
+from storage.kv.state.pages import NOTED_PART, CompressedPage, is_scant, pages_of
 
 _FIRST: Final = attrgetter("first")
 
@@ -24,7 +24,7 @@ class MapBlock(Struct, eq=False, gc=False):
 
     count: int = 0
     hot: dict[bytes, bytes] = {}
-    pages: tuple[Page, ...] = ()
+    pages: tuple[CompressedPage, ...] = ()
     stale: dict[bytes, None] = {}
     """The keys in pages that were overwritten or deleted since. The garbage collector would track a set."""
     deletes: int = 0
@@ -35,7 +35,7 @@ class MapBlock(Struct, eq=False, gc=False):
     """The hot keys in order, from the first read of a range on. A write that adds or removes one keeps it so."""
 
     @classmethod
-    def of_pages(cls, pages: Iterable[Page]) -> MapBlock:
+    def of_pages(cls, pages: Iterable[CompressedPage]) -> MapBlock:
         """A block without hot pairs."""
         pages = tuple(pages)
         return cls(sum(page.count for page in pages), pages=pages)
@@ -125,7 +125,7 @@ class MapBlock(Struct, eq=False, gc=False):
         for key, value in self.hot.items():
             changes[self._number_of(key)][key] = value
         touched = {*changes, *map(self._number_of, self.stale.keys() - self.hot.keys())}
-        pages: list[Page] = []
+        pages: list[CompressedPage] = []
         pairs: dict[bytes, bytes] = {}
         for number, page in enumerate(self.pages):
             if pairs or number in touched:
@@ -143,7 +143,7 @@ class MapBlock(Struct, eq=False, gc=False):
     def _numbers_of(self, start: bytes, end: bytes) -> range:
         return range(self._number_of(start), bisect_left(self.pages, end, 1, key=_FIRST))
 
-    def _current(self, page: Page) -> dict[bytes, bytes]:
+    def _current(self, page: CompressedPage) -> dict[bytes, bytes]:
         pairs = page.unpack()
         for key in self.stale.keys() & pairs.keys():
             del pairs[key]

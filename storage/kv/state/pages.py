@@ -41,7 +41,7 @@ class _ThreadState(threading.local):
 this_thread: Final = _ThreadState()
 
 
-class Page(Struct, array_like=True, eq=False, gc=False):
+class CompressedPage(Struct, array_like=True, eq=False, gc=False):
     """data: a zstd frame of a MessagePack map in key order, or one large value as it is."""
 
     first: bytes
@@ -71,7 +71,7 @@ class Page(Struct, array_like=True, eq=False, gc=False):
         return self.unpack() if self.is_large else _cached(self)
 
 
-_cached = lru_cache(_CACHED_PAGES)(Page.unpack)
+_cached = lru_cache(_CACHED_PAGES)(CompressedPage.unpack)
 
 
 def weight_of(pairs: Mapping[bytes, bytes]) -> int:
@@ -84,7 +84,7 @@ def is_scant(pairs: Mapping[bytes, bytes]) -> bool:
     return 0 < PAIR_BYTES * len(pairs) < PAGE_BYTES // 4 and weight_of(pairs) < PAGE_BYTES // 4
 
 
-def pages_of(pairs: Mapping[bytes, bytes]) -> Iterator[Page]:
+def pages_of(pairs: Mapping[bytes, bytes]) -> Iterator[CompressedPage]:
     """These pairs as pages, in order."""
     keys = sorted(pairs)
     values = [*map(pairs.__getitem__, keys)]
@@ -107,17 +107,17 @@ def even_parts(weights: Sequence[int], most: int) -> list[slice]:
     return [slice(*ends) for ends in pairwise(sorted({*borders, len(weights)}))]
 
 
-def _compressed(keys: list[bytes], values: list[bytes]) -> Page:
+def _compressed(keys: list[bytes], values: list[bytes]) -> CompressedPage:
     frame = this_thread.compress(msgpack.encode(dict(zip(keys, values, strict=True))))
     # The frame keeps the memory that was set aside for data that does not compress. A copy has its own size.
     return _page(keys, bytes(memoryview(frame)), is_large=False)
 
 
-def _page(keys: list[bytes], data: bytes, *, is_large: bool) -> Page:
-    page = Page(keys[0], len(keys), is_large, NOTED_PART in b"".join(keys), data)
+def _page(keys: list[bytes], data: bytes, *, is_large: bool) -> CompressedPage:
+    page = CompressedPage(keys[0], len(keys), is_large, NOTED_PART in b"".join(keys), data)
     page.checksum = _checksum(page)
     return page
 
 
-def _checksum(page: Page) -> int:
+def _checksum(page: CompressedPage) -> int:
     return crc32(page.data, crc32(page.first, page.count << 2 | page.is_large << 1 | page.has_noted_part))

@@ -22,7 +22,7 @@ UNREAD_MS = 15_000
 
 
 @define
-class _View:
+class _HeldView:
     records: View
     readers: int = 0
     read_ms: int | None = None
@@ -38,7 +38,7 @@ class ReadViews:
     """The views by revision, the one that was read last at the end."""
 
     def __init__(self) -> None:
-        self._views: dict[int, _View] = {}
+        self._views: dict[int, _HeldView] = {}
 
     def __len__(self) -> int:
         return len(self._views)
@@ -48,7 +48,7 @@ class ReadViews:
 
     def open(self, revision: int, records: RecordMap, overdue_ms: int = 0) -> None:
         """Keep the present records for one more reader. overdue_ms: as the keyspace has it."""
-        view = self._views.pop(revision) if revision in self._views else _View(view_of(records.copy(), overdue_ms))
+        view = self._views.pop(revision) if revision in self._views else _HeldView(view_of(records.copy(), overdue_ms))
         self._views[revision] = view
         view.readers += 1
         view.read_ms = None
@@ -77,14 +77,14 @@ class CallViews:
     """The views of long calls, one for each reader. They take no room from ranges, which must never be compacted."""
 
     def __init__(self) -> None:
-        self._views: dict[int, tuple[int, _View]] = {}
+        self._views: dict[int, tuple[int, _HeldView]] = {}
 
     def __len__(self) -> int:
         return len(self._views)
 
     def open(self, reader: int, revision: int, records: View) -> None:
         """Keep these records, which nothing else changes."""
-        self._views[reader] = revision, _View(records)
+        self._views[reader] = revision, _HeldView(records)
 
     def read(self, reader: int, revision: int) -> View | None:
         """The records of a reader's view, if it has one of this revision."""

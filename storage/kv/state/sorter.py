@@ -31,7 +31,7 @@ Pair: TypeAlias = tuple[bytes, bytes]
 _decode_chunk: Final = Decoder(list[Pair]).decode
 
 
-class _Run:
+class _SortedRun:
     """Sorted pairs: the next few in `head`, and the others in compressed chunks, each freed as it is read."""
 
     def __init__(self, pairs: list[Pair], first: int) -> None:
@@ -60,7 +60,7 @@ class Sorter:
         """The pairs before this key have been taken."""
         self._unsorted: list[Pair] = []
         self._unsorted_bytes = 0
-        self._runs: list[tuple[bytes, _Run]] = []
+        self._runs: list[tuple[bytes, _SortedRun]] = []
         """A heap, by the last key of each head."""
         self._ahead: list[Pair] = []
         """Merged, but not yet taken."""
@@ -100,7 +100,7 @@ class Sorter:
 
     def _end_run(self) -> None:
         # Runs of random keys would all end their chunks in the same step.
-        run = _Run(self._sorted(), 1 + len(self._runs) % _CHUNK_PAIRS)
+        run = _SortedRun(self._sorted(), 1 + len(self._runs) % _CHUNK_PAIRS)
         heappush(self._runs, (run.head[-1][0], run))
 
     def _merge(self, count: int) -> list[Pair]:

@@ -42,7 +42,7 @@ def browse(keys: Keyspace, query: Browse) -> Catalog | Failed:
         return Failed("too_large", f"rights to {len(query.within)} prefixes are over the limit of {WITHIN_MAX} here")
     if not (query.prefix.startswith(ROOT) and query.prefix.endswith("/")):
         return Failed("bad_request", f"the prefix must begin with {ROOT} and end in a slash")
-    view = _View(keys, query)
+    view = _PermittedKeys(keys, query)
     answer = Catalog(keys.revision)
     start = key_bytes(query.start)
     if query.of == "rows":
@@ -54,7 +54,7 @@ def browse(keys: Keyspace, query: Browse) -> Catalog | Failed:
     return answer
 
 
-class _View:
+class _PermittedKeys:
     """The keys under a query's prefix that its rights cover."""
 
     def __init__(self, keys: Keyspace, query: Browse) -> None:
@@ -117,7 +117,7 @@ class _View:
         return [span for low, high in self.allowed if (span := (max(start, low), min(end, high)))[0] < span[1]]
 
 
-def _add_names(answer: Catalog, view: _View, start: bytes) -> None:
+def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
     if next(view.pairs(view.start, start, reverse=True), None):
         answer.previous = key_text(start)
     for key, _ in view.walk(start, answer):
@@ -130,7 +130,7 @@ def _add_names(answer: Catalog, view: _View, start: bytes) -> None:
             view.skip(prefix)
 
 
-def _names_before(view: _View, end: bytes) -> bytes:
+def _names_before(view: _PermittedKeys, end: bytes) -> bytes:
     """Where the page of names begins that ends before a key."""
     end = end or view.end
     for _ in range(PAGE):
@@ -144,12 +144,12 @@ def _names_before(view: _View, end: bytes) -> bytes:
     return end
 
 
-def _named(view: _View, key: bytes) -> bytes:
+def _named(view: _PermittedKeys, key: bytes) -> bytes:
     """The prefix of a key's class or instance; empty for a stray key."""
     return key[: key.find(b"/", len(view.start)) + 1]
 
 
-def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool) -> None:
+def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_queues: bool) -> None:
     for key, record in view.walk(start, answer):
         # replicated/CLASS/INSTANCE/FIELD/KEY
         parts = key.split(b"/", 4)
@@ -175,7 +175,7 @@ def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool
         view.skip(own)
 
 
-def _add_rows(answer: Catalog, view: _View, start: bytes, *, reverse: bool) -> None:
+def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: bool) -> None:
     if reverse:
         start = min(islice(view.pairs(view.start, start or view.end, reverse=True), PAGE), default=(b"",))[0]
     pairs = [*islice(view.pairs(start, view.end), PAGE + 1)]
@@ -186,13 +186,13 @@ def _add_rows(answer: Catalog, view: _View, start: bytes, *, reverse: bool) -> N
 
 
 def _row(
-    view: _View, key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
+    view: _PermittedKeys, key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
 ) -> Row:
     value = value_of(record)
     return Row(key_text(key), value[:most], len(value), revision_of(record), view.keys.wall_deadline(record), failure)
 
 
-def _failure(view: _View, key: bytes) -> tuple[str, int] | None:
+def _failure(view: _PermittedKeys, key: bytes) -> tuple[str, int] | None:
     """The error and the attempts of an item that was dead-lettered, if the rights cover them."""
     parts = key.split(b"/", 6)
     if len(parts) < 7 or parts[3] != _SIDE or parts[5] != b"failed":

@@ -16,7 +16,7 @@ from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, F
 from storage.kv.messages.index_entries import has_none, index_of, tree_of
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
-from storage.kv.state.indexes import COMMAND_ITEMS_MAX, Index
+from storage.kv.state.indexes import COMMAND_ITEMS_MAX, TableIndex
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import revision_of, text_rows, value_of
 from storage.kv.state.timers import View, unless_overdue, view_of
@@ -32,7 +32,7 @@ _UNDONE_ITEMS_MAX: Final = 4 * COMMAND_ITEMS_MAX
 class _AtRevision(NamedTuple):
     """An index at one revision."""
 
-    source: Index
+    source: TableIndex
     entries: View
     """Of this or a later revision."""
     changed: set[bytes]
@@ -97,7 +97,7 @@ class Lookups:
             self._read[key] = then
         return self._read[key]
 
-    def _then(self, index: Index) -> _AtRevision | None:
+    def _then(self, index: TableIndex) -> _AtRevision | None:
         keys, revision = self._keys, self._revision
         entries = index.entries.copy() if self._is_frozen else index.entries
         if revision == keys.revision:
@@ -173,12 +173,14 @@ def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindex
     return Fetched([], [(rows, any(islice(pairs, 1)))], [], keys.revision)
 
 
-def _with_records(index: Index, records: View, entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+def _with_records(
+    index: TableIndex, records: View, entries: Iterable[tuple[bytes, bytes]]
+) -> Iterator[tuple[bytes, bytes]]:
     """The places of these entries, with the records of their rows."""
     return ((place, record) for place, _ in entries if (record := records.get(index.row_key(place))))
 
 
-def _ready(keys: Keyspace, name: str) -> Index | Unindexed:
+def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
     index = keys.indexes.get(key_bytes(name))
     if index is None:
         can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None

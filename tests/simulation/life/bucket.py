@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from attrs import evolve
 
-from storage.backup.target import Call, LostRaceError, TargetError
+from storage.backup.target import LostRaceError, TargetCall, TargetError
 from tests.support.memory_target import MemoryTarget
 
 
@@ -114,7 +114,7 @@ def _outcome(work, fate):
     """A result, or an exception."""
     try:
         for _ in range({Fate.REFUSED: 0, Fate.REPEATED: 2}.get(fate, 1)):
-            result = work(Call())
+            result = work(TargetCall())
     except Exception as error:
         return error
     return OSError("503 Service Unavailable") if fate in (Fate.REFUSED, Fate.FAILS_LATE) else result

@@ -10,7 +10,7 @@ from attrs import evolve
 from actors.raft.core.messages import RaftView, ServerView
 from actors.raft.core.stalled_peers import StalledPeers
 from actors.reconciler import plan, readiness
-from actors.reconciler.plan import Cluster, Policy, Proposals
+from actors.reconciler.plan import ClusterView, Policy, Proposals
 from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import Handover, StopNotices
 from tests.simulation.mutations.table import Patch, Table
@@ -76,7 +76,7 @@ def only_voters_are_ready() -> Patch:
 @MUTATIONS.row(15, scenario="platform", seed=2)
 def a_vote_is_added_beside_a_dead_voter() -> Patch:
     """a standby gets a fourth vote while one of three voters does not answer"""
-    return patch.object(Cluster, "doubtful_voters", return_value=[])
+    return patch.object(ClusterView, "doubtful_voters", return_value=[])
 
 
 @MUTATIONS.row(15, scenario="platform", seed=2)
@@ -84,7 +84,7 @@ def a_fifth_vote_is_added_beside_a_silent_voter() -> Patch:
     """a standby gets a fifth vote, and is ready, while one of four voters does not answer"""
     original = plan._candidate
 
-    def candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Proposals:
+    def candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Proposals:
         with patch.object(Policy, "has_spare_vote", return_value=False):
             return list(original(cluster, standby, is_full=is_full))
 
@@ -106,10 +106,10 @@ def a_hung_disk_keeps_its_vote() -> Patch:
 @MUTATIONS.row(15, scenario="platform", seed=6)
 def votes_ignore_zones() -> Patch:
     """the plan takes all servers for those of one zone"""
-    return patch.object(Cluster, "zone", return_value="")
+    return patch.object(ClusterView, "zone", return_value="")
 
 
 @MUTATIONS.row(14, story="actors/reconciler/test_plan_stalled.py::test_a_leave_waits_for_the_disks_that_stay")
 def an_idle_cluster_trusts_every_disk() -> Patch:
     """votes change without a sign of life from the disks (the platform's cluster is never idle)"""
-    return patch.object(Cluster, "unproven", return_value=[])
+    return patch.object(ClusterView, "unproven", return_value=[])

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from commands import top
-from commands.top import Look, quantile_ms, rates, rows, throughput
+from commands.top import ServerSample, quantile_ms, rates, rows, throughput
 from tests.unit.commands.fakes import Play
 
 STATUS = {
@@ -36,9 +36,9 @@ def requests(writes: int, buckets: list[int]) -> dict[str, Any]:
     return {"in_progress": 2, "bounds_s": [0.001, 0.01], "writes": kind, "reads": {"commands": 0, "buckets": [0, 0, 0]}}
 
 
-def look(at: float, commit: int, writes: int, buckets: list[int]) -> Look:
+def look(at: float, commit: int, writes: int, buckets: list[int]) -> ServerSample:
     """One answer of everything."""
-    return Look(at, {**STATUS, "commit_index": commit}, MEMBERS, PEERS, requests(writes, buckets))
+    return ServerSample(at, {**STATUS, "commit_index": commit}, MEMBERS, PEERS, requests(writes, buckets))
 
 
 def test_rates_are_of_the_time_between_two_looks() -> None:
@@ -87,7 +87,7 @@ def test_in_a_pipe_it_is_text_once(play: Play, monkeypatch: pytest.MonkeyPatch) 
 def test_a_narrow_terminal_loses_columns_and_cuts_no_word(width, kept):
     """Names often differ only at their end."""
     member = MEMBERS[0] | {"name": "quorate-prod-1", "address": "192.168.10.11:7946", "rtt_ms": 23.932}
-    now = Look(1.0, STATUS, [member], PEERS[:1], requests(0, [0, 0, 0]))
+    now = ServerSample(1.0, STATUS, [member], PEERS[:1], requests(0, [0, 0, 0]))
     console = Console(width=width, color_system=None)
     with console.capture() as screen:
         console.print(top._screen(now, now, "", width))

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 import pytest
 from multidict import CIMultiDict
 
-from actors.gateway.admission.tokens import Grant, Tokens
+from actors.gateway.admission.tokens import TokenGrant, Tokens
 from actors.http.checks import ApiError, check_request
 from actors.http.preconditions import Preconditions, Tags
 from storage.kv.messages.protocol import get, list_keys
@@ -125,8 +125,8 @@ def test_a_token_is_its_own_and_no_other(seed: int) -> None:
     rng = Random(seed)
     for _ in range(200):
         token = rng.randbytes(12).hex()
-        grant = Grant(value_of(str, rng), sha256(token.encode()).hexdigest(), "read")
-        tokens = Tokens([Grant("another", "0" * 64, "write"), grant])
+        grant = TokenGrant(value_of(str, rng), sha256(token.encode()).hexdigest(), "read")
+        tokens = Tokens([TokenGrant("another", "0" * 64, "write"), grant])
         header = f"{rng.choice(['Bearer', 'bearer', 'BEARER'])} {token}"
         assert tokens.grant(header) is grant
         broken = damaged(header.encode(), rng).decode("utf-8", "surrogateescape")

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.transport.links.harness import Server, free_port, until
 from transport.address import Address, parse_address
 from transport.address_choice import probe_soon
-from transport.host_names import Answer, NoAnswer
+from transport.host_names import NoAnswer, Reached
 
 
 async def test_a_listening_port_connects() -> None:
@@ -19,14 +19,14 @@ async def test_a_listening_port_connects() -> None:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         answer = await probe_soon(Address("127.0.0.1", listener.getsockname()[1]), 1.0)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, Reached)
 
 
 async def test_a_look_at_a_server_is_nothing_to_tell(caplog: pytest.LogCaptureFixture) -> None:
     """Servers look at each other at every join and failover: counted there, and said to nobody who has not asked."""
     async with Server() as server:
         with caplog.at_level(logging.INFO):
-            assert isinstance(await probe_soon(parse_address(server.address), 1.0), Answer)
+            assert isinstance(await probe_soon(parse_address(server.address), 1.0), Reached)
             await until(lambda: server.dropped("handshake not finished"), "it is counted")
 
     assert caplog.messages == []

@@ -12,7 +12,7 @@ import pytest
 
 from transport import keys
 from transport.errors import KeyFileError, KeySaveError
-from transport.keys import Grant
+from transport.keys import KeyGrant
 from transport.util.text import FILE_BYTES_MAX
 
 
@@ -67,7 +67,7 @@ def test_a_limited_file_has_its_rights_and_no_other_pair() -> None:
     assert limited.fingerprint == key.fingerprint
     assert keys.parse(keys.client_only(limited).encode(), "a copy") == limited
     assert not [pair for pair in (key.client, key.server) if pair.secret.decode() in text]
-    for changed in (Grant("operate", prefixes, limited.grant.proof), Grant("write", ("",), limited.grant.proof)):
+    for changed in (KeyGrant("operate", prefixes, limited.grant.proof), KeyGrant("write", ("",), limited.grant.proof)):
         assert not changed.is_proven(key.server.secret)
     with pytest.raises(KeyFileError, match="takes the whole cluster key"):
         keys.limited_client(limited, "read", ("",))

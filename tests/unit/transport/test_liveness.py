@@ -17,7 +17,7 @@ from tests.unit.transport.client.fakes import FakeServer, Script, Served, ok, ro
 from tests.unit.transport.client.harness import until
 from transport.client import connection as link
 from transport.client import requests as calls
-from transport.liveness import Progress
+from transport.liveness import ConnectionProgress
 from transport.protocol import Request, decode_payload
 
 
@@ -64,7 +64,7 @@ def test_a_connection_that_was_closed_meanwhile_is_not_called_silent() -> None:
     """ZeroMQ's thread closes it, and says so a moment later."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        progress = Progress(ours.fileno(), 0.0)
+        progress = ConnectionProgress(ours.fileno(), 0.0)
     assert progress.silent_s(0.1) == 0.0
 
 

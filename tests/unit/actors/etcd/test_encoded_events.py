@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from actors.etcd.encoded_events import Fanout, News
+from actors.etcd.encoded_events import EventBatch, Fanout
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.json_codec import dumps, plain
@@ -20,7 +20,7 @@ WATCH = next(method for method in METHODS if method.name == "Watch/Watch")
 def test_each_watcher_gets_its_own_id_and_the_present_term(watch_id):
     """A client may choose any id."""
     encode, decode = Codec(WATCH).encode, messages_of(WATCH.route)[1].FromString
-    news = News([KeyChange(7, b"k", None, None)], 9, prev_kv=False)
+    news = EventBatch([KeyChange(7, b"k", None, None)], 9, prev_kv=False)
     for term in (3, 4):
         fanout = Fanout(ResponseHeader(1, 2, 10, term), [(watch_id, news)])
         events = [Event(EventType.DELETE, KeyValue(b"k", mod_revision=7))]

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forward, Forwarded
-from actors.gateway.data.requests import PROPOSE, READ, Answer, Effect, GatewayCore, ToGateway, ToRaft
+from actors.gateway.data.requests import PROPOSE, READ, AnswerClient, Effect, GatewayCore, ToGateway, ToRaft
 from actors.raft.core.messages import Expect, LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION
@@ -83,7 +83,7 @@ class Bench:
         """End a turn; answers to clients are noted, the rest comes back."""
         rest: list[Effect] = []
         for effect in self.core.flush(self.now):
-            if isinstance(effect, Answer):
+            if isinstance(effect, AnswerClient):
                 assert effect.response.id not in self.answers, "a request is answered once"
                 self.answers[effect.response.id] = effect.response
                 continue

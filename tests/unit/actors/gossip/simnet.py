@@ -22,7 +22,7 @@ from actors.gossip.messages import (
     Adopt,
     DropMember,
     Effect,
-    End,
+    EndProcess,
     FoundCluster,
     LookUp,
     MayFound,
@@ -224,7 +224,7 @@ class Host:
             case Adopt(cluster_id):
                 assert self.disk.cluster_id in ("", cluster_id), "a second cluster was adopted"
                 self.disk.cluster_id = cluster_id
-            case End():
+            case EndProcess():
                 self.net.kill(self)
             case FoundCluster(cluster_id):
                 assert self.disk.cluster_id in ("", cluster_id), "a second cluster was founded"

@@ -8,15 +8,15 @@ from hypothesis import strategies as st
 
 from actors.gossip.config import LAN
 from actors.gossip.member import DIGEST_MODULUS, Intent, MemberRecord
-from actors.gossip.messages import Compare, Sync
+from actors.gossip.messages import CompareMembers, Sync
 from tests.unit.actors.gossip.core_harness import DEAD, LEFT, MANY, ME, SUSPECT, Lone, record, sent
 
 KNOWN = [record("me", 10), record("a"), record("b")]
 
 
-def question(*told: MemberRecord) -> Compare:
+def question(*told: MemberRecord) -> CompareMembers:
     """What a member asks that knows this."""
-    return Compare(sum(each.whole_digest for each in told) % DIGEST_MODULUS)
+    return CompareMembers(sum(each.whole_digest for each in told) % DIGEST_MODULUS)
 
 
 def test_two_that_know_the_same_exchange_nothing() -> None:
@@ -27,7 +27,7 @@ def test_two_that_know_the_same_exchange_nothing() -> None:
     asked = lone.wait(LAN.push_pull_interval_s)
     answered = lone.get(question(*KNOWN[1:], lone.core.own), "a")
 
-    assert [message for _, message in sent(asked, Compare)] == [question(*KNOWN[1:], lone.core.own)]
+    assert [message for _, message in sent(asked, CompareMembers)] == [question(*KNOWN[1:], lone.core.own)]
     assert not sent(asked + answered, Sync)
 
 

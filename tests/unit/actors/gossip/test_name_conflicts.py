@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from actors.gossip.config import LAN
 from actors.gossip.members import FLICKER_S
-from actors.gossip.messages import End, NameAnswer, NameAsk
+from actors.gossip.messages import EndProcess, NameAnswer, NameAsk
 from tests.unit.actors.gossip.core_harness import DEAD, LEFT, Lone, notes, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
 
@@ -28,7 +28,7 @@ def add(net: Net, name: str, *peers: str, host: str, id_: str) -> Host:
 
 def ends(host: Host) -> list[str]:
     """Why its process ended, if gossip ended it."""
-    return [effect.reason for _, effect in host.effects if isinstance(effect, End)]
+    return [effect.reason for _, effect in host.effects if isinstance(effect, EndProcess)]
 
 
 def all_see(observers: list[Host], alive: list[Host]) -> bool:
@@ -275,7 +275,7 @@ def test_the_last_two_settle_it_by_their_ids() -> None:
         lone.wait(3 * LAN.join_timeout_s)
 
     assert "this server stays me" in notes(low.effects)
-    (reason,) = [effect.reason for effect in high.effects if isinstance(effect, End)]
+    (reason,) = [effect.reason for effect in high.effects if isinstance(effect, EndProcess)]
     assert reason.startswith("the name me belongs to id-a at elsewhere:1, and this server yields: 0 of 0 members")
 
 
@@ -286,7 +286,7 @@ def test_lost_answers_are_asked_for_again_and_decide_nothing() -> None:
 
     effects = lone.wait(30)
 
-    assert not [effect for effect in effects if isinstance(effect, End)]
+    assert not [effect for effect in effects if isinstance(effect, EndProcess)]
     assert len(sent(effects, NameAsk)) > 20
     assert {address for address, _ in sent(effects, NameAsk)} == {"b:1", "c:1"}
 

@@ -10,7 +10,7 @@ import pytest
 
 from actors.gossip.config import LAN
 from actors.gossip.context import Source
-from actors.gossip.messages import Effect, End, SameId
+from actors.gossip.messages import Effect, EndProcess, SameId
 from tests.unit.actors.gossip.core_harness import ME, Lone, record, sent
 from tests.unit.actors.gossip.simnet import Disk, Host, Net
 
@@ -31,7 +31,7 @@ def copy_of(net: Net, host: Host, disk: Disk, *peers: str) -> Host:
 def ends(of: Host | Lone) -> list[str]:
     """Why its process ended, if gossip ended it."""
     effects = of.effects if isinstance(of, Lone) else [effect for _, effect in of.effects]
-    return [effect.reason for effect in effects if isinstance(effect, End)]
+    return [effect.reason for effect in effects if isinstance(effect, EndProcess)]
 
 
 def all_see(net: Net, hosts: list[Host]) -> bool:

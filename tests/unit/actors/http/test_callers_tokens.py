@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from actors.app import STORE
 from actors.gateway.admission.admission import Admission
-from actors.gateway.admission.tokens import Grant, TokenFileError, Tokens, read_grants
+from actors.gateway.admission.tokens import TokenFileError, TokenGrant, Tokens, read_grants
 from actors.http.app import make_app
 from actors.http.callers import OPEN
 from actors.http.openapi import PATHS
@@ -37,9 +37,9 @@ from transport.util.text import FILE_BYTES_MAX
 ALL, READER, SHOP = "all-token", "reader-token", "shop-token"
 
 
-def grant(token: str, role: Any, *prefixes: str) -> Grant:
+def grant(token: str, role: Any, *prefixes: str) -> TokenGrant:
     """An entry of the file."""
-    return Grant(token, sha256(token.encode()).hexdigest(), role, list(prefixes or [""]))
+    return TokenGrant(token, sha256(token.encode()).hexdigest(), role, list(prefixes or [""]))
 
 
 TOKENS = Tokens([grant(ALL, "write"), grant(READER, "read"), grant(SHOP, "write", "shop/", "lamp")])
@@ -168,7 +168,7 @@ def test_a_token_is_made_once_and_its_hash_kept(tmp_path: Path) -> None:
     assert file.stat().st_mode & 0o077 == 0
     assert made.out.strip() not in file.read_text()
     tokens = Tokens.load(file)
-    assert tokens.grant(f"bearer {made.out.strip()}") == Grant(
+    assert tokens.grant(f"bearer {made.out.strip()}") == TokenGrant(
         'a "b"', sha256(made.out.strip().encode()).hexdigest(), "write", ["x/\\"]
     )
     assert [one.prefixes for one in read_grants(file)] == [["x/\\"], [""]]

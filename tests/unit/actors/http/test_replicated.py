@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer
 from actors.app import STORE
 from actors.gateway.admission.admission import Admission
 from actors.gateway.admission.permissions import why_refused
-from actors.gateway.admission.tokens import Grant, Tokens
+from actors.gateway.admission.tokens import TokenGrant, Tokens
 from actors.gateway.operations.metrics import QUEUE_SERIES_MAX
 from actors.http import backlog
 from actors.http.app import make_app
@@ -79,7 +79,9 @@ class Viewer:
 async def viewer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Viewer]:
     """Two instances of a site, and a shop."""
     monkeypatch.setattr(backlog, "WAIT_S", 30)
-    tokens = Tokens([Grant(name, sha256(name.encode()).hexdigest(), "read", [one]) for name, one in RIGHTS.items()])
+    tokens = Tokens(
+        [TokenGrant(name, sha256(name.encode()).hexdigest(), "read", [one]) for name, one in RIGHTS.items()]
+    )
     gateway = Gateway()
     app = make_app(cast("Any", gateway), parse_address("127.0.0.1:7947"), Admission(tokens))
     async with TestServer(app) as server, ClientSession() as session:

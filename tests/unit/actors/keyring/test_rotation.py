@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from actors.keyring.messages import report_of
-from actors.keyring.rotation import PATIENCE_S, Done, Look, Rotation, Tell
+from actors.keyring.rotation import PATIENCE_S, Done, ListKeys, Rotation, Tell
 from tests.unit.actors.keyring.sample_keys import INSTALLED, NEW, OLD, OTHER, SETTLED_NEW, SETTLED_OLD, USING
 from transport.errors import KeyFileError
 from transport.keys import ClusterKey, Ring, Stage, starting_ring
@@ -55,7 +55,7 @@ class World:
             action = rotation.next(self.now)
             if isinstance(action, Done):
                 return action
-            if isinstance(action, Look):
+            if isinstance(action, ListKeys):
                 self._look(rotation)
             elif isinstance(action, Tell):
                 self._tell(rotation, action)

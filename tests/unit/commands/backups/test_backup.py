@@ -12,7 +12,7 @@ from msgspec import to_builtins
 
 from actors.raft.apply import backups
 from commands.backups import backup_source, restore_batches
-from commands.backups.backup_source import Progress
+from commands.backups.backup_source import ProgressLine
 from commands.backups.restore_batches import BATCH_BYTES_MAX
 from commands.common.remote import Remote
 from storage.backup.file_format import MAGIC, BackupError, Pair
@@ -39,7 +39,7 @@ def test_a_revision_that_is_forgotten_is_one_line() -> None:
     """Without a view, more was written meanwhile than a server remembers: no gap, no mixture, but an end."""
     forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
     with pytest.raises(BackupError, match="revision 7 is so many changes ago"):
-        backup_source.Source(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
+        backup_source.BackupSource(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
 
 
 @pytest.mark.parametrize("is_deleting", [False, True])
@@ -59,20 +59,20 @@ def test_a_backup_that_loses_its_view_holds_no_half_of_a_large_delete(
             return {"members": [], "status": {"cluster_id": "c"}}[op]
         if asked["start"]:
             raise Unreachable("the server has died")
-        return to_builtins(backups.View(store.keyspace).page(""), builtin_types=[bytes])
+        return to_builtins(backups.BackupView(store.keyspace).page(""), builtin_types=[bytes])
 
     client: Any = SimpleNamespace(call=call, read=store.read)
-    source, pipe = backup_source.Source(Remote("server:1", None, 1, "table")), BytesIO()
+    source, pipe = backup_source.BackupSource(Remote("server:1", None, 1, "table")), BytesIO()
     with pytest.raises(Unreachable):
-        source._copy(client, pipe, Progress("read"))
+        source._copy(client, pipe, ProgressLine("read"))
     store.advance(1)
     store.restore(store.snapshot())  # the next server does not know of the delete's steps
 
     if is_deleting:
         with pytest.raises(BackupError, match="large delete"):
-            source._copy(client, pipe, Progress("read"))
+            source._copy(client, pipe, ProgressLine("read"))
     else:
-        assert source._copy(client, pipe, Progress("read")).keys == 10
+        assert source._copy(client, pipe, ProgressLine("read")).keys == 10
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -81,7 +81,9 @@ def test_batches_are_commands_that_the_store_takes(force: bool) -> None:
     pairs: list[Pair] = [(f"k{number:04}", b"v") for number in range(300)]
     pairs += [(f"{number:03}" + "ä" * 1_000, bytes(100_000)) for number in range(10)]
     pairs += [("z" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX))]
-    batches = [[row[:2] for row in rows] for rows in restore_batches._batches(starmap(restore_batches._Row, pairs))]
+    batches = [
+        [row[:2] for row in rows] for rows in restore_batches._batches(starmap(restore_batches._RestoredRow, pairs))
+    ]
 
     assert [pair for batch in batches for pair in batch] == pairs
     assert max(map(len, batches)) == TXN_OPS_MAX
@@ -95,7 +97,7 @@ def test_batches_are_commands_that_the_store_takes(force: bool) -> None:
 def test_progress_in_a_pipe_is_lines(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Now and then, on stderr, without control characters."""
     monkeypatch.setattr(backup_source, "PROGRESS_LINES_S", 0.0)
-    progress = Progress("restored")
+    progress = ProgressLine("restored")
     progress.show(5, 3 << 20)
     progress.close()
     told = capsys.readouterr()

@@ -12,12 +12,12 @@ import pytest
 
 from commands.exports import lines
 from commands.exports.lines import LineError, line_of, rows_in
-from commands.exports.rows import Row
+from commands.exports.rows import ExportRow
 from storage.backup.file_format import BackupWriter, Head
 from tests.support.command import PROGRAM, environment, typed
 from tests.support.exports import AWKWARD, jq, sql
 
-ROWS = [Row(f"é/{at}/", value, at * 100_000_000_001) for at, value in enumerate(AWKWARD)]
+ROWS = [ExportRow(f"é/{at}/", value, at * 100_000_000_001) for at, value in enumerate(AWKWARD)]
 LINES = b"".join(map(line_of, ROWS))
 SHOP = "replicated/shop/default/"
 
@@ -46,20 +46,22 @@ def test_every_byte_survives_jq(how):
     chance = random.Random(1)
     numbers = [*struct.unpack("300d", chance.randbytes(2_400))]
     numbers += [kind(base**power) for kind in (int, float) for base in (-2, 10) for power in range(70)]
-    more = [Row("n", msgspec.json.encode(one)) for one in numbers]
+    more = [ExportRow("n", msgspec.json.encode(one)) for one in numbers]
     assert read(jq(LINES + b"".join(map(line_of, more)), *how.split())) == ROWS + more
 
 
 @pytest.mark.parametrize("number", [b"19.90", b"0.1234567890123456789", b"9007199254740993.0", b"1.50e3", b"1e-999"])
 def test_a_number_keeps_its_digits(number):
     line = b'{"key":"a","value":[%s,{"$number":"%s"}]}' % (number, number)
-    assert read(line) == [Row("a", b"[%s,%s]" % (number, number))]
+    assert read(line) == [ExportRow("a", b"[%s,%s]" % (number, number))]
 
 
 def test_jq_selects_and_edits_beside_a_large_number():
-    rows = [Row(key, b'{"id":9007199254740993,"price":%d.0,"old":1.0}' % price) for key, price in [("a", 2), ("b", 9)]]
+    rows = [
+        ExportRow(key, b'{"id":9007199254740993,"price":%d.0,"old":1.0}' % price) for key, price in [("a", 2), ("b", 9)]
+    ]
     edited = jq(b"".join(map(line_of, rows)), "select(.value.price > 5) | .value.price += 1 | del(.value.old)")
-    assert read(edited) == [Row("b", b'{"id":9007199254740993,"price":10.0}')]
+    assert read(edited) == [ExportRow("b", b'{"id":9007199254740993,"price":10.0}')]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
@@ -98,7 +100,7 @@ def test_locks_reservations_and_expired_rows_are_left_out(tmp_path):
     due = SHOP + "~queue/mail/delayed/t/"
     pairs = dict.fromkeys(["lock", "over", "later", due, SHOP + "~turns"], b"1")
     file = exported(tmp_path, pairs, "a.jsonl", ttls_ms={"lock": 9}, deadlines={"over": 5, due: 5, "later": 2_000_000})
-    assert read(file.read_bytes()) == [Row("later", b"1", 2_000_000), Row(due, b"1", 5)]
+    assert read(file.read_bytes()) == [ExportRow("later", b"1", 2_000_000), ExportRow(due, b"1", 5)]
 
 
 def test_sql_joins_by_keys_and_keeps_numbers_exact(tmp_path):

@@ -16,7 +16,7 @@ from pydantic import BaseModel, BeforeValidator, RootModel, create_model, model_
 from typing_extensions import TypedDict
 
 from commands.exports.row_check import RowCheck
-from commands.exports.rows import Place, Shapes
+from commands.exports.rows import KeyPath, Shapes
 from quorate.replicated.encoding.leeway import leeway_of
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.encoding.values import ValueCodec, to_json
@@ -89,7 +89,7 @@ def check_of(*rows, key=str, has_leeway=True):
         for one in versions
     ]
     shapes.add("replicated/~shape.shop", to_json(entries))
-    return RowCheck(shapes).of(Place("shop", "default", "rows", ""))
+    return RowCheck(shapes).of(KeyPath("shop", "default", "rows", ""))
 
 
 @pytest.mark.parametrize("record", RECORDS)

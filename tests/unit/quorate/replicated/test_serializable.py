@@ -120,7 +120,7 @@ async def test_a_commit_that_trusts_a_replica_is_found(monkeypatch: pytest.Monke
     """What the own server has given counts as read at the leader's revision, so its age is not validated."""
     is_settled = Fetcher.is_settled
 
-    def settle_at_present(self: Fetcher, done: list[calls.Call]) -> bool:
+    def settle_at_present(self: Fetcher, done: list[calls.MethodCall]) -> bool:
         if (settled := is_settled(self, done)) and self.is_unconfirmed:
             self._snapshot.revision = stores[-1].revision
         return settled
@@ -146,7 +146,7 @@ async def test_an_exception_that_trusts_a_replica_is_found(monkeypatch: pytest.M
     """A command that declines on the own server's state is not confirmed."""
     is_settled = Fetcher.is_settled
 
-    def decline_at_once(self: Fetcher, done: list[calls.Call]) -> bool:
+    def decline_at_once(self: Fetcher, done: list[calls.MethodCall]) -> bool:
         if self.is_unconfirmed and len(done) == 1 and isinstance(done[0].error, DeclinedError):
             done[0].end()
             return True
@@ -159,16 +159,16 @@ async def test_an_exception_that_trusts_a_replica_is_found(monkeypatch: pytest.M
 
 async def test_a_torn_read_is_found_in_a_run_that_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call first runs on old and new rows mixed. That run is dropped, so all results are right."""
-    run, old = calls.Call.run, dict[Any, Any]()
+    run, old = calls.MethodCall.run, dict[Any, Any]()
 
-    def run_twice(call: calls.Call, snapshot: Snapshot, pending: Pending) -> bool:
+    def run_twice(call: calls.MethodCall, snapshot: Snapshot, pending: Pending) -> bool:
         old.update(snapshot._known)
         mixed = Snapshot()
         mixed._known = old
         run(call, mixed, Pending())
         return run(call, snapshot, pending)
 
-    monkeypatch.setattr(calls.Call, "run", run_twice)
+    monkeypatch.setattr(calls.MethodCall, "run", run_twice)
     with pytest.raises(AnomalyError, match="torn read"):
         await run_and_check(0)
 
@@ -177,7 +177,7 @@ async def test_an_answer_from_an_old_revision_is_found(monkeypatch: pytest.Monke
     """Clients read at the revision of their cache until a commit loses."""
     fetch = Fetcher.fetch
 
-    async def fetch_old(self: Fetcher, waiting: list[calls.Call]) -> bool:
+    async def fetch_old(self: Fetcher, waiting: list[calls.MethodCall]) -> bool:
         self.is_fresh |= self._snapshot.revision > 0 and not any(call.losses for call in waiting)
         return await fetch(self, waiting)
 

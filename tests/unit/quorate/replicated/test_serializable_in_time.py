@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from quorate.replicated.calls.batch import Batch
-from quorate.replicated.calls.call import Call
+from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.queues import Queue
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.state import claims, timers
@@ -73,7 +73,9 @@ MUTANTS = {
     "lookups are not validated": Mutant("indexes", commits._changed, "in _lookups(commit)", "in ()"),
     "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if one[2] and not holds("),
     "counts are not validated": Mutant("counts", commits._changed, "if Lookups(", "if False and Lookups("),
-    "a lost claim commits": Mutant("consumers", Call._check_guard, "held = guard.key", "held = ''", "twice|two claims"),
+    "a lost claim commits": Mutant(
+        "consumers", MethodCall._check_guard, "held = guard.key", "held = ''", "twice|two claims"
+    ),
     "a lapsed claim is dropped": Mutant(
         "consumers", claims.make_ready, "if any(", "if found[3] == b'claimed' or any(", "never handled"
     ),
@@ -94,7 +96,7 @@ MUTANTS = {
         "long calls", Batch._attempt, " and not self._snapshot.on_miss", ""
     ),
     "a held run keeps dropped writes": Mutant(
-        "held runs", Call.run, "self.transaction.pending = pending", "pass", seeds=IN_BURSTS[:60]
+        "held runs", MethodCall.run, "self.transaction.pending = pending", "pass", seeds=IN_BURSTS[:60]
     ),
 }
 

@@ -270,14 +270,16 @@ async def test_a_loop_gets_no_answer_from_before_its_own_write(
     hall: Hall, monkeypatch: pytest.MonkeyPatch, wrap: Callable[[Any], Any]
 ) -> None:
     """The other loop's answer counts as the latest, since no poll tells it of the write."""
-    other, elsewhere, wake = await begun(hall.seat.watch(0)), Context(), change_feed._Reader.wake
+    other, elsewhere, wake = await begun(hall.seat.watch(0)), Context(), change_feed._WaitingQuery.wake
     async for seat in hall.seat.watch(0):
         if seat != Seat([0]):
             assert seat == Seat([2])
             break
         await asyncio.create_task(hall.set.aio({0: 1}), context=elsewhere)
         await all_see(other, Seat([1]))
-        monkeypatch.setattr(change_feed._Reader, "wake", lambda one: one.revision < elsewhere[LAST_WRITE] and wake(one))
+        monkeypatch.setattr(
+            change_feed._WaitingQuery, "wake", lambda one: one.revision < elsewhere[LAST_WRITE] and wake(one)
+        )
         await wrap(hall.set.aio({0: 2}))
     monkeypatch.undo()
 

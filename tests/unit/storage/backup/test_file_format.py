@@ -130,7 +130,7 @@ def test_a_backup_has_no_half_of_a_large_delete(monkeypatch: pytest.MonkeyPatch)
     store.apply(put_many(dict.fromkeys(["a", *(f"b/{number}" for number in range(7)), "c"], b"")))
     store.apply(encode(etcd.DeleteRangeRequest(b"b/", b"b0")))
     store.apply(put("b/5", b"later"))
-    view, file = backups.View(store.keyspace), BytesIO()
+    view, file = backups.BackupView(store.keyspace), BytesIO()
     store.advance(1)
     writer, pages = BackupWriter(file, HEAD), [view.page("")]
     while pages[-1].next:

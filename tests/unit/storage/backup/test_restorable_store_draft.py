@@ -11,7 +11,7 @@ from storage.backup.store_draft import Records, encode_part
 from storage.envelope import MALFORMED, RAW, RESTORE
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition
-from storage.kv.messages.index_entries import Part as Attribute
+from storage.kv.messages.index_entries import IndexPart as Attribute
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
 from storage.kv.state import indexes, keyspace, sorter, timers
@@ -231,7 +231,7 @@ def test_the_announced_steps_leave_the_commit_nothing_to_build_and_no_part_is_ke
     send(machine, *[Build(1)] * (count - 1))
     assert not any(machine._staging.upload.parts)
 
-    monkeypatch.delattr(indexes.Index, "merge")
+    monkeypatch.delattr(indexes.TableIndex, "merge")
     assert send(machine, commit) == b"0"
     assert machine.inner.keyspace.indexes.rows() == [(SAVED.key(TABLE).encode(), None)]
 

@@ -7,10 +7,10 @@ import pytest
 from storage.chunk_stream import chunks_of
 from storage.errors import BadSnapshotError, DamagedPageError
 from storage.kv.messages.commit_protocol import Fetched, IndexFetch, TimedCommit
-from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.index_entries import Definition, IndexPart, row_key
 from storage.kv.messages.protocol import encode, put
 from storage.kv.state.indexes import Indexes
-from storage.kv.state.pages import Page
+from storage.kv.state.pages import CompressedPage
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.store import KeyValueStore
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
@@ -18,7 +18,7 @@ from tests.support.tiny_pages import damage, use_tiny_pages
 from tests.unit.storage.kv.harness import read
 
 TABLE = "replicated/site/main/users/"
-PLAN = Definition([Part("plan")])
+PLAN = Definition([IndexPart("plan")])
 WALL_MS = 1_800_000_000_000
 
 
@@ -61,7 +61,7 @@ def test_a_start_rebuilds_nothing(monkeypatch):
     store = filled()
     with (
         mock.patch.object(Definition, "entry_of_tree", side_effect=AssertionError),
-        mock.patch.object(Page, "read", autospec=True, side_effect=Page.read) as reads,
+        mock.patch.object(CompressedPage, "read", autospec=True, side_effect=CompressedPage.read) as reads,
     ):
         loaded = restarted(store, 6)
     assert reads.call_count < 5

@@ -15,7 +15,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.claim_protocol import Claim, Claimed, Ending
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, IndexFetch, Ticket, TimedCommit, WideTicket
-from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.index_entries import Definition, IndexPart, row_key
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state import indexes, keyspace
 from storage.kv.state.claims import state_prefix
@@ -26,9 +26,9 @@ from tests.unit.storage.kv.harness import read
 
 INSTANCES = "replicated/site/a/", "replicated/site/b/"
 DEFINITIONS = (
-    Definition([Part("plan")]),
-    Definition([Part("age", default=b"0")]),
-    Definition([Part("plan"), Part("age")]),
+    Definition([IndexPart("plan")]),
+    Definition([IndexPart("age", default=b"0")]),
+    Definition([IndexPart("plan"), IndexPart("age")]),
 )
 ITEM = b'"item '
 

@@ -18,7 +18,7 @@ from transport.client.requests import CallLimits, Calls
 from transport.limits import LinkLimits
 from transport.links.context import Drops
 from transport.links.local_listener import LocalListener
-from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, Ticket, framed
+from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, SocketTicket, framed
 from transport.protocol import LIMITED_REQUEST, RESPONSE, Code, Response, encode_payload
 from transport.system import unix_sockets
 from transport.system.descriptors import is_socket
@@ -136,7 +136,7 @@ async def test_a_silent_stranger_is_dropped():
 def test_a_client_does_not_go_past_a_proxy(port, is_used):
     route = LocalRoute(Calls(CallLimits(), lambda *_: True, float))
     route.choose(SimpleNamespace(where=Address("127.0.0.1", port)))
-    route.answered(Response(1, Code.OK, encode_payload(Ticket(b"", 0, 1, b"", b""))))
+    route.answered(Response(1, Code.OK, encode_payload(SocketTicket(b"", 0, 1, b"", b""))))
     assert route.is_ready(pytest.fail) == is_used
 
 

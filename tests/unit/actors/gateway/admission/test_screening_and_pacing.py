@@ -11,7 +11,7 @@ from msgspec.msgpack import decode, encode
 from actors.app import STORE
 from actors.config import NodeConfig
 from actors.etcd import json_codec
-from actors.gateway.admission.pacing import Backlog, DecodeThrottle
+from actors.gateway.admission.pacing import DecodeThrottle, ThrottledWork
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import why_too_large
 from actors.gateway.data.messages import Finish
@@ -118,7 +118,7 @@ async def test_a_stream_of_refused_requests_gets_a_quarter_of_the_time_and_other
 def test_a_backlog_keeps_the_order_and_refuses_work_when_full():
     """A full one still serves a client that need not wait."""
     done, idle_s = [], 0
-    backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 25_000)
+    backlog = ThrottledWork(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 25_000)
 
     assert [backlog.add("a", "a", partial(done.append, n), 10_000) for n in range(4)] == [True, True, True, False]
     assert backlog.add("b", "b", partial(done.append, "b"), 10_000)
@@ -131,7 +131,7 @@ def test_a_backlog_keeps_the_order_and_refuses_work_when_full():
 def test_the_connections_of_a_key_file_share_its_time_and_room_round_robin():
     """Another client still finds room to wait."""
     done, idle_s = [], 0
-    backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 35_000)
+    backlog = ThrottledWork(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 35_000)
 
     added = [backlog.add("key:shop", name, partial(done.append, name), 11_000) for name in "abbcd"]
     assert added == [True, True, True, True, False]

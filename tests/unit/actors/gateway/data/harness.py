@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from actors.gateway.admission.request_limits import GatewayLimits
-from actors.gateway.data.requests import Answer
+from actors.gateway.data.requests import AnswerClient
 from actors.gateway.data.watches import WATCH, Watches
 from actors.raft.core.messages import Follow, Read
 from actors.runtime.actor import Sender
@@ -105,7 +105,7 @@ class Desk:
     def turn(self) -> None:
         """Carry out the effects of one turn."""
         for effect in self.watches.flush():
-            if isinstance(effect, Answer):
+            if isinstance(effect, AnswerClient):
                 assert effect.response.id not in self.answers, "answered twice"
                 self.answers[effect.response.id] = effect.response
             elif self.is_full:

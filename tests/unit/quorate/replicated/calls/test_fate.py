@@ -358,22 +358,22 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
 ) -> None:
     """One thread watches the lease. After half their time the calls stay together, since alone they would conflict."""
     key, now, threads = uuid4().hex, [1e12], 50
-    has_leader, reviewed, commits = threading.Event(), list[calls.Call](), list[bytes]()
-    propose, review = links.Link.propose, calls.Call.review
+    has_leader, reviewed, commits = threading.Event(), list[calls.MethodCall](), list[bytes]()
+    propose, review = links.Link.propose, calls.MethodCall.review
 
     async def propose_later(link: links.Link, command: bytes) -> bytes:
         commits.append(command)
         has_leader.wait()
         return await propose(link, command)
 
-    def note_review(call: calls.Call) -> None:
+    def note_review(call: calls.MethodCall) -> None:
         if now[0] == 1e12 + waited_s:
             review(call)
             reviewed.append(call)
 
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
     monkeypatch.setattr(links.Link, "propose", propose_later)
-    monkeypatch.setattr(calls.Call, "review", note_review)
+    monkeypatch.setattr(calls.MethodCall, "review", note_review)
     monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
     with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:
         batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)

@@ -15,14 +15,21 @@ import pytest
 
 from storage.kv.messages import index_entries
 from storage.kv.messages.case_folding import fold
-from storage.kv.messages.index_entries import ROW_DEPTH_MAX, TEXT_CHARS_MAX, Definition, Part, definition_in, row_key
+from storage.kv.messages.index_entries import (
+    ROW_DEPTH_MAX,
+    TEXT_CHARS_MAX,
+    Definition,
+    IndexPart,
+    definition_in,
+    row_key,
+)
 
-ONE = Definition([Part("a")])
+ONE = Definition([IndexPart("a")])
 
 
 def test_entries_sort_as_tuples_of_their_values() -> None:
     rng = Random(1)
-    definition = Definition([Part(0), Part(1), Part(2, "datetime"), Part(3, "uuid")])
+    definition = Definition([IndexPart(0), IndexPart(1), IndexPart(2, "datetime"), IndexPart(3, "uuid")])
 
     def row() -> tuple[Any, ...]:
         text = "".join(rng.choices("\0 !#$%&a/\ufffdx8\U0001f512", k=rng.randrange(3)))
@@ -40,7 +47,7 @@ def test_entries_sort_as_tuples_of_their_values() -> None:
 
 
 def test_floats_and_lists_sort_as_their_values() -> None:
-    rng, definition = Random(1), Definition([Part(0, "json"), Part(1, "json")])
+    rng, definition = Random(1), Definition([IndexPart(0, "json"), IndexPart(1, "json")])
     numbers = [0, 0.0, 1, 1.0, 0.1, 0.5, 0.0625, 5e-324, 9.75, 10, 2**60 + 1, float(2**60)]
 
     def texts() -> tuple[str, ...]:
@@ -59,9 +66,9 @@ def test_floats_and_lists_sort_as_their_values() -> None:
 
 
 def test_a_formatted_time_has_the_entry_of_its_instant() -> None:
-    rng, usual = Random(1), Definition([Part(0, "datetime")])
+    rng, usual = Random(1), Definition([IndexPart(0, "datetime")])
     for form in ("%Y%m%d%H%M%S%f%z", "%a, %d %b %y (%I:%M:%S %p) %z"):
-        definition = Definition([Part(0, "time:" + form)])
+        definition = Definition([IndexPart(0, "time:" + form)])
         for _ in range(200):
             zone = rng.choice((None, UTC, timezone(timedelta(minutes=-210))))
             at = datetime(1970, 1, 1, tzinfo=zone) + timedelta(seconds=rng.randrange(2**31))
@@ -78,7 +85,7 @@ def test_none_and_bools_sort_before_numbers_and_strings() -> None:
 
 
 def test_a_row_without_the_attribute_has_the_entry_of_its_default() -> None:
-    assert Definition([Part("a", default=b'"free"')]).entries(b"{}") == [ONE.text(["free"])]
+    assert Definition([IndexPart("a", default=b'"free"')]).entries(b"{}") == [ONE.text(["free"])]
     assert ONE.entries(b"{}") is None
 
 
@@ -142,7 +149,9 @@ def test_msgspec_changes_no_entry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_stored_forms_never_change() -> None:
-    definition = Definition([Part("é"), Part("n", default=b"-12"), Part("at", "datetime"), Part("id", "uuid")])
+    definition = Definition(
+        [IndexPart("é"), IndexPart("n", default=b"-12"), IndexPart("at", "datetime"), IndexPart("id", "uuid")]
+    )
     row = json.dumps({"é": "a#b", "at": "0001-01-01T01:00:01.5+01:00", "id": str(UUID(int=10)).upper()})
 
     assert (
@@ -176,7 +185,7 @@ def test_the_entries_of_level_6_never_change() -> None:
     """The digest is that of `str.casefold` in Python 3.14, which has Unicode 16.0."""
     folded = fold("".join(map(chr, range(0x20000)))).encode(errors="surrogatepass")
     assert sha256(folded).hexdigest().startswith("7d018ba52c49fd2f")
-    definition = Definition([Part(0, "float"), Part(1, "each:decimal"), Part(2, "folded")])
+    definition = Definition([IndexPart(0, "float"), IndexPart(1, "each:decimal"), IndexPart(2, "folded")])
     assert definition.entries(b'[1, ["12.50", 12.5, "-0.03"], "Ab"]') == [
         "fbff0000000000000#ei0116z#sab#",
         "fbff0000000000000#gi012125#sab#",

@@ -22,7 +22,7 @@ from storage.kv.messages.commit_protocol import (
     TimedCommit,
     Unindexed,
 )
-from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.index_entries import Definition, IndexPart, row_key
 from storage.kv.messages.protocol import Changed, KvResult, encode
 from storage.kv.state import indexes, keyspace, sorter
 from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
@@ -33,10 +33,10 @@ from storage.quota import Quota
 from tests.unit.storage.kv.harness import apply, code, read
 
 TABLE = "replicated/site/main/users/"
-PLAN = Definition([Part("plan")])
-BOTH = Definition([Part("plan"), Part("age", default=b"0")])
-ANY = Definition([Part("plan", "json")])
-EACH = Definition([Part("plan", "each:folded"), Part("age", "decimal", b"0")])
+PLAN = Definition([IndexPart("plan")])
+BOTH = Definition([IndexPart("plan"), IndexPart("age", default=b"0")])
+ANY = Definition([IndexPart("plan", "json")])
+EACH = Definition([IndexPart("plan", "each:folded"), IndexPart("age", "decimal", b"0")])
 WALL_MS = 1_800_000_000_000
 
 
@@ -281,7 +281,7 @@ def test_a_definition_that_was_stored_at_level_3_works_from_the_rise_on() -> Non
 
 @pytest.mark.parametrize("others", [0, 1, INDEXES_MAX - 1, INDEXES_MAX])
 def test_an_index_of_stored_forms_begins_at_level_5_on_every_server(others: int) -> None:
-    plain = [Definition([Part(f"a{number}")]) for number in range(others)]
+    plain = [Definition([IndexPart(f"a{number}")]) for number in range(others)]
     steady = store_with(200, ANY, *plain)
     stores = [steady, restarted(steady)]
     for store in stores:
@@ -372,7 +372,7 @@ def test_a_frozen_view_keeps_its_index_however_much_is_written(monkeypatch: pyte
 
 
 def test_a_definition_beyond_the_limit_waits_until_another_is_deleted() -> None:
-    others = [Definition([Part(f"a{number}")]) for number in range(INDEXES_MAX)]
+    others = [Definition([IndexPart(f"a{number}")]) for number in range(INDEXES_MAX)]
     store = restarted(store_with(3, *others, PLAN))
     assert state(store) == "unavailable"
 
@@ -423,7 +423,7 @@ def test_entries_count_towards_the_quota_until_their_index_is_dropped() -> None:
 
 
 def test_a_waiting_definition_begins_on_every_server_whatever_keys_lie_before_it() -> None:
-    others = [Definition([Part(f"a{number}")]) for number in range(INDEXES_MAX)]
+    others = [Definition([IndexPart(f"a{number}")]) for number in range(INDEXES_MAX)]
     store = store_with(3, *others, PLAN)
     for number in range(100):
         store.apply(kv.put(f"{PLAN.key(TABLE)[:-16]}{number:016}", b"no definition"))

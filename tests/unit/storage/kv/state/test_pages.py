@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from storage.kv.state.pages import NOTED_PART, Page, weight_of
+from storage.kv.state.pages import NOTED_PART, CompressedPage, weight_of
 from storage.kv.state.sorted_map import Budget, SortedMap
 from tests.support.tiny_pages import use_tiny_pages
 
@@ -97,8 +97,8 @@ def test_deletes_free_pages(budget):
 
 
 def test_questions_about_a_whole_map_unpack_only_a_few_pages(budget, monkeypatch):
-    filled, checked = SortedMap.of_sorted(rows(20_000)), list[Page]()
-    monkeypatch.setattr(Page, "check", lambda page: checked.append(page))  # noqa: PLW0108 - a method needs a function
+    filled, checked = SortedMap.of_sorted(rows(20_000)), list[CompressedPage]()
+    monkeypatch.setattr(CompressedPage, "check", lambda page: checked.append(page))  # noqa: PLW0108 - a method needs a function
     before = filled.copy()
     filled.put(b"orders/00000777", b"")
 

@@ -226,9 +226,11 @@ class Table(Container, MutableMapping[K, V]):
 
         Keys begin at 1, stay below 2**53 and rise within a process.  They have gaps, and are not the order of commits.
         """
-        key = cast("IntKey", NewKeys(self._rows, self._key, self._keys, self._codec.label).take())
-        self[key] = row
-        return key
+
+        def assign(key: Any) -> None:
+            self[key] = row
+
+        return cast("IntKey", NewKeys(self._rows, self._key, self._keys, self._codec.label).take(assign))
 
     def set(self, key: K, value: V, *, ttl_s: float | None = None) -> None:
         """Assign a row that expires `ttl_s` seconds after the commit, in real time.  With None it never expires.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -61,13 +62,19 @@ class NewKeys:
         self._counter_key = f"{instance}/{KEY_COUNTERS}{name}"
         self._block_key = f"{instance}/{KEY_BLOCKS}{name}/{_PROGRAM}-{os.getpid()}"
 
-    def take(self) -> int:
-        """The next key.  The commit checks that it has no row."""
-        block = _KeyBlock()
+    def take(self, assign: Callable[[int], None]) -> int:
+        """Assign the next key, and return it.  The commit checks that it had no row."""
+        block, counter = _KeyBlock(), 0
         with suppress(msgspec.DecodeError):  # A new block replaces a damaged one.
             block = _decode_block(self._run.get(self._block_key) or b"[]")
         while block.next > block.last or not self._is_free(block):
-            block = self._new_block(min(max(block.size * _BLOCK_GROWTH, _BLOCK_MIN), _BLOCK_MAX))
+            size = min(max(block.size * _BLOCK_GROWTH, _BLOCK_MIN), _BLOCK_MAX)
+            block = self._new_block(counter or self._read_counter(), size)
+            counter = block.last
+        assign(block.next)  # It goes first, so that a method that catches Duplicate has written nothing.
+        if counter:
+            self._run.put(self._counter_key, b"%d" % counter)
+            self._run.expire(self._block_key, _BLOCK_TTL_MS)
         self._run.put(self._block_key, b"[%d,%d,%d]" % (block.next + 1, block.last, block.size))
         return block.next
 
@@ -78,20 +85,20 @@ class NewKeys:
         key, later = self._stored(block.next), map(self._stored, range(block.next + 1, block.last + 1))
         return not self._rows.holds(key) and self._run.takes_as_unused(key, later)
 
-    def _new_block(self, size: int) -> _KeyBlock:
+    def _read_counter(self) -> int:
         counter = counter_value(self._run.get(self._counter_key) or b"0")
         if counter is None:
             raise TypeError(
                 f"{self._label} cannot read {self._counter_key!r}: it holds no number; "
                 "set it to the highest key so far with `quorate kv put`"
             )
+        return counter
+
+    def _new_block(self, counter: int, size: int) -> _KeyBlock:
         if counter >= _KEY_MAX:
             raise OverflowError(f"{self._label}.add has no key left below 2**53; choose keys, or use a new table")
         highest = self._highest_from(counter)
-        block = _KeyBlock(highest + 1, min(highest + size, _KEY_MAX), size)
-        self._run.put(self._counter_key, b"%d" % block.last)
-        self._run.expire(self._block_key, _BLOCK_TTL_MS)
-        return block
+        return _KeyBlock(highest + 1, min(highest + size, _KEY_MAX), size)
 
     def _highest_from(self, counter: int) -> int:
         """The counter, or a higher key that was chosen by hand.  Rows that others add are below the range it reads."""

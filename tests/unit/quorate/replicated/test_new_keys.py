@@ -83,6 +83,28 @@ def test_keys_begin_at_one_and_failed_calls_take_none(shop: Shop) -> None:
     assert shop.do(lambda shop: [shop.order() for _ in range(400)]) == [*range(1, 401)]
 
 
+def try_ann(shop: Shop) -> int | None:
+    try:
+        return shop.sign_up("ann").id
+    except Duplicate:
+        return None
+
+
+def test_a_caught_duplicate_takes_no_key(shop: Shop) -> None:
+    assert [shop.do(try_ann), shop.do(try_ann)] == [1, None]
+    assert shop.do(lambda shop: try_ann(shop) or shop.sign_up("bob").id) == 2
+
+
+def test_a_caught_duplicate_takes_no_block() -> None:
+    """A full store would refuse that write, and the method's answer with it."""
+    with MemoryClient() as client:
+        shop = Shop.on(client)
+        shop.do(lambda shop: shop.users.update({1: User("ann")}))
+        before = [*memory_of(client).save().records]
+        assert shop.do(try_ann) is None
+        assert [*memory_of(client).save().records] == before
+
+
 def test_keys_chosen_by_hand_are_passed(shop: Shop) -> None:
     """They lie within the process's block, and far beyond it."""
     assert shop.order() == 1

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
 from heapq import merge
 from itertools import chain, compress, groupby, islice
 from operator import is_, is_not, ne
@@ -555,12 +554,17 @@ class Index(Container, Generic[K, V]):
         return span[0] + self._index.origin.keys.encode_cursor(key)
 
     def _place_of_pair(self, _: Range, after: object) -> str:
-        layout = self._index.layout
+        layout, names = self._index.layout, self._index.layout.names
         if isinstance(after, tuple | list) and len(after) == 2:
-            with suppress(TypeError):
-                return self._place_of_key(self._span_of_value(layout.from_json(after[0])), after[1])
-        value = layout.names[0] if len(layout.names) == 1 else f"({', '.join(layout.names)})"
-        raise TypeError(f"{layout.label}.range takes after=({value}, key) of the last row, not {after!r:.80}")
+            value = layout.from_json(after[0])
+            if len(names) == 1 or (isinstance(value, tuple) and len(value) == len(names)):
+                try:
+                    span = self._span_of_value(value)
+                except TypeError as error:
+                    raise TypeError(f"{error}; after= needs the value of the last row, and then its key") from None
+                return self._place_of_key(span, after[1])
+        form = names[0] if len(names) == 1 else f"({', '.join(names)})"
+        raise TypeError(f"{layout.label}.range takes after=({form}, key) of the last row, not {after!r:.80}")
 
     def _span_of_value(self, value: object) -> Range:
         return self._index.stored.span(self._index.layout.entry(value))

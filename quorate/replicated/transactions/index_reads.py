@@ -18,6 +18,7 @@ from quorate.replicated.encoding.index_layout import IndexLayout, Scanned
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
 from storage.kv.messages.index_entries import Definition, has_none
 from storage.kv.messages.protocol import Put, encode
+from transport.client.errors import TooLarge
 from transport.protocol import ForStore
 
 if TYPE_CHECKING:
@@ -136,7 +137,7 @@ class IndexReads:
     Its methods are given the run: a reference to that would leave each call to the garbage collector.
     """
 
-    __slots__ = ("_guessed", "_replaced", "_scans", "_whole", "counts", "index", "spans")
+    __slots__ = ("_guessed", "_replaced", "_scanned_rows", "_scans", "_whole", "counts", "index", "spans")
 
     def __init__(self, index: StoredIndex) -> None:
         self.index = index
@@ -152,6 +153,7 @@ class IndexReads:
         """The whole index, if the run has had to make it from the table."""
         self._scans = type(index.definition) is Scanned
         """Whether it does without the servers' index."""
+        self._scanned_rows = 0
 
     def rows(
         self, run: Transaction, span: Range, *, reverse: bool = False, wanted: int = 0
@@ -194,6 +196,20 @@ class IndexReads:
     def validated(self) -> list[tuple[str, str, int]]:
         """The ranges that a commit must validate, each with the number of rows that the run has seen or guessed."""
         return [one for one in self.spans if one[0] < one[1]] + [(*span, 0) for span in self._guessed]
+
+    def check_scan(self) -> None:
+        """Raise TooLarge if it has scanned more rows than a commit can validate. Smaller calls would not help."""
+        if self._scanned_rows > ROWS_READ_MAX and (layout := self.index.layout):
+            advice = (
+                "index a plain field that holds a copy"
+                if layout.is_scanned
+                else f"see `quorate status`: the index needs level {layout.definition.level}, room in the store and "
+                "among the table's indexes, and a key that may define it"
+            )
+            raise TooLarge(
+                f"{layout.label} has to scan its table, since the servers do not keep this index, and a command may "
+                f"read at most {ROWS_READ_MAX} rows; nothing was written. Look it up in a query, or {advice}"
+            )
 
     def forget_guesses(self) -> None:
         """Forget which ranges were guessed to be empty, before the method runs again."""
@@ -262,8 +278,9 @@ class IndexReads:
         """A range, from a scan. A small table is kept for further lookups; a large one may not fit into memory."""
         index, rows = self.index, self._whole
         if rows is None:
-            rows, is_whole = [], True
+            rows, is_whole, self._scanned_rows = [], True, 0
             for key, value in run.stored_rows(index.table):
+                self._scanned_rows += 1
                 places = index.places(key, value)
                 rows += [(place, key, value) for place in places if is_whole or start <= place < end]
                 if not places and index.layout:

@@ -681,6 +681,7 @@ def encode_commit(
             spans += run.read_spans
             counted.update(run.counted)
             for reads in run.indexes.values():
+                reads.check_scan()
                 lookups.update(reads.validated())
                 index_counts += reads.counts
     commit.present.extend(present - scanned)

@@ -124,6 +124,17 @@ async def test_a_large_table_takes_no_unchecked_value_below_level_6() -> None:
         await type(site).on(Local(client.store, 6)).change.aio(put, -1, Post(title="T7"))
 
 
+async def test_a_command_that_scans_too_much_names_the_index() -> None:
+    def count(state):
+        state.users[-1] = Post(title=str(state.users.by("price").count()))
+
+    site = site_of(Post, index=["price"]).on(Local(level=5))
+    for first in range(0, 10_002, 3_334):
+        await site.change.aio(fill, dict.fromkeys(range(first, first + 3_334), Post()))
+    with pytest.raises(TooLarge, match=r"by\('price'\) has to scan.*level 6"):
+        await site.change.aio(count)
+
+
 async def test_ignoring_case_outlasts_a_rollback() -> None:
     """The servers fold what the older code writes, and its own index still tells the spellings apart."""
     client, before = Local(level=6), site_of(Post, unique=[("price", "title")])

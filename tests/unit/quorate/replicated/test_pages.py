@@ -94,9 +94,13 @@ def test_a_forged_cursor_stays_within_the_range_and_a_wrong_one_is_explained():
         index = state.users.by("plan", "age")
         assert [key for key, _ in index.range(prefix=(Plan.PRO,), after=(("free", 0), 0))] == [9]
         assert not index.range(prefix=(Plan.FREE,), after=(("pro", None), 0))
-        for wrong in 1, "ab", (), (1, 1), (("free",), 1), ("free", 1, 1), (("free", 1), "1"):
+        for wrong in 1, "ab", (), (1, 1), (("free",), 1), ("free", 1, 1):
             with pytest.raises(TypeError, match=r"takes after=\(\(plan, age\), key\) of the last row"):
                 index.range(after=wrong)
+        with pytest.raises(TypeError, match="expected age of type int, got '1'"):
+            index.range(after=(("free", "1"), 1))
+        with pytest.raises(TypeError, match="expected a key of type int, got '1'"):
+            index.range(after=(("free", 1), "1"))
         with pytest.raises(TypeError, match="after= needs the key of the last row"):
             index.find((Plan.FREE, 1), after=(1, 1))
         with pytest.raises(TypeError, match=r"use range\(prefix="):

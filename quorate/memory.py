@@ -23,7 +23,7 @@ from quorate.lock import Lock
 from quorate.memory_store import Consumer, MemoryStore
 from quorate.sync_client import SyncClient
 from storage.kv.messages.protocol import Changes, Leased, Watch, decode_query, decode_result, encode, grant, revoke
-from storage.kv.state.timers import EXPIRY_MAX_MS
+from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.client import DEFAULT_ADDRESS
 from transport.client.entered_loop import EnteredLoop, SocketlessLoop

@@ -91,7 +91,7 @@ class MemoryStore:
         self._seen_ms += real_ms
         passed_ms = ahead_ms + real_ms * self.is_in_real_time
         # Here the wall time is the elapsed time: it knows no outage, and only it follows `advance`.
-        store.keyspace.has_elapsed_claims = False
+        store.keyspace.has_log_time_claims = False
         if ahead_ms:
             self._postpone_claims(ahead_ms)
         store.advance_wall(store.wall_ms + passed_ms)

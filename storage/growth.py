@@ -11,10 +11,10 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit, appended_key
 from storage.kv.messages.index_entries import Definition, definition_in, table_of
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.state.deadlines import is_claim
 from storage.kv.state.indexes import DEFINITION_MARK, sampled_rows
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import is_lock, value_of
-from storage.kv.state.timers import is_claim
 
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10

@@ -1,4 +1,4 @@
-"""Real time in the log, by which keys of the store expire (storage/kv/state/timers.py).
+"""Real time in the log, by which keys of the store expire (storage/kv/state/overdue.py).
 
 1. From level 4 on, each entry of commands carries the cluster's time (core/clocks.py). While the leader is in doubt
    about that, commands wait, and so do the reads of a store with deadlines.

@@ -37,8 +37,8 @@ from storage.kv.messages.etcd_protocol import (
 )
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
+from storage.kv.state.deadlines import EXPIRY_MAX_MS, TIME_LEFT_MAX_MS, is_claim, is_waiting_item
 from storage.kv.state.leases import TTL_MAX_MS
-from storage.kv.state.timers import EXPIRY_MAX_MS, LEFT_MAX_MS, is_claim, moves
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
 from transport.system.clock import boot_time
@@ -269,8 +269,8 @@ async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Resto
     if not force:
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
     for key, value, deadline in batch:
-        left_ms = deadline if deadline <= LEFT_MAX_MS and is_claim(key_bytes(key)) else deadline - wall_ms()
-        if deadline and left_ms <= 0 and not moves(key_bytes(key)):
+        left_ms = deadline if deadline <= TIME_LEFT_MAX_MS and is_claim(key_bytes(key)) else deadline - wall_ms()
+        if deadline and left_ms <= 0 and not is_waiting_item(key_bytes(key)):
             commit.writes[key] = None
         else:
             commit.writes[key], commit.expiries[key] = value, deadline and min(max(left_ms, 1), EXPIRY_MAX_MS)

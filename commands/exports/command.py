@@ -41,7 +41,7 @@ from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupReader
 from storage.backup.location import Bucket
 from storage.kv.messages.keys import key_bytes
-from storage.kv.state.timers import is_claim, moves
+from storage.kv.state.deadlines import is_claim, is_waiting_item
 from transport.errors import QuorateError
 from transport.keys import KeyGrant, load
 from transport.util.text import counted, escaped
@@ -230,7 +230,7 @@ class _BackupRows:
                     if key in reader.ttls_ms:
                         self.leased += 1
                         self.empty.note(key)
-                    elif not 0 < deadline <= self.head.made_at * 1000 or moves(key_bytes(key)):
+                    elif not 0 < deadline <= self.head.made_at * 1000 or is_waiting_item(key_bytes(key)):
                         if counts_as_row(key):
                             self.count += 1
                             self.empty.note(key)

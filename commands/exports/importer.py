@@ -46,7 +46,7 @@ from storage.kv.messages.index_entries import ROW_ITEMS_MAX
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
 from storage.kv.state.claims import Name, state_prefix
-from storage.kv.state.timers import EXPIRY_MAX_MS, moves
+from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
 from storage.kv.tables.reservations import RESERVATIONS_KEY
 from transport.client.errors import Refused, TooLarge
 from transport.limits import COMMAND_BYTES_MAX
@@ -335,7 +335,7 @@ class Importer:
     def _fate(self, row: ExportRow, value: bytes | None, deadline: int) -> str:
         """The field of `Counts` for a row, given what the store has."""
         # A delayed job whose time is over joins its queue.
-        if row.deadline and row.deadline <= self._store.now_ms() and not moves(key_bytes(row.key)):
+        if row.deadline and row.deadline <= self._store.now_ms() and not is_waiting_item(key_bytes(row.key)):
             return "expired"
         if value is None:
             return "added"

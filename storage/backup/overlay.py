@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from storage.backup.file_format import BackupReader, BackupWriter, Head, Pair
 from storage.backup.segments import Frame
 from storage.kv.messages.keys import ALL_KEYS, all_key_bytes, key_text
+from storage.kv.state.deadlines import LOG_TIME_BASE, as_time_left
 from storage.kv.state.keyspace import Sweep
 from storage.kv.state.leases import TTL_MIN_MS
 from storage.kv.state.records import (
@@ -31,7 +32,6 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
-from storage.kv.state.timers import ELAPSED, LEFT_MAX_MS
 
 HELD_BYTES_MAX = 32 << 20
 BLOCK_BYTES: Final = 1 << 20
@@ -85,16 +85,16 @@ class Overlay:
         for key, record, ttl_ms in heapq.merge(*latest_first, key=_KEY):
             if key != last:
                 last = key
-                if record and record[0] == IS_TIMED and deadline_of(record) >= ELAPSED:
+                if record and record[0] == IS_TIMED and deadline_of(record) >= LOG_TIME_BASE:
                     yield key, self._with_time_left(record), ttl_ms
                 else:
                     yield key, record, ttl_ms
         yield ALL_KEYS[1], None, 0
 
     def _with_time_left(self, claim: bytes) -> bytes:
-        """A claim as a backup has it (storage/kv/state/timers.py)."""
+        """A claim as a backup has it (storage/kv/state/deadlines.py)."""
         end = next((end for end in self._ends if revision_of(claim) <= end.revision), self._ends[-1])
-        return with_deadline(claim, min(max(1, deadline_of(claim) - ELAPSED - end.time_ms), LEFT_MAX_MS))
+        return with_deadline(claim, as_time_left(deadline_of(claim), end.time_ms))
 
     def _sorted(self) -> list[Change]:
         return sorted(self._held.values(), key=_KEY)

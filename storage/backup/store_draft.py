@@ -31,6 +31,7 @@ from storage.kv.state.history import History
 from storage.kv.state.indexes import Indexes
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASES_MAX
+from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import (
     are_whole,
     deadline_of,
@@ -41,7 +42,6 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
-from storage.kv.state.timers import RecordMap
 from storage.levels import LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder

@@ -5,7 +5,7 @@ MessagePack. The layout:
 
 - the frame `_Map`; then for each block, the frame `_SavedBlock`, its frames of hot pairs, and its frames of pages
 - a frame that says whether a key has a deadline
-- if so: a frame with the deadlines of each block, and the three orders (state/timers.py), each as a map.
+- if so: a frame with the deadlines of each block, and the three sets of timers (state/timers.py), each as a map.
   Those of an index are empty.
 """
 
@@ -22,8 +22,8 @@ from storage.chunk_stream import ChunkStream
 from storage.errors import BadSnapshotError
 from storage.kv.state.map_block import MapBlock
 from storage.kv.state.pages import CompressedPage, even_parts, weight_of
+from storage.kv.state.record_map import RecordMap
 from storage.kv.state.sorted_map import SortedMap
-from storage.kv.state.timers import RecordMap
 from transport.util.decoding import Decode, decoder
 
 _FRAME_BYTES: Final = 1 << 20
@@ -60,10 +60,9 @@ def map_pieces(frozen: RecordMap) -> Iterator[bytes]:
     yield from _block_pieces(frozen)
     yield frame_of(bool(frozen.timed_count))
     if frozen.timed_count:
-        deadlines, orders = frozen.timers()
-        yield from (frame_of(one.tolist()) for one in deadlines)
-        for order in orders:
-            yield from _block_pieces(order)
+        yield from (frame_of(one.tolist()) for one in frozen.block_deadlines())
+        for timers in frozen.timers.sets():
+            yield from _block_pieces(timers)
 
 
 def read_map(stream: ChunkStream, kind: type[M]) -> M:
@@ -73,9 +72,9 @@ def read_map(stream: ChunkStream, kind: type[M]) -> M:
     deadlines = []
     if read_frame(stream, _decode_is_timed):
         deadlines = [array("Q", read_frame(stream, _decode_deadlines)) for _ in range(blocks)]
-        for order in made.timers()[1]:
-            _load(stream, order)
-    made.load_timers(deadlines)
+        for timers in made.timers.sets():
+            _load(stream, timers)
+    made.finish_load(deadlines)
     return made
 
 
@@ -87,9 +86,9 @@ def compared_pairs(frozen: SortedMap) -> Iterator[bytes]:
 
 
 def compared_timers(frozen: RecordMap) -> Iterator[bytes]:
-    """The same for the orders of its deadlines."""
-    for order in frozen.timers()[1] if frozen.timed_count else ():
-        yield from compared_pairs(order)
+    """The same for its timers."""
+    for timers in frozen.timers.sets() if frozen.timed_count else ():
+        yield from compared_pairs(timers)
 
 
 def frame_of(content: object) -> bytes:

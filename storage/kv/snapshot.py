@@ -11,7 +11,7 @@ Layout:
 
 That is QKV4. Level 3 writes QKV5, which has blocks in place of single changes (history_snapshot.py). Its rest has that
 of QKV4, the deletes in progress, the history's floor and tombstones, and the owners of leases.
-QKV6 is QKV5 with the wall time and its past (state/timers.py) in the rest, and how far each index is built
+QKV6 is QKV5 with the wall time and its past (state/overdue.py) in the rest, and how far each index is built
 (state/indexes.py). A store writes it only while it has deadlines or an index. Level 1 (storage/levels.py) writes QKV3,
 which has each key as its text (messages/keys.py), and no compaction.
 
@@ -43,8 +43,9 @@ from storage.kv.state.history_block import HistoryBlock
 from storage.kv.state.indexes import Entries, Indexes, IndexRow
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LeaseRow, Leases, OwnerRow
+from storage.kv.state.overdue import Cutoffs
+from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import is_whole, revision_of
-from storage.kv.state.timers import Cuts, RecordMap
 from storage.kv.state.tombstones import Tombstones
 from transport.util.decoding import Decode, decoder
 
@@ -82,15 +83,18 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     if keys.finishes_steps:
         past = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
         indexes = keys.indexes.rows()
-        cuts = keys.cuts.after(past.floor) if with_history else []
+        cutoffs = keys.cutoffs.after(past.floor) if with_history else []
         saved = keys.indexes.saved() if keys.saves_pages and with_history else {}
         if keys.saves_pages and with_history and (saved or keys.records.has_pages()):
             magic, body = _PAGED_MAGIC, _maps(keys.records.copy(), saved)
         else:
-            magic, body = _TIMED_MAGIC if keys.records.timed_count or cuts or indexes else _THIRD_MAGIC, _pairs(records)
+            magic, body = (
+                _TIMED_MAGIC if keys.records.timed_count or cutoffs or indexes else _THIRD_MAGIC,
+                _pairs(records),
+            )
         header = _HEADER.pack(magic, keys.revision, len(keys.records), len(past))
         sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
-        times = keys.wall_ms, keys.overdue_ms, cuts, indexes
+        times = keys.wall_ms, keys.overdue_ms, cutoffs, indexes
 
         def whole_rest() -> object:
             third = rest, sweeps, (past.floor, past.tombstones), owners
@@ -142,9 +146,9 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     stream.check("the snapshot")
     if not stream.is_at_end():
         raise BadSnapshotError("there is more behind the end of the snapshot")
-    third, (keys.wall_ms, keys.overdue_ms, cuts, indexes) = _rest(rest, magic)
+    third, (keys.wall_ms, keys.overdue_ms, cutoffs, indexes) = _rest(rest, magic)
     (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
-    keys.cuts = Cuts(cuts)
+    keys.cutoffs = Cutoffs(cutoffs)
     if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
         keys.indexes = Indexes.loaded(keys.records, indexes, _PAGED_LEVEL if keys.saves_pages else None, saved)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)

@@ -203,7 +203,7 @@ class KeyValueStore(StateMachine):
         self._keys.has_versions = level >= 2
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
-        self._keys.has_elapsed_claims = level >= 5
+        self._keys.has_log_time_claims = level >= 5
         self._keys.reserved_ms = reserved_ms if level >= 5 else None
         self._keys.saves_pages = level >= 6
         self._level = level
@@ -243,7 +243,7 @@ class KeyValueStore(StateMachine):
     @property
     def next_deadline_ms(self) -> int | None:
         """The wall time at which the next key that reads still show is due."""
-        return self._keys.records.next_deadline(self._keys.overdue_ms)
+        return self._keys.records.timers.next_deadline(self._keys.overdue_ms)
 
     @property
     def next_end_ms(self) -> int | None:
@@ -251,8 +251,8 @@ class KeyValueStore(StateMachine):
         if self._keys.sweeps or self._keys.indexes.building:
             return self.time_ms
         lease = self._keys.leases.next
-        if self._keys.records.elapsed_count and self._keys.has_elapsed_claims:
-            return min(self._keys.records.next_claim_end(), maxsize if lease is None else lease.ends_ms)
+        if self._keys.records.timers.claim_count and self._keys.has_log_time_claims:
+            return min(self._keys.records.timers.next_claim_end(), maxsize if lease is None else lease.ends_ms)
         return None if lease is None else lease.ends_ms
 
     def read(self, query: bytes) -> bytes:
@@ -292,7 +292,7 @@ class KeyValueStore(StateMachine):
         keys.has_wide_records, keys.value_bytes_max = self._keys.has_wide_records, self._keys.value_bytes_max
         keys.saves_pages |= self._keys.saves_pages
         keys.finishes_steps |= self._keys.finishes_steps
-        keys.has_elapsed_claims, keys.reserved_ms = self._keys.has_elapsed_claims, self._keys.reserved_ms
+        keys.has_log_time_claims, keys.reserved_ms = self._keys.has_log_time_claims, self._keys.reserved_ms
         keys.wall_ms = keys.wall_ms or self._keys.wall_ms
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms

@@ -36,8 +36,8 @@ from storage.kv.messages.claim_protocol import Claim, Claimed, Ending
 from storage.kv.messages.commit_protocol import Commit, TimedCommit
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state.claims import state_prefix
+from storage.kv.state.deadlines import LOG_TIME_BASE
 from storage.kv.state.records import deadline_of, key_value
-from storage.kv.state.timers import ELAPSED
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from tests.simulation.life.bucket import Fate
@@ -111,7 +111,7 @@ class State(NamedTuple):
         """A large delete counts as done once it has begun."""
         ttls_ms = {key: lease.ttl_ms for key, lease in self.leases.items()}
         return {
-            key: row_of(key, record, ttls_ms.get(key), is_claim=deadline_of(record) >= ELAPSED)
+            key: row_of(key, record, ttls_ms.get(key), is_claim=deadline_of(record) >= LOG_TIME_BASE)
             for key, record in self.pairs
             if not any(sweep.takes(key, record) for sweep in self.sweeps)
         }

@@ -287,7 +287,7 @@ class Applier:
         # A restore may have put another store in its place.
         self.store: KeyValueStore | None = None if self._sessions is None else self._sessions.any_store
         records = None if self.store is None else self.store.keyspace.records
-        has_deadlines = records is not None and records.timed_count > records.elapsed_count
+        has_deadlines = records is not None and records.timed_count > records.timers.claim_count
         if has_deadlines or self.has_deadlines:
             self.has_deadlines, self.timed_index = has_deadlines, index
 
@@ -342,9 +342,9 @@ class Applier:
 
     def _configure(self, entry: Beginning) -> None:
         keys = None if self.store is None else self.store.keyspace
-        was_converted = keys is not None and keys.has_elapsed_claims
+        was_converted = keys is not None and keys.has_log_time_claims
         self.enter(entry.level)
-        if keys is not None and keys.has_elapsed_claims and not was_converted:
+        if keys is not None and keys.has_log_time_claims and not was_converted:
             keys.convert_claims()
         if isinstance(self.machine, SessionMachine):
             if entry.lease_seed:

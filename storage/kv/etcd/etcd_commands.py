@@ -228,7 +228,7 @@ class EtcdKv:
         else:
             records = [keys.record(key, max(request.revision, 0)) for key in request.keys]
         deadlines = [*map(keys.wall_deadline, records)]
-        has_overdue = bool(keys.cuts.at(request.revision) if request.revision > 0 else keys.overdue_ms)
+        has_overdue = bool(keys.cutoffs.at(request.revision) if request.revision > 0 else keys.overdue_ms)
         return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:

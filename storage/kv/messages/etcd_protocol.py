@@ -386,7 +386,7 @@ class DeadlinesResponse(_Message, tag="e.deadlines"):
     count: int = 0
     wall_ms: int = 0
     has_overdue: bool = False
-    """Whether reads at that revision pass over keys that are due (storage/kv/state/timers.py)."""
+    """Whether reads at that revision pass over keys that are due (storage/kv/state/overdue.py)."""
 
 
 class RevisionsRequest(_Message, tag="e.revisions"):

@@ -1,12 +1,13 @@
 """What the store holds. Every change goes through `Keyspace`, which keeps the other parts in step.
 
-- keyspace.py, sorted_map.py: the keys, and the map that holds them
+- keyspace.py, record_map.py, sorted_map.py: the keys, and the map that holds them
 - map_block.py, pages.py: that map's blocks, and their compressed pages
 - records.py: the binary format of a key's value, revisions and lease
 - indexes.py: builds the indexes of tables, and keeps them current
 - sorter.py: puts the entries of a new index in order
 - claims.py: delayed, claimed and failed items of queues
-- timers.py: keys with a deadline in real time
+- deadlines.py, timers.py: the kinds of deadline, and which keys are due next
+- overdue.py: how reads skip keys that are due and not removed yet
 - leases.py: leases and their keys
 - history.py, history_block.py: the latest changes
 - tombstones.py, read_views.py: what watches and paged reads need beyond those

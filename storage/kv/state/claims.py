@@ -42,8 +42,8 @@ from storage.kv.messages.claim_protocol import (
 from storage.kv.messages.commit_protocol import appended_key, stem_after
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
+from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
 from storage.kv.state.records import deadline_of, value_of
-from storage.kv.state.timers import EXPIRY_MAX_MS, moves
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE
 
@@ -178,7 +178,7 @@ def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
 def let_in(keys: Keyspace, revision: int, queue: str) -> None:
     """Have the items that were held back join their queue, in the order in which they came."""
     for key, _ in [*islice(keys.visible.pairs(*prefix_span(_held_back_prefix(queue))), HELD_BACK_MAX)]:
-        if moves(key):
+        if is_waiting_item(key):
             keys.expire(revision, key)
 
 

@@ -16,10 +16,10 @@ from typing import Final, TypeAlias
 
 from storage.kv.messages.index_entries import MARK, ROW_ITEMS_MAX, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import Span, prefix_span
+from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.sorter import Sorter
-from storage.kv.state.timers import RecordMap
 
 INDEXES_MAX: Final = 16
 """Of one table. A further definition waits until one of them is deleted."""
@@ -62,7 +62,7 @@ class Entries(RecordMap):
     # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
     BLOCKS_SMALLER_BY = 8
     # An entry ends with its row.
-    HAS_ORDERS = False
+    HAS_TIMERS = False
 
 
 class TableIndex:

@@ -16,10 +16,13 @@ from storage.kv.messages.etcd_protocol import KeyValue
 from storage.kv.messages.keys import Span, is_one_key, is_text, prefix_span
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.claims import ReservedMs, make_ready
+from storage.kv.state.deadlines import LOG_TIME_BASE, TIME_LEFT_MAX_MS, is_waiting_item
 from storage.kv.state.history import History, KeyChange
 from storage.kv.state.indexes import DEFINITION_MARK, Indexes
 from storage.kv.state.leases import Lease, Leases
+from storage.kv.state.overdue import EXPIRED_KEYS_MAX, Cutoffs, View, unless_overdue, view_of
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
+from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import (
     deadline_of,
     deadlines_in,
@@ -32,17 +35,6 @@ from storage.kv.state.records import (
     revision_of,
     value_of,
     with_deadline,
-)
-from storage.kv.state.timers import (
-    ELAPSED,
-    EXPIRED_KEYS_MAX,
-    LEFT_MAX_MS,
-    Cuts,
-    RecordMap,
-    View,
-    moves,
-    unless_overdue,
-    view_of,
 )
 
 CHECKED_KEYS_MAX = 262_144
@@ -86,8 +78,8 @@ class Keyspace:
     """Whether the cluster is at level 3 or above."""
     finishes_steps: bool = False
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
-    has_elapsed_claims: bool = False
-    """Whether it is at level 5 or above, where claims end by the log's time (timers.py)."""
+    has_log_time_claims: bool = False
+    """Whether it is at level 5 or above, where claims end by the log's time (deadlines.py)."""
     saves_pages: bool = False
     """Whether it is at level 6 or above, where snapshots hold pages and indexes."""
     reserved_ms: ReservedMs | None = field(default=None, eq=False)
@@ -106,8 +98,8 @@ class Keyspace:
     wall_ms: int = 0
     """The cluster's time at the last entry, in milliseconds since 1970; 0 below level 4."""
     overdue_ms: int = 0
-    """The wall time while overdue keys are left over (timers.py), else 0."""
-    cuts: Cuts = field(factory=Cuts)
+    """The wall time while overdue keys are left over (overdue.py), else 0."""
+    cutoffs: Cutoffs = field(factory=Cutoffs)
 
     @property
     def visible(self) -> View:
@@ -117,7 +109,7 @@ class Keyspace:
     @property
     def has_items_due(self) -> bool:
         """Whether overdue items are left over that have yet to return to their queues."""
-        return bool(self.overdue_ms) and any(map(moves, self.records.due(self.overdue_ms, 1)))
+        return bool(self.overdue_ms) and any(map(is_waiting_item, self.records.timers.due(self.overdue_ms, 1)))
 
     def may_have_items_due(self, span: Span) -> bool:
         """Whether such items may be in a range. A delete does not see them, and only a sweep keeps them away."""
@@ -198,33 +190,39 @@ class Keyspace:
     def advance_wall(self, wall_ms: int) -> None:
         """Set the wall time, and take a step in removing the overdue keys."""
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
-        first = self.records.next_deadline() if self.records.timed_count else None
+        first = self.records.timers.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
-            self._expire_all(self.indexes.first_to_remove(self.records, self.records.due(wall_ms, EXPIRED_KEYS_MAX)))
+            self._expire_all(
+                self.indexes.first_to_remove(self.records, self.records.timers.due(wall_ms, EXPIRED_KEYS_MAX))
+            )
             self._note_overdue()
         # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.
-        if self.records.elapsed_count and self.has_elapsed_claims and self.records.next_claim_end() <= self.time_ms:
-            self._expire_all(self.records.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
+        if (
+            self.records.timers.claim_count
+            and self.has_log_time_claims
+            and self.records.timers.next_claim_end() <= self.time_ms
+        ):
+            self._expire_all(self.records.timers.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
 
     def claim_deadline(self, ttl_ms: int) -> int:
         """The deadline of a claim that is to last so long from now."""
-        return (ELAPSED + self.time_ms if self.has_elapsed_claims else self.wall_ms) + ttl_ms
+        return (LOG_TIME_BASE + self.time_ms if self.has_log_time_claims else self.wall_ms) + ttl_ms
 
     def wall_deadline(self, record: bytes | None) -> int:
         """At what wall time a key is expected to end; 0 for never."""
         deadline = deadline_of(record)
-        return deadline if deadline < ELAPSED else max(1, self.wall_ms + deadline - ELAPSED - self.time_ms)
+        return deadline if deadline < LOG_TIME_BASE else max(1, self.wall_ms + deadline - LOG_TIME_BASE - self.time_ms)
 
     def convert_claims(self) -> None:
         """Have the claims of level 4 last by the log's time, for as long as they have left."""
         revision = self.revision + 1
-        for key, record in self.records.claims_between(self.wall_ms, ELAPSED):
+        for key, record in self.records.claims_between(self.wall_ms, LOG_TIME_BASE):
             self.put(revision, key, value_of(record), deadline=self.claim_deadline(deadline_of(record) - self.wall_ms))
 
     def resume_claims(self) -> None:
         """Give the claims of a backup that was just restored the time that they had left."""
-        if self.has_elapsed_claims:
-            for key, record in self.records.claims_between(0, LEFT_MAX_MS):
+        if self.has_log_time_claims:
+            for key, record in self.records.claims_between(0, TIME_LEFT_MAX_MS):
                 self.records.put(key, resumed := with_deadline(record, self.claim_deadline(deadline_of(record))))
                 self.indexes.note_row(key, record, resumed)
 
@@ -237,23 +235,23 @@ class Keyspace:
 
     def _expire_all(self, keys: Sequence[bytes]) -> None:
         revision = self.revision + 1
-        if self.overdue_ms and not any(map(moves, keys)):
-            self.cuts.steps[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
+        if self.overdue_ms and not any(map(is_waiting_item, keys)):
+            self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
         for key in keys:
             self.expire(revision, key)
 
     def expire(self, revision: int, key: bytes) -> None:
         """End a key that is due. A delayed or claimed item returns to its queue."""
         record = self.records.get(key)
-        if self._remove(revision, key) and record and moves(key):
+        if self._remove(revision, key) and record and is_waiting_item(key):
             make_ready(self, revision, key, record)
 
     def _note_overdue(self) -> None:
-        first = self.records.next_deadline()
+        first = self.records.timers.next_deadline()
         overdue_ms = self.wall_ms if first is not None and first <= self.wall_ms else 0
         if overdue_ms != self.overdue_ms:
             self.overdue_ms = overdue_ms
-            self.cuts.add(self.revision, overdue_ms, self.history.floor)
+            self.cutoffs.add(self.revision, overdue_ms, self.history.floor)
 
     def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
         """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
@@ -321,12 +319,12 @@ class Keyspace:
         """A key's record at a revision that the history knows; 0: now."""
         record = self.records.get(key)
         if 0 < revision < self.revision:
-            return unless_overdue(self.history.then(key, revision, record), self.cuts.at(revision))
+            return unless_overdue(self.history.then(key, revision, record), self.cutoffs.at(revision))
         return unless_overdue(record, self.overdue_ms) if self.overdue_ms else record
 
     def records_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
         """The records of keys at a past revision that the history knows."""
-        if self.cuts.at(revision):
+        if self.cutoffs.at(revision):
             return [self.record(key, revision) for key in keys]
         then = self.history.then
         return [then(key, revision, now) for key, now in zip(keys, self.records.get_all(keys), strict=True)]
@@ -338,8 +336,8 @@ class Keyspace:
             return iter(() if record is None else ((span[0], record),))
         if not 0 < revision < self.revision:
             return self.visible.pairs(*span, reverse=reverse)
-        if cut_ms := self.cuts.at(revision):
-            return self._unexpired_pairs(span, revision, cut_ms, reverse=reverse)
+        if cutoff_ms := self.cutoffs.at(revision):
+            return self._unexpired_pairs(span, revision, cutoff_ms, reverse=reverse)
         pairs = self.records.pairs(*span, reverse=reverse)
         if self.history.is_surely_unchanged(span, revision):
             return pairs
@@ -350,19 +348,21 @@ class Keyspace:
         return ((key, record) for key, record in then if record is not None)
 
     def _unexpired_pairs(
-        self, span: Span, revision: int, cut_ms: int, *, reverse: bool
+        self, span: Span, revision: int, cutoff_ms: int, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         """`pairs` at a past revision at which keys were left over."""
-        changed = {one.key for one in self._changes_above(span, revision, cut_ms) if unless_overdue(one.before, cut_ms)}
-        present = map(itemgetter(0), view_of(self.records, cut_ms).pairs(*span, reverse=reverse))
+        changed = {
+            one.key for one in self._changes_above(span, revision, cutoff_ms) if unless_overdue(one.before, cutoff_ms)
+        }
+        present = map(itemgetter(0), view_of(self.records, cutoff_ms).pairs(*span, reverse=reverse))
         for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
             if record := self.record(key, revision):
                 yield key, record
 
-    def _changes_above(self, span: Span, revision: int, cut_ms: int) -> Iterator[KeyChange]:
+    def _changes_above(self, span: Span, revision: int, cutoff_ms: int) -> Iterator[KeyChange]:
         """The changes after a revision, without the steps that removed only what was overdue at this time."""
-        steps = self.cuts.steps
-        return self.history.within_but(span, revision, self.records, lambda later: 0 < steps.get(later, 0) <= cut_ms)
+        steps = self.cutoffs.removals
+        return self.history.within_but(span, revision, self.records, lambda later: 0 < steps.get(later, 0) <= cutoff_ms)
 
     def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""
@@ -394,7 +394,7 @@ class Keyspace:
                 records.delete(change.key)
             else:
                 records.put(change.key, change.before)
-        view = view_of(records, self.cuts.at(revision))
+        view = view_of(records, self.cutoffs.at(revision))
         views.open(reader, revision, view)
         return view
 
@@ -418,13 +418,13 @@ class Keyspace:
             return int(self.record(span[0], revision) is not None)
         if revision <= 0:
             return self.visible.count(*span)
-        if not (cut_ms := self.cuts.at(revision)):
+        if not (cutoff_ms := self.cutoffs.at(revision)):
             return self.records.count(*span) - self.history.growth(span, revision)
         growth = sum(
-            bool(unless_overdue(one.after, cut_ms)) - bool(unless_overdue(one.before, cut_ms))
-            for one in self._changes_above(span, revision, cut_ms)
+            bool(unless_overdue(one.after, cutoff_ms)) - bool(unless_overdue(one.before, cutoff_ms))
+            for one in self._changes_above(span, revision, cutoff_ms)
         )
-        return view_of(self.records, cut_ms).count(*span) - growth
+        return view_of(self.records, cutoff_ms).count(*span) - growth
 
     def key_value(self, key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
         """A key as etcd shows it, also with a lease of level 1, which is not in its record."""

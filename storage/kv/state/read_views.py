@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from attrs import define
 
-from storage.kv.state.timers import RecordMap, View, view_of
+from storage.kv.state.overdue import View, view_of
+from storage.kv.state.record_map import RecordMap
 
 VIEWS_MAX = 40
 """The limit on open views.  One more evicts the least recently read."""

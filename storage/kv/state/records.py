@@ -7,7 +7,7 @@ This record is a head and the value. The head has one of five forms, told apart 
     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
     wide    21 bytes   0x82, the same with revisions of 64 bits, as after a restore; from level 3 on
     full    33 bytes   0x81, revision, create_revision, version, lease
-    timed   41 bytes   0x83, the same and the deadline, in milliseconds (timers.py); from level 4 on
+    timed   41 bytes   0x83, the same and the deadline, in milliseconds (deadlines.py); from level 4 on
 
 Level 1 (storage/levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the
 versions.
@@ -80,7 +80,7 @@ def with_deadline(record: bytes, deadline: int) -> bytes:
 
 
 def deadline_of(record: bytes | None) -> int:
-    """When a key ends, in milliseconds since 1970 or as a claim does (timers.py); 0 for never, and for no record."""
+    """When a key ends, in milliseconds since 1970 or as a claim does (deadlines.py); 0 for never, and for no record."""
     return _DEADLINE.unpack_from(record, _FULL.size)[0] if record and record[0] == IS_TIMED else 0
 
 

@@ -37,11 +37,12 @@ from storage.kv.messages.index_entries import is_lookup
 from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.state.claims import apply_claims, claims_error, let_in
+from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.indexes import COMMAND_ITEMS_MAX
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.overdue import View
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.state.sorted_map import SortedMap
-from storage.kv.state.timers import EXPIRY_MAX_MS, View
 from storage.kv.tables.lookups import Lookups, holds, touched
 from storage.kv.tables.reservations import may_take_at, queues_held_for, reservations_of
 from transport import frozen_texts

@@ -18,8 +18,8 @@ from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.indexes import COMMAND_ITEMS_MAX, TableIndex
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.overdue import View, unless_overdue, view_of
 from storage.kv.state.records import revision_of, text_rows, value_of
-from storage.kv.state.timers import View, unless_overdue, view_of
 
 UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
@@ -112,10 +112,10 @@ class Lookups:
             return None
         if index.definition.has_list and sum(index.items_in(value_of(one)) for one in records) > _UNDONE_ITEMS_MAX:
             return None
-        cut_ms = keys.cuts.at(revision)
-        shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cut_ms))
+        cutoff_ms = keys.cutoffs.at(revision)
+        shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cutoff_ms))
         changed = {place for place, _ in index.places(zip(olds, news, strict=True))}
-        view = view_of(entries, cut_ms)
+        view = view_of(entries, cutoff_ms)
         after = sorted(place for place in changed if view.get(place))
         return _AtRevision(index, view, changed, sorted(index.places(shown)), after)
 

@@ -14,7 +14,7 @@ from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.queues import Queue
 from quorate.replicated.transactions.transaction import Transaction
-from storage.kv.state import claims, timers
+from storage.kv.state import claims, overdue
 from storage.kv.tables import commits
 from tests.serializability import venue
 from tests.serializability.checker import AnomalyError
@@ -66,7 +66,7 @@ class Mutant(NamedTuple):
 
 
 MUTANTS = {
-    "overdue rows are shown": Mutant("expiry", timers.view_of, "if cut_ms else", "if False else"),
+    "overdue rows are shown": Mutant("expiry", overdue.view_of, "if cutoff_ms else", "if False else"),
     "rows expire early": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
     "rows expire late": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),

@@ -10,9 +10,9 @@ from storage.backup.file_format import BackupReader
 from storage.backup.replay import BrokenLogError, DamagedBaseError
 from storage.backup.segments import LogError, Segment, merge, part_name, segments_in
 from storage.backup.target import Target, TargetError
+from storage.kv.state.deadlines import LOG_TIME_BASE
 from storage.kv.state.keyspace import Sweep
 from storage.kv.state.records import next_record, with_deadline
-from storage.kv.state.timers import ELAPSED
 from tests.support.shipped import START, Shipped
 
 
@@ -85,7 +85,11 @@ def test_a_large_delete_is_whole_also_for_a_successor(log):
 
 def test_leases_keep_their_ttl_and_claims_the_time_that_they_had_left(log):
     plain, leased = (next_record(None, log.revision + 1, b"", lease) for lease in (0, 7))
-    changes = {b"claim": with_deadline(plain, ELAPSED + 9000), b"lock": leased, b"row": with_deadline(plain, 10**12)}
+    changes = {
+        b"claim": with_deadline(plain, LOG_TIME_BASE + 9000),
+        b"lock": leased,
+        b"row": with_deadline(plain, 10**12),
+    }
     log.frame(changes, ttls_ms={7: 30_000}, time_ms=1000)
     log.frame({}, time_ms=4000)
     log.take_over("heir")

@@ -14,7 +14,7 @@ from storage.kv.messages.index_entries import Definition
 from storage.kv.messages.index_entries import IndexPart as Attribute
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
-from storage.kv.state import indexes, keyspace, sorter, timers
+from storage.kv.state import indexes, keyspace, overdue, sorter
 from storage.kv.state.keyspace import PLAUSIBLE_US
 from storage.kv.state.records import first_head, next_record
 from storage.kv.store import KeyValueStore
@@ -214,7 +214,7 @@ def test_pages_and_restarts_change_nothing_while_rows_expire_amid_a_build_and_a_
             store = machine.inner.keyspace
             for key, (entries, _) in store.indexes.saved().items():
                 places = dict(store.indexes.get(key).places(store.pairs(prefix_span(TABLE.encode()))))
-                shown = timers.view_of(entries, store.overdue_ms)
+                shown = overdue.view_of(entries, store.overdue_ms)
                 assert ([*dict(shown.pairs(*ALL_KEYS))], shown.count(*ALL_KEYS)) == (sorted(places), len(places))
         assert store.overdue_ms
         assert SAVED.key(TABLE).encode() in store.indexes.saved()

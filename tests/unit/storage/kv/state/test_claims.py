@@ -20,8 +20,8 @@ from storage.kv.messages.commit_protocol import Commit, Retry, TimedCommit
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, prefix_span
 from storage.kv.messages.protocol import OVER_QUOTA, Put, decode_result, encode
 from storage.kv.state.claims import state_prefix
+from storage.kv.state.overdue import EXPIRED_KEYS_MAX
 from storage.kv.state.records import value_of
-from storage.kv.state.timers import EXPIRED_KEYS_MAX
 from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
 from storage.sessions import SessionMachine
@@ -209,7 +209,7 @@ def test_claims_keep_what_they_have_left_across_the_rise_to_level_5_and_a_snapsh
     store = KeyValueStore()
     store.at_cluster_level(5)
     store.restore(old.snapshot())
-    key = store.keyspace.records.ended_claims(65, 1)
+    key = store.keyspace.records.timers.ended_claims(65, 1)
     assert result_of(store.read(encode(etcd.DeadlinesRequest(key)))).deadlines == [1_100]
     for time_ms, ready, end_ms in (64, 0, 65), (65, count - 1, 65), (65, count, None):
         store.advance(time_ms)

@@ -17,8 +17,8 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
 from storage.kv.state import keyspace
+from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.records import deadline_of, first_head, with_deadline
-from storage.kv.state.timers import EXPIRY_MAX_MS
 from storage.kv.store import KeyValueStore
 from storage.quota import Quota
 from tests.support.tiny_pages import use_tiny_pages

@@ -1,0 +1,92 @@
+"""How reads skip *overdue* keys: those whose deadline has passed, and which are not removed yet.
+
+1. Only the store's wall time decides, which comes with the entries of the log.
+2. An entry removes EXPIRED_KEYS_MAX overdue keys at most. While some remain, the wall time is the *cutoff*, and every
+   read goes through `Unexpired`. Otherwise the cutoff is 0.
+3. More keys become overdue only with a new revision, so a revision always shows the same keys (`Cutoffs`).
+4. The wall time follows the clocks back, but not while overdue keys remain: none of them may come back.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
+from operator import itemgetter
+from typing import TypeAlias
+
+from storage.kv.state.record_map import RecordMap
+from storage.kv.state.records import deadline_of
+from storage.kv.state.sorted_map import SortedMap
+
+EXPIRED_KEYS_MAX = 256
+"""How many overdue keys one entry of the log removes: the commands of that entry wait for it."""
+
+
+def unless_overdue(record: bytes | None, cutoff_ms: int) -> bytes | None:
+    """The record, or None if it is overdue at this time."""
+    return None if 0 < deadline_of(record) <= cutoff_ms else record
+
+
+class Unexpired:
+    """Reads the records that are not overdue at a cutoff. It skips whole blocks where it can."""
+
+    def __init__(self, records: RecordMap, cutoff_ms: int) -> None:
+        self._records = records
+        self._cutoff_ms = cutoff_ms
+
+    def get(self, key: bytes) -> bytes | None:
+        """The record of a key, None when there is none."""
+        return unless_overdue(self._records.get(key), self._cutoff_ms)
+
+    def get_all(self, keys: Iterable[bytes]) -> list[bytes | None]:
+        """`get` of each key."""
+        return [*map(self.get, keys)]
+
+    def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The keys of a range in order, with their records."""
+        cutoff_ms, step = self._cutoff_ms, -1 if reverse else 1
+        for block in self._records.live_blocks(start, end, cutoff_ms, step):
+            for run in block.runs(start, end, step):
+                yield from (pair for pair in run if not 0 < deadline_of(pair[1]) <= cutoff_ms)
+
+    def count(self, start: bytes, end: bytes) -> int:
+        """The number of keys in a range."""
+        return self._records.count(start, end) - self._records.count_overdue(start, end, self._cutoff_ms)
+
+
+View: TypeAlias = SortedMap | Unexpired
+"""What reads see."""
+
+
+def view_of(records: RecordMap, cutoff_ms: int) -> View:
+    """The records without those that are overdue at this time; 0: all."""
+    return Unexpired(records, cutoff_ms) if cutoff_ms else records
+
+
+class Cutoffs:
+    """The cutoff at each past revision. Each server keeps them as far back as its history."""
+
+    def __init__(self, changes: Iterable[tuple[int, int]] = ()) -> None:
+        self._changes = [*changes]
+        """Pairs of a revision and the cutoff from then on."""
+        self.removals: dict[int, int] = {}
+        """Revisions that only removed overdue keys, each with their last deadline. Reads of the past skip them."""
+
+    def after(self, floor: int) -> list[tuple[int, int]]:
+        """The changes for a snapshot; none if the cutoff has been 0 since the floor of the history."""
+        revision, cutoff_ms = self._changes[-1] if self._changes else (0, 0)
+        return [*self._changes] if cutoff_ms or revision > floor else []
+
+    def at(self, revision: int) -> int:
+        """The cutoff at a revision that the history knows."""
+        earlier = bisect_right(self._changes, revision, key=itemgetter(0))
+        return self._changes[earlier - 1][1] if earlier else 0
+
+    def add(self, revision: int, cutoff_ms: int, floor: int) -> None:
+        """Note the cutoff from a revision on, and forget what was before the floor of the history."""
+        current_at_floor = bisect_right(self._changes, floor, key=itemgetter(0)) - 1
+        del self._changes[: max(0, current_at_floor)]
+        self._changes.append((revision, cutoff_ms))
+        for old in [*takewhile(lambda removal: removal <= floor, self.removals)]:
+            del self.removals[old]

@@ -1,0 +1,146 @@
+"""The sorted map of the store's records, which keeps track of their deadlines in two ways.
+
+Its timers (timers.py) say which keys expire next. Each block also has a sorted array of its deadlines, so that reads
+can skip or count overdue keys (overdue.py) without unpacking the block.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import repeat
+from typing import Final, Self
+
+from storage.kv.state.deadlines import as_time_left
+from storage.kv.state.map_block import MapBlock
+from storage.kv.state.records import IS_TIMED, deadline_of, deadlines_in, with_deadline
+from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.timers import Timers
+
+_NO_DEADLINES: Final = array("Q")
+
+
+class RecordMap(SortedMap):
+    """Records by key. A write through `block_for` must keep the record's deadline."""
+
+    HAS_TIMERS = True
+    """Without them a map cannot tell which keys are due next. Reads still skip the overdue ones."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.timed_count = 0
+        """How many keys have a deadline."""
+        self._deadlines = [_NO_DEADLINES]
+        """The deadlines in each block, sorted. An array is replaced and never changed, since copies share it."""
+
+    @cached_property
+    def timers(self) -> Timers:
+        """The keys that have a deadline, sorted by it."""
+        return Timers()
+
+    def put(self, key: bytes, value: bytes) -> bytes | None:
+        """Set the record of a key; returns the one before."""
+        before = super().put(key, value)
+        if value[0] == IS_TIMED or (before and before[0] == IS_TIMED):
+            self._change_deadline(key, deadline_of(before), deadline_of(value))
+        return before
+
+    def delete(self, key: bytes) -> bytes | None:
+        """Remove a key; returns its record."""
+        before = super().delete(key)
+        if before and before[0] == IS_TIMED:
+            self._change_deadline(key, deadline_of(before), 0)
+        return before
+
+    def copy(self) -> Self:
+        """A map with the same records, which shares the blocks."""
+        made = super().copy()
+        made.timed_count = self.timed_count
+        made._deadlines = [*self._deadlines]
+        if self.timed_count:
+            made.timers = self.timers.copy()
+        return made
+
+    def claims_between(self, after_ms: int, until_ms: int) -> list[tuple[bytes, bytes]]:
+        """The keys of `Timers.claims_between`, with their records."""
+        return [(key, record) for key in self.timers.claims_between(after_ms, until_ms) if (record := self.get(key))]
+
+    def for_backup(self, log_ms: int) -> Self:
+        """A copy in which each claim's deadline is the time that it has left."""
+        made = self.copy()
+        for key in self.timers.claims():
+            if record := self.get(key):
+                made.put(key, with_deadline(record, as_time_left(deadline_of(record), log_ms)))
+        return made
+
+    def live_blocks(self, start: bytes, end: bytes, cutoff_ms: int, step: int) -> Iterator[MapBlock]:
+        """The blocks of a range that have a key which is not overdue at this time."""
+        for number in range(len(self._blocks))[self._numbers_of(start, end)][::step]:
+            block, deadlines = self._blocks[number], self._deadlines[number]
+            if len(deadlines) < block.count or (deadlines and deadlines[-1] > cutoff_ms):
+                yield block
+
+    def count_overdue(self, start: bytes, end: bytes, cutoff_ms: int) -> int:
+        """How many keys of a range are overdue at this time. Only the first and the last block are scanned."""
+        numbers = self._numbers_of(start, end)
+        blocks = self._blocks[numbers]
+        counts = [*map(bisect_right, self._deadlines[numbers], repeat(cutoff_ms))]
+        outer = (blocks[number] for number in {0, len(blocks) - 1} if blocks and counts[number])
+        outer_records = (record for block in outer for run in block.runs(start, end, 1) for _, record in run)
+        return sum(counts[1:-1]) + sum(deadline <= cutoff_ms for deadline in deadlines_in(outer_records))
+
+    def block_deadlines(self) -> list[array[int]]:
+        """For a snapshot: the deadlines of each block as of now."""
+        return [*self._deadlines]
+
+    def finish_load(self, deadlines: Sequence[array[int]]) -> None:
+        """Take a snapshot's `block_deadlines`, after the map and its timers were loaded."""
+        self._deadlines = [one or _NO_DEADLINES for one in deadlines] or [_NO_DEADLINES] * len(self._blocks)
+        if deadlines:
+            self.timed_count = sum(map(len, deadlines))
+            self.timers.finish_load()
+
+    def _change_deadline(self, key: bytes, old: int, new: int) -> None:
+        if old == new:
+            return
+        number = bisect_right(self._firsts, key) - 1
+        deadlines = self._deadlines[number] = self._deadlines[number][:]
+        self.timed_count += bool(new) - bool(old)
+        if old:
+            del deadlines[bisect_left(deadlines, old)]
+        if new:
+            deadlines.insert(bisect_right(deadlines, new), new)
+        if self.HAS_TIMERS:
+            self.timers.reschedule(key, old, new)
+
+    def _append(self, block: MapBlock, pairs: dict[bytes, bytes]) -> None:
+        super()._append(block, pairs)
+        deadlines = deadlines_in(pairs.values())
+        self._deadlines.append(_sorted_array(deadlines))
+        self.timed_count += len(deadlines)
+        if deadlines and self.HAS_TIMERS:
+            keys = [key for key, record in pairs.items() if record[0] == IS_TIMED]
+            for key, deadline in zip(keys, deadlines, strict=True):
+                self.timers.reschedule(key, 0, deadline)
+
+    def _split(self, number: int, new: bytes) -> None:
+        super()._split(number, new)
+        if len(self._blocks) > len(self._deadlines):
+            halves = self._blocks[number : number + 2]
+            self._deadlines[number : number + 1] = (
+                map(_deadlines_of, halves) if self._deadlines[number] else [_NO_DEADLINES] * 2
+            )
+
+    def _join(self, number: int) -> None:
+        super()._join(number)
+        self._deadlines[number : number + 2] = [_sorted_array(self._deadlines[number] + self._deadlines[number + 1])]
+
+
+def _deadlines_of(block: MapBlock) -> array[int]:
+    return _sorted_array(deadlines_in(record for run in block.all_runs() for _, record in run))
+
+
+def _sorted_array(deadlines: Sequence[int]) -> array[int]:
+    return array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES

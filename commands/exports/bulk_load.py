@@ -19,14 +19,14 @@ from transport.client.errors import TooLarge
 class BulkLoad:
     """The load of one table, in the order of its keys. It ends with the first commit that loses."""
 
-    def __init__(self, store: Store, place: KeyPath) -> None:
-        self._store, self._place = store, place
-        self._table, self._indexes = range_of(place.table), range_of(place.index_folder)
+    def __init__(self, store: Store, key_path: KeyPath) -> None:
+        self._store, self._key_path = store, key_path
+        self._table, self._indexes = range_of(key_path.table), range_of(key_path.index_folder)
         self._rows = self._revision = 0
 
     def can_begin(self) -> bool:
         """Whether the table is still untouched, and the key file covers all of it."""
-        if any(self._store.why_not("write", folder) for folder in (self._place.table, self._place.index_folder)):
+        if any(self._store.why_not("write", folder) for folder in (self._key_path.table, self._key_path.index_folder)):
             return False
         self._revision = self._store.deadlines([]).header.revision
         return not any(rows for rows, _ in self._store.pages([self._table, self._indexes], 1))

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice, starmap
 
 from commands.exports.lines import Line, LineError
-from commands.exports.rows import ExportRow, KeyPath, place_of
+from commands.exports.rows import ExportRow, KeyPath, key_path_of
 from storage.kv.messages.protocol import shown
 
 _SCHEMA = """
@@ -69,9 +69,9 @@ class CheckedFile:
         """The prefix of each instance that has rows. It skips from one to the next."""
         query, start = "SELECT min(key) FROM rows WHERE key >= ? AND key < 'replicated0'", "replicated/"
         while key := self._run(query, (start,)).fetchone()[0]:
-            if place := place_of(key):
-                yield place.folder
-            start = place.folder[:-1] + "0" if place else key + "\0"
+            if key_path := key_path_of(key):
+                yield key_path.folder
+            start = key_path.folder[:-1] + "0" if key_path else key + "\0"
 
     def warn(self, text: str) -> None:
         """Keep a warning until the progress is no longer shown."""
@@ -91,16 +91,16 @@ class CheckedFile:
         return starmap(ExportRow, self._run(query, (start, end or b"")))  # blobs follow all texts
 
     def tables_over(self, rows: int) -> Iterator[KeyPath]:
-        """A place in each table that has more than so many rows, in order."""
+        """A key path in each table that has more than so many rows, in order."""
         query, start = "SELECT key FROM rows WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?", ""
         while found := self._run(query, (start, rows)).fetchone():
-            if not (place := place_of(found[0])) or not place.is_row:
+            if not (key_path := key_path_of(found[0])) or not key_path.is_row:
                 start = found[0]
-            elif start < place.table:
-                start = place.table
+            elif start < key_path.table:
+                start = key_path.table
             else:
-                yield place
-                start = place.table[:-1] + "0"
+                yield key_path
+                start = key_path.table[:-1] + "0"
 
     def has_repeats(self, texts: Iterator[str]) -> bool:
         """Whether one of any number of texts comes twice. One sort is quicker than an index that outgrows the cache."""

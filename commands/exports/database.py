@@ -315,39 +315,39 @@ class Database:
                 yield table, None, cells
 
     def _placed(
-        self, place: KeyPath | None, rows: Iterable[ExportRow]
+        self, key_path: KeyPath | None, rows: Iterable[ExportRow]
     ) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
-        """For each row of a run that begins at a place: its table, its key there if it has one, and its other cells."""
-        if not place or place.row is None or place.state == "errors":
-            yield from (self._keyless(place, row) for row in rows)
+        """For each row of a run from this key path on: its table, its key there if it has one, and its other cells."""
+        if not key_path or key_path.row is None or key_path.state == "errors":
+            yield from (self._keyless(key_path, row) for row in rows)
             return
-        table, declared = self._table(place.name, place.field), self._shapes.of(place)
-        convert, instance, skip = self._conversion(place, table), unquote(place.instance), len(place.table)
-        may_be_job = place.state or self._shapes.may_be_queue(place)
+        table, declared = self._table(key_path.name, key_path.field), self._shapes.of(key_path)
+        convert, instance, skip = self._conversion(key_path, table), unquote(key_path.instance), len(key_path.table)
+        may_be_job = key_path.state or self._shapes.may_be_queue(key_path)
         for key, value, deadline in rows:
-            name, cells = place.row if place.state else key[skip:], table.cells(convert(value), declared)
+            name, cells = key_path.row if key_path.state else key[skip:], table.cells(convert(value), declared)
             cells["_instance"] = instance
             if deadline:
                 cells["_expires"] = time_text(deadline)
-            if may_be_job and self._shapes.is_job(place._replace(row=name)):
-                cells["_state"] = place.state or "ready"
+            if may_be_job and self._shapes.is_job(key_path._replace(row=name)):
+                cells["_state"] = key_path.state or "ready"
             yield table, name, cells
 
-    def _keyless(self, place: KeyPath | None, row: ExportRow) -> tuple[_Table, None, dict[str, _Cell]]:
+    def _keyless(self, key_path: KeyPath | None, row: ExportRow) -> tuple[_Table, None, dict[str, _Cell]]:
         expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
-        if place and place.row is None and not expiry:
-            table = self._table(place.name, "")
-            if column := table.column(place.field):
-                cell = table.cell(self._conversion(place, table, place.field)(row.value), place.field)
-                return table, None, {"_instance": unquote(place.instance), column: cell}
+        if key_path and key_path.row is None and not expiry:
+            table = self._table(key_path.name, "")
+            if column := table.column(key_path.field):
+                cell = table.cell(self._conversion(key_path, table, key_path.field)(row.value), key_path.field)
+                return table, None, {"_instance": unquote(key_path.instance), column: cell}
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
 
-    def _conversion(self, place: KeyPath, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
-        key = place.name, place.field, table
+    def _conversion(self, key_path: KeyPath, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
+        key = key_path.name, key_path.field, table
         if key not in self._converters:
             self._converters[key] = None
-            if shape := self._shapes.latest(place):
-                self._converters[key] = Converter(shape, shape.fields[place.field].of[-1:], table.notes, steps)
+            if shape := self._shapes.latest(key_path):
+                self._converters[key] = Converter(shape, shape.fields[key_path.field].of[-1:], table.notes, steps)
         converter = self._converters[key]
         return converter.convert if converter else bytes
 

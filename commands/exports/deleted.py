@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 from commands.backups.backup_source import ProgressLine
 from commands.backups.places import backups_at, mark_at, scratch_file, why_latest_is_gone
 from commands.common.printing import say
-from commands.exports.rows import Shapes, is_passing, is_schema, place_of
+from commands.exports.rows import Shapes, is_passing, is_schema, key_path_of
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
 from storage.backup.overlay import Overlaid
@@ -121,7 +121,7 @@ class _Ledger:
             elif is_wanted and not self._delete(frame.at, "key = ?", key):
                 is_news = not any(start <= key < end for start, end in repeated)
                 # A key outside of classes may have been a lock.
-                if is_news and place_of(text) and self._comes_back(text):
+                if is_news and key_path_of(text) and self._comes_back(text):
                     self._run("REPLACE INTO unseen VALUES (?)", (text,))
         for sweep in frame.sweeps:
             self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
@@ -139,8 +139,8 @@ class _Ledger:
 
     def _comes_back(self, key: str) -> bool:
         """A deleted job looks like a finished one. A dropped index must stay away, and programs define their own."""
-        if place := place_of(key):
-            return not self._shapes.is_job(place)
+        if key_path := key_path_of(key):
+            return not self._shapes.is_job(key_path)
         return not is_passing(key) and (not is_schema(key) or "/~shape" in key)
 
     def write(self, file: BinaryIO, head: Head) -> None:

@@ -34,8 +34,8 @@ from commands.exports.rows import (
     is_due_time,
     is_passing,
     is_schema,
-    place_of,
-    places_in,
+    key_path_of,
+    key_paths_in,
     shape_keys,
 )
 from commands.exports.store import Store, range_of
@@ -109,26 +109,26 @@ class Importer:
         for number, key, given, is_verbatim in self._file.lines():
             if self._store.is_limited and (row := self._as_written(ExportRow(key, given))):
                 self._check_rights(row)
-            place, name = split(key)
-            if not place and blocks_of(key) and counter_value(given) is None:
+            key_path, name = split(key)
+            if not key_path and blocks_of(key) and counter_value(given) is None:
                 raise LineError(number, f"{key:.120} counts keys, so it needs a number from 0 on; correct the line")
-            if place is not previous:
-                previous, field = place, check.of(place) if place else None
-            if not place or not field:
+            if key_path is not previous:
+                previous, field = key_path, check.of(key_path) if key_path else None
+            if not key_path or not field:
                 continue
             if (value := given if is_verbatim else field.with_exact_decimals(given)) != given:
                 if refusal := put_error(key, value):
                     raise LineError(number, refusal.message)
                 self._file.set_value(key, value)
             if (misfit := field.misfit(name, value)) and self._as_written(ExportRow(key, value)):
-                if not (doubt := misfit.doubt or self._excuse(place, unmarked, is_verbatim=is_verbatim)):
+                if not (doubt := misfit.doubt or self._excuse(key_path, unmarked, is_verbatim=is_verbatim)):
                     advice = "correct or remove the line, or add --unreadable"
                     raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.200}; {advice}")
-                kind = place.name, place.field, path_in(misfit.why), doubt
+                kind = key_path.name, key_path.field, path_in(misfit.why), doubt
                 first.setdefault(kind, f"line {number}: {key}: {misfit.why:.300}; {doubt}")
                 counts[kind] += 1
-            if len(value) > 2 * ROW_ITEMS_MAX and (attribute := self._shapes.overlong_list(place, value)):
-                kind = place.name, place.field, attribute, "too long"
+            if len(value) > 2 * ROW_ITEMS_MAX and (attribute := self._shapes.overlong_list(key_path, value)):
+                kind = key_path.name, key_path.field, attribute, "too long"
                 first.setdefault(
                     kind,
                     f"line {number}: {key}: {attribute} has over {ROW_ITEMS_MAX:,} items, so its index misses the row",
@@ -144,24 +144,29 @@ class Importer:
                 if value:
                     self._shapes.add(key, value)
 
-    def _excuse(self, place: KeyPath, unmarked: Collection[tuple[str, str]], *, is_verbatim: bool) -> str:
+    def _excuse(self, key_path: KeyPath, unmarked: Collection[tuple[str, str]], *, is_verbatim: bool) -> str:
         """Why a row is taken although its class cannot read it; "" if it is not."""
         if is_verbatim:
             return "the class cannot read it, but the line gives it as it was stored"
-        if (place.name, place.field) in unmarked:
+        if (key_path.name, key_path.field) in unmarked:
             return "the class cannot read it, but the file looks like an unedited export of older data"
         return "the class cannot read it" if self._options.unreadable else ""
 
     def _check_rights(self, row: ExportRow) -> None:
         if why := self._store.why_not("read" if self._options.dry_run else "write", row.key):
             raise Refused(f"the key file {why}: use another one, or choose rows with --prefix")
-        place = place_of(row.key)
-        if not place or not place.is_row or place.field in self._options.not_unique or self._shapes.is_job(place):
+        key_path = key_path_of(row.key)
+        if (
+            not key_path
+            or not key_path.is_row
+            or key_path.field in self._options.not_unique
+            or self._shapes.is_job(key_path)
+        ):
             return
-        if self._store.why_not("read", place.index_folder):
+        if self._store.why_not("read", key_path.index_folder):
             raise Refused(
-                f"the key file cannot see the indexes of {shown(place.table)}: use one for the whole instance, or add "
-                f"--not-unique {place.field} if the table has no unique values"
+                f"the key file cannot see the indexes of {shown(key_path.table)}: use one for the whole instance, "
+                f"or add --not-unique {key_path.field} if the table has no unique values"
             )
 
     def run(self) -> None:
@@ -178,21 +183,21 @@ class Importer:
                 self._write(rows)
             if counts.taken == before:
                 break
-        for place in loaded:
-            with closing(ProgressLine(f"indexed in {shown(place.table)}")) as progress:
-                for indexed in self._unique.build(place):
+        for key_path in loaded:
+            with closing(ProgressLine(f"indexed in {shown(key_path.table)}")) as progress:
+                for indexed in self._unique.build(key_path):
                     progress.show(indexed, indexed * size // max(done, 1))
 
     def _write_all(self, loaded: list[KeyPath]) -> Iterator[list[ExportRow]]:
         """Yields each batch when it is written. loaded: gets the tables that may lack their indexes."""
         start = ""
-        for place in () if self._options.dry_run else self._file.tables_over(_BULK_ROWS):
-            yield from self._write_between(start, place.table)
-            start, load = place.table, BulkLoad(self._store, place)
-            if load.can_begin() and not self._unique.collide_in_file(place):
-                loaded.append(place)
-                yield from self._write_between(*range_of(place.table), load)
-                start = range_of(place.table)[1]
+        for key_path in () if self._options.dry_run else self._file.tables_over(_BULK_ROWS):
+            yield from self._write_between(start, key_path.table)
+            start, load = key_path.table, BulkLoad(self._store, key_path)
+            if load.can_begin() and not self._unique.collide_in_file(key_path):
+                loaded.append(key_path)
+                yield from self._write_between(*range_of(key_path.table), load)
+                start = range_of(key_path.table)[1]
         yield from self._write_between(start, "")
 
     def _write_between(self, start: str, end: str, load: BulkLoad | None = None) -> Iterator[list[ExportRow]]:
@@ -213,11 +218,14 @@ class Importer:
     def _wanted(self, rows: Iterable[ExportRow]) -> Iterator[ExportRow]:
         split, previous, is_table = KeyPaths().split, None, False
         for row in rows:
-            if (place := split(row.key)[0]) is not previous:
-                previous, is_table = place, bool(place and place.is_row and not self._shapes.may_be_queue(place))
+            if (key_path := split(row.key)[0]) is not previous:
+                previous, is_table = (
+                    key_path,
+                    bool(key_path and key_path.is_row and not self._shapes.may_be_queue(key_path)),
+                )
             if written := row if is_table else self._as_written(row):
                 yield written
-            elif place and place.state != "errors":
+            elif key_path and key_path.state != "errors":
                 self.counts.jobs += 1
 
     def _as_written(self, row: ExportRow) -> ExportRow | None:
@@ -227,8 +235,8 @@ class Importer:
             return None
         if is_due_time(row.key) and not self._options.jobs:
             return None
-        if (place := place_of(row.key)) and self._shapes.is_job(place):
-            return _unclaimed(row, place) if self._options.jobs else None
+        if (key_path := key_path_of(row.key)) and self._shapes.is_job(key_path):
+            return _unclaimed(row, key_path) if self._options.jobs else None
         return row
 
     def _load(self, rows: list[ExportRow], load: BulkLoad) -> bool:
@@ -319,7 +327,7 @@ class Importer:
     def _count(self, row: ExportRow, fate: str, stored: bytes | None) -> None:
         if counts_as_row(row.key):
             setattr(self.counts, fate, getattr(self.counts, fate) + 1)
-        if stored is None or stored == row.value or not (place := place_of(row.key)) or place.row is not None:
+        if stored is None or stored == row.value or not (key_path := key_path_of(row.key)) or key_path.row is not None:
             return
         # The larger number is right for an id and wrong for a balance, so the user has to choose.
         advice = "; if it counts ids, raise it to {}, or new rows overwrite others"
@@ -349,22 +357,22 @@ class Importer:
 
     def _ticket(self, rows: list[ExportRow], hold_ms: int) -> WideTicket | None:
         """With reservations neither the application's calls nor the import can starve."""
-        folders = {place.folder for place in places_in(row.key for row in rows)}
+        folders = {key_path.folder for key_path in key_paths_in(row.key for row in rows)}
         keys = [folder + RESERVATIONS_KEY for folder in sorted(folders)]
         keys = [key for key in keys if not self._store.why_not("write", key)]
         return WideTicket(keys[0], self._owner, hold_ms, other_keys=keys[1:]) if keys else None
 
 
 def _table_of(key: str) -> str:
-    return place.table if (place := place_of(key)) else ""
+    return key_path.table if (key_path := key_path_of(key)) else ""
 
 
-def _unclaimed(row: ExportRow, place: KeyPath) -> ExportRow:
+def _unclaimed(row: ExportRow, key_path: KeyPath) -> ExportRow:
     """A job without its claim: at its place in the queue, or else due at once."""
-    if place.state == "claimed" and (name := Name.of_claim(place.row or "")).place:
-        return ExportRow(f"{place.table}{name}", row.value)
-    if place.state == "claimed" or (place.state == "delayed" and not row.deadline):
-        return ExportRow(f"{state_prefix(place.table, 'delayed')}{place.row}", row.value, 1)
+    if key_path.state == "claimed" and (name := Name.of_claim(key_path.row or "")).place:
+        return ExportRow(f"{key_path.table}{name}", row.value)
+    if key_path.state == "claimed" or (key_path.state == "delayed" and not row.deadline):
+        return ExportRow(f"{state_prefix(key_path.table, 'delayed')}{key_path.row}", row.value, 1)
     return row
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from commands.exports.lines import exact_number
-from commands.exports.rows import ExportRow, KeyPath, Shapes, place_of
+from commands.exports.rows import ExportRow, KeyPath, Shapes, key_path_of
 from commands.exports.shape_reader import ShapeReader
 from quorate.replicated.encoding.leeway import CONVERTED, KEY, LAX, ROW, Mark
 from quorate.replicated.encoding.shapes import Shape, Type
@@ -43,23 +43,27 @@ class RowCheck:
         self._shapes = shapes
         self._fields: dict[tuple[str, str, bool], FieldCheck] = {}
 
-    def of(self, place: KeyPath) -> FieldCheck | None:
+    def of(self, key_path: KeyPath) -> FieldCheck | None:
         """None if nothing says what a key has to hold. A job may have failed because it cannot be read."""
-        if place.name not in self._shapes.versions or place.state in ("failed", "errors"):
+        if key_path.name not in self._shapes.versions or key_path.state in ("failed", "errors"):
             return None
-        if (key := (place.name, place.field, place.row is None)) not in self._fields:
-            kinds = ("value", "Counter") if place.row is None else ("Table", "Queue")
+        if (key := (key_path.name, key_path.field, key_path.row is None)) not in self._fields:
+            kinds = ("value", "Counter") if key_path.row is None else ("Table", "Queue")
             versions = [
                 shape
-                for shape in reversed(self._shapes.versions[place.name])
-                if place.field in shape.fields and shape.fields[place.field].kind in kinds
+                for shape in reversed(self._shapes.versions[key_path.name])
+                if key_path.field in shape.fields and shape.fields[key_path.field].kind in kinds
             ]
-            self._fields[key] = FieldCheck(versions, place.field, self._shapes.leeway.get(key[:2]))
+            self._fields[key] = FieldCheck(versions, key_path.field, self._shapes.leeway.get(key[:2]))
         return self._fields[key]
 
     def is_unreadable(self, row: ExportRow) -> bool:
         """Whether an import would refuse the row."""
-        misfit = (place := place_of(row.key)) and (field := self.of(place)) and field.misfit(place.row or "", row.value)
+        misfit = (
+            (key_path := key_path_of(row.key))
+            and (field := self.of(key_path))
+            and field.misfit(key_path.row or "", row.value)
+        )
         return bool(misfit and not misfit.doubt)
 
 

@@ -73,7 +73,7 @@ class KeyPath(NamedTuple):
         return self.row is not None and not self.state
 
 
-def place_of(key: str) -> KeyPath | None:
+def key_path_of(key: str) -> KeyPath | None:
     """None for a key that belongs to no field."""
     if found := _FIELD(key):
         return KeyPath(*found.groups())
@@ -81,25 +81,25 @@ def place_of(key: str) -> KeyPath | None:
 
 
 class KeyPaths:
-    """`place_of` for many keys, which is quick while they are of one table."""
+    """`key_path_of` for many keys, which is quick while they are of one table."""
 
     def __init__(self) -> None:
-        self._place: KeyPath | None = None
+        self._key_path: KeyPath | None = None
         self._table = ""
 
     def split(self, key: str) -> tuple[KeyPath | None, str]:
-        """The place of the first key in a run of one table's rows, and this key's own `row`."""
+        """The path of the first key in a run of one table's rows, and this key's own `row`."""
         if self._table and key.startswith(self._table):
-            return self._place, key[len(self._table) :]
-        self._place = place = place_of(key)
-        self._table = place.table if place and place.is_row else ""
-        return place, (place.row or "" if place else "")
+            return self._key_path, key[len(self._table) :]
+        self._key_path = key_path = key_path_of(key)
+        self._table = key_path.table if key_path and key_path.is_row else ""
+        return key_path, (key_path.row or "" if key_path else "")
 
 
-def places_in(keys: Iterable[str]) -> Iterator[KeyPath]:
-    """The places of keys, but only one for a run of one table's rows."""
+def key_paths_in(keys: Iterable[str]) -> Iterator[KeyPath]:
+    """The paths of keys, but only one for a run of one table's rows."""
     split = KeyPaths().split
-    return (place for place, _ in groupby(split(key)[0] for key in keys) if place)
+    return (key_path for key_path, _ in groupby(split(key)[0] for key in keys) if key_path)
 
 
 def is_passing(key: str) -> bool:
@@ -198,38 +198,38 @@ class Shapes:
         """The classes and fields that only programs of 0.5.0 have described."""
         return self._latest.keys() - self.leeway.keys()
 
-    def of(self, place: KeyPath) -> Declared | None:
+    def of(self, key_path: KeyPath) -> Declared | None:
         """The declaration of a key's field."""
-        return self._declared.get((place.name, place.field))
+        return self._declared.get((key_path.name, key_path.field))
 
-    def latest(self, place: KeyPath) -> Shape | None:
+    def latest(self, key_path: KeyPath) -> Shape | None:
         """The latest shape that has a key's field."""
-        return self._latest.get((place.name, place.field))
+        return self._latest.get((key_path.name, key_path.field))
 
-    def is_job(self, place: KeyPath) -> bool:
+    def is_job(self, key_path: KeyPath) -> bool:
         """Whether a key belongs to a queue. A field may have changed its kind, so the key must also look like it."""
-        if place.state or not _ITEM(place.row or ""):
-            return bool(place.state)
-        return self.may_be_queue(place)
+        if key_path.state or not _ITEM(key_path.row or ""):
+            return bool(key_path.state)
+        return self.may_be_queue(key_path)
 
-    def may_be_queue(self, place: KeyPath) -> bool:
+    def may_be_queue(self, key_path: KeyPath) -> bool:
         """Whether any key of a field can be a job."""
-        declared = self.of(place)
+        declared = self.of(key_path)
         return declared is None or declared.is_queue
 
-    def unique(self, place: KeyPath) -> list[IndexParts]:
+    def unique(self, key_path: KeyPath) -> list[IndexParts]:
         """The indexes of a table that are surely unique."""
-        return [parts for some in self._unique[place.name, place.field].values() for parts in some]
+        return [parts for some in self._unique[key_path.name, key_path.field].values() for parts in some]
 
-    def may_be_unique(self, place: KeyPath, parts: IndexParts) -> bool:
+    def may_be_unique(self, key_path: KeyPath, parts: IndexParts) -> bool:
         """An index that once was unique may be so again, since a rollback stores no shape."""
-        return self._was_unique.get((place.name, place.field, parts), True)
+        return self._was_unique.get((key_path.name, key_path.field, parts), True)
 
-    def overlong_list(self, place: KeyPath, value: bytes) -> str:
+    def overlong_list(self, key_path: KeyPath, value: bytes) -> str:
         """The name of an indexed list that has too many items in a row; "" if none has."""
         if value.count(b",") < ROW_ITEMS_MAX:
             return ""
-        indexes = (parts for name, field, parts in self._was_unique if (name, field) == (place.name, place.field))
+        indexes = (parts for name, field, parts in self._was_unique if (name, field) == (key_path.name, key_path.field))
         for name in (name for parts in indexes for name, kind in parts if kind.startswith(EACH_KIND)):
             if Definition([IndexPart(name, EACH_KIND + "plain")]).list_length(tree_of(value)) > ROW_ITEMS_MAX:
                 return str(name)

@@ -59,7 +59,7 @@ class Notes:
 
 
 class Converter:
-    """Converts the values at one place in a table's rows. types: those that the place can have."""
+    """Converts the values at one path in a table's rows. types: those that they can have."""
 
     def __init__(self, shape: Shape, types: Iterable[Type], notes: Notes, steps: Steps = ()) -> None:
         self._shape, self._notes, self._steps = shape, notes, steps

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Struct
 
 from commands.exports.checked_file import CheckedFile
-from commands.exports.rows import ExportRow, KeyPath, KeyPaths, Shapes, place_of, places_in
+from commands.exports.rows import ExportRow, KeyPath, KeyPaths, Shapes, key_path_of, key_paths_in
 from commands.exports.store import POLL_S, Store
 from quorate.replicated.calls.links import IndexUnready
 from quorate.replicated.stored_shapes import parts_of
@@ -77,11 +77,11 @@ class UniqueValues:
 
         before: their stored values. is_guess: take all values to be free in the store.
         """
-        self._learn({place.table: place for place in places_in(row.key for row in rows) if place.is_row})
+        self._learn({key_path.table: key_path for key_path in key_paths_in(row.key for row in rows) if key_path.is_row})
         wanted: defaultdict[_Value, list[str]] = defaultdict(list)
         leaving, present, split = set[tuple[_Unique, str, str]](), set[str](), KeyPaths().split
-        for place, of_table in groupby(rows, lambda row: split(row.key)[0]):
-            uniques = self._of_table[place.table] if place and place.is_row else []
+        for key_path, of_table in groupby(rows, lambda row: split(row.key)[0]):
+            uniques = self._of_table[key_path.table] if key_path and key_path.is_row else []
             for key, value, _ in of_table:
                 for unique in uniques:
                     old, new = {*unique.entries(before[key])}, {*unique.entries(value)}
@@ -99,14 +99,14 @@ class UniqueValues:
         ]
         return Verdict(blocked, lookups, [*present - blocked.keys()])
 
-    def collide_in_file(self, place: KeyPath) -> bool:
+    def collide_in_file(self, key_path: KeyPath) -> bool:
         """Whether rows of the file share a unique value of a table. No undeclared index is unique if they do."""
-        uniques = self._candidates({place.table: place})[place.table]
-        return any(one.is_declared and self._has_repeats(one, self._file.rows(place.table)) for one in uniques)
+        uniques = self._candidates({key_path.table: key_path})[key_path.table]
+        return any(one.is_declared and self._has_repeats(one, self._file.rows(key_path.table)) for one in uniques)
 
-    def build(self, place: KeyPath) -> Iterator[int]:
+    def build(self, key_path: KeyPath) -> Iterator[int]:
         """Have the servers build the indexes that a write to a table may wait for. Yields how many rows are done."""
-        for unique in self._candidates({place.table: place})[place.table]:
+        for unique in self._candidates({key_path.table: key_path})[key_path.table]:
             while True:
                 try:
                     self._store.pages([unique.index.span()], 1)
@@ -120,13 +120,13 @@ class UniqueValues:
     def pretend(self, rows: Iterable[ExportRow]) -> None:
         """In a dry run, take rows of the latest batch as written."""
         for row in rows:
-            if (place := place_of(row.key)) and place.is_row:
-                for unique in self._of_table[place.table]:
+            if (key_path := key_path_of(row.key)) and key_path.is_row:
+                for unique in self._of_table[key_path.table]:
                     self._file.enter(unique.index.key, row.key, unique.entries(row.value))
 
     def _learn(self, tables: dict[str, KeyPath]) -> None:
         """Find the unique indexes of the tables that the batch before did not have."""
-        new = {table: place for table, place in tables.items() if table not in self._of_table}
+        new = {table: key_path for table, key_path in tables.items() if table not in self._of_table}
         found = {table: [*filter(self._is_unique, some)] for table, some in self._candidates(new).items()}
         self._of_table = found | {table: self._of_table[table] for table in tables.keys() - new.keys()}
 
@@ -139,25 +139,29 @@ class UniqueValues:
 
     def _candidates(self, tables: dict[str, KeyPath]) -> dict[str, list[_Unique]]:
         """The indexes of each table that may be unique."""
-        folders = [place.index_folder for place in tables.values()]
+        folders = [key_path.index_folder for key_path in tables.values()]
         stored = self._store.scan(one for one in folders if not self._store.why_not("read", one))
         defined: defaultdict[str, list[Definition]] = defaultdict(list)
         for key, value, _ in chain(starmap(ExportRow, stored), *map(self._file.rows, folders)):
             if definition := definition_in(value):
                 defined[table_of(key + "/")].append(definition)
-        return {table: self._candidates_of(place, defined[table]) for table, place in tables.items()}
+        return {table: self._candidates_of(key_path, defined[table]) for table, key_path in tables.items()}
 
-    def _candidates_of(self, place: KeyPath, defined: list[Definition]) -> list[_Unique]:
-        declared = self._shapes.unique(place)
+    def _candidates_of(self, key_path: KeyPath, defined: list[Definition]) -> list[_Unique]:
+        declared = self._shapes.unique(key_path)
         # A stored definition also has the defaults of its parts.
         definitions = {parts: Definition([*starmap(IndexPart, parts)]) for parts in declared}
         definitions |= {parts_of(one): one for one in reversed(defined)}
         found = []
         for parts, definition in definitions.items():
-            label = f"{place.field}.{','.join(str(name) for name, _ in parts)}"
-            if label in self._exempt or place.field in self._exempt or not self._shapes.may_be_unique(place, parts):
+            label = f"{key_path.field}.{','.join(str(name) for name, _ in parts)}"
+            if (
+                label in self._exempt
+                or key_path.field in self._exempt
+                or not self._shapes.may_be_unique(key_path, parts)
+            ):
                 continue
-            index = StoredIndex(place.table, definition, definition.key(place.table))
+            index = StoredIndex(key_path.table, definition, definition.key(key_path.table))
             found.append(_Unique(index, label, parts in declared))
         return found
 
@@ -173,7 +177,7 @@ class UniqueValues:
                 self._provide({unique.index.key: unique for unique, _ in values}, unready)
         # A page with more to come stands for several holders, also if their size has cut it short.
         return {
-            (unique, entry): [unique.index.row_key(place) for place, _ in rows] * (1 + has_more)
+            (unique, entry): [unique.index.row_key(key_path) for key_path, _ in rows] * (1 + has_more)
             for (unique, entry), (rows, has_more) in zip(values, pages, strict=True)
         }
 

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 CALLERS_MAX = 64
 FOUNDERS_MAX: Final = 64
 """As many as Raft's configuration holds."""
-PLACES_MAX: Final = 4 * FOUNDERS_MAX
+SEEDS_MAX: Final = 4 * FOUNDERS_MAX
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
 _DEAD_ADDRESS = "no answer yet; it may be a member of a cluster, so founders wait until it answers or leaves the name"
@@ -111,9 +111,9 @@ class Bootstrap:
         self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
         self._goes_by_name = len(self._peers) < wanted.expect - 1
         """Whether a peer stands for several servers.  Otherwise the peers are a list, and the set is just that."""
-        self._places: dict[str, _Seed] = {}
+        self._seeds: dict[str, _Seed] = {}
         self._heard: dict[str, BootstrapStatus] = {}
-        """By id, of those that have answered at a place: an answer comes first, then their questions count as well."""
+        """By id, of those that have answered at a seed: an answer comes first, then their questions count as well."""
         self._callers: dict[str, _HeardJoin] = {}
         """The members of living clusters that have called and are followed, by address."""
         self._calls_heard: dict[str, _HeardJoin] = {}
@@ -167,7 +167,7 @@ class Bootstrap:
         self._next_at = now + self._config.join_timeout_s
         for peer in self._peers:
             self._names.refresh(now, peer)
-        self._ask(now, self._places)
+        self._ask(now, self._seeds)
         self._follow_names(now)
         self._forget_silent(now)
         self._prefer_owner(now)
@@ -187,8 +187,8 @@ class Bootstrap:
 
     def _status(self, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
         # Only what this server knows at first hand, or founders would remind each other of a dead address for ever.
-        known = [address for address, place in self._places.items() if self._knows(now, place)]
-        addresses = known[:PLACES_MAX] if self._goes_by_name and self._is_on else None
+        known = [address for address, seed in self._seeds.items() if self._knows(now, seed)]
+        addresses = known[:SEEDS_MAX] if self._goes_by_name and self._is_on else None
         own, name = self._shared.roster.own, self._shared.cluster_name.written
         return BootstrapStatus(
             self._expect,
@@ -215,32 +215,32 @@ class Bootstrap:
         self._goes_by_name |= any(len(self._names.get(peer).addresses) > 1 for peer in self._peers)
         for address in given:
             self._name(now, address)
-        for address, place in list(self._places.items()):
-            place.peer = given.get(address, "")
-            is_recent = now - place.named_at < self._config.founder_silence_s or self._knows(now, place)
-            if not place.peer and not (self._goes_by_name and is_recent):
-                del self._places[address]
+        for address, seed in list(self._seeds.items()):
+            seed.peer = given.get(address, "")
+            is_recent = now - seed.named_at < self._config.founder_silence_s or self._knows(now, seed)
+            if not seed.peer and not (self._goes_by_name and is_recent):
+                del self._seeds[address]
 
     def _name(self, now: float, address: str) -> None:
-        if address in self._places:
-            self._places[address].named_at = now
-        elif address != self._shared.roster.own.address and len(self._places) < PLACES_MAX:
-            self._places[address] = _Seed(now, now)
+        if address in self._seeds:
+            self._seeds[address].named_at = now
+        elif address != self._shared.roster.own.address and len(self._seeds) < SEEDS_MAX:
+            self._seeds[address] = _Seed(now, now)
             self._ask(now, [address])
 
-    def _answers(self, now: float, place: _Seed) -> bool:
-        return now - place.answered_at < self._config.founder_silence_s
+    def _answers(self, now: float, seed: _Seed) -> bool:
+        return now - seed.answered_at < self._config.founder_silence_s
 
-    def _knows(self, now: float, place: _Seed) -> bool:
-        shares_peers = not self._has_other_peers(self._heard.get(place.member_id))
-        return bool(place.peer) or (shares_peers and self._answers(now, place))
+    def _knows(self, now: float, seed: _Seed) -> bool:
+        shares_peers = not self._has_other_peers(self._heard.get(seed.member_id))
+        return bool(seed.peer) or (shares_peers and self._answers(now, seed))
 
     def _has_other_peers(self, status: BootstrapStatus | None) -> bool:
         """Whether a founder may be a neighbour's, met at a reused address."""
         return status is not None and bool(status.peers) and {*status.peers}.isdisjoint(self._peers)
 
     def _forget_silent(self, now: float) -> None:
-        ids = {place.member_id for place in self._places.values()}
+        ids = {seed.member_id for seed in self._seeds.values()}
         self._heard = {member_id: status for member_id, status in self._heard.items() if member_id in ids}
         # A member that looks for a failed one calls seldom.
         since = now - (self._config.founder_silence_s if self._is_gated else 2 * self._config.join_retry_max_s)
@@ -356,7 +356,7 @@ class Bootstrap:
             return
         if status.is_answer:
             self._answered(now, status)
-        if any(place.member_id == record.id for place in self._places.values()):
+        if any(seed.member_id == record.id for seed in self._seeds.values()):
             self._heard[record.id] = status
         # Founders with other peers belong together only if each leads to the other.
         shares_peers = not self._has_other_peers(status) or (not status.is_answer and record.id in self._heard)
@@ -372,8 +372,8 @@ class Bootstrap:
             )
 
     def _answered(self, now: float, status: BootstrapStatus) -> None:
-        if place := self._places.get(status.asked):
-            place.member_id, place.answered_at = status.record.id, now
+        if seed := self._seeds.get(status.asked):
+            seed.member_id, seed.answered_at = status.record.id, now
 
     # --- the decision ---
 
@@ -388,7 +388,7 @@ class Bootstrap:
         ready = planned if self._listens_until == inf and not self._unconfirmed_names() else ""
         if ready != self._ready:
             self._ready = ready
-            self._ask(now, self._places)
+            self._ask(now, self._seeds)
         if not self._are_all_ready(members):
             self._gate = ""
         elif not self._is_gated:
@@ -431,7 +431,7 @@ class Bootstrap:
         return members
 
     def _members(self, now: float) -> list[MemberRecord]:
-        ids = {place.member_id for place in self._places.values() if not self._is_passed(now, place)}
+        ids = {seed.member_id for seed in self._seeds.values() if not self._is_passed(now, seed)}
         others = [status.record for member_id, status in self._heard.items() if member_id in ids]
         return sorted([self._shared.roster.own, *others], key=lambda member: member.id)
 
@@ -443,20 +443,20 @@ class Bootstrap:
             if not lookup.addresses:
                 yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
         are_enough = self._is_mark_free and len(self._members(now)) >= self._expect
-        for address, place in self._others():
-            if (gap := self._gap(now, place)) and not (are_enough and self._is_passed(now, place)):
-                yield f"{_label(address, place)}: {gap}"
+        for address, seed in self._others():
+            if (gap := self._gap(now, seed)) and not (are_enough and self._is_passed(now, seed)):
+                yield f"{_label(address, seed)}: {gap}"
 
-    def _is_passed(self, now: float, place: _Seed) -> bool:
-        was_asked = now - place.first_named_at >= 2 * self._config.join_timeout_s
-        return self._is_mark_free and was_asked and not self._answers(now, place)
+    def _is_passed(self, now: float, seed: _Seed) -> bool:
+        was_asked = now - seed.first_named_at >= 2 * self._config.join_timeout_s
+        return self._is_mark_free and was_asked and not self._answers(now, seed)
 
     def _others(self) -> list[tuple[str, _Seed]]:
-        return [(address, one) for address, one in self._places.items() if one.member_id != self._shared.roster.own_id]
+        return [(address, one) for address, one in self._seeds.items() if one.member_id != self._shared.roster.own_id]
 
-    def _gap(self, now: float, place: _Seed) -> str:
-        status = self._heard.get(place.member_id)
-        if status is None or not self._answers(now, place):
+    def _gap(self, now: float, seed: _Seed) -> str:
+        status = self._heard.get(seed.member_id)
+        if status is None or not self._answers(now, seed):
             return _DEAD_ADDRESS if self._goes_by_name else "no answer yet"
         return "" if status.expect == self._expect else f"expects {status.expect} servers, not {self._expect}"
 
@@ -464,7 +464,7 @@ class Bootstrap:
         """Why these servers cannot be a cluster's founders, or ""."""
         if len(members) < self._expect:
             return f"the peers lead to {len(members)} of the {self._expect} servers that are expected"
-        if len(members) > FOUNDERS_MAX or len(self._places) >= PLACES_MAX:
+        if len(members) > FOUNDERS_MAX or len(self._seeds) >= SEEDS_MAX:
             return f"more than {FOUNDERS_MAX} servers are named; start fewer, and add the others later"
         for what, values in (("name", [m.name for m in members]), ("address", [m.address for m in members])):
             twice = next((value for value in values if values.count(value) > 1), None)
@@ -506,10 +506,10 @@ class Bootstrap:
             f"{peer}: DNS does not confirm the name ({self._names.get(peer).error or 'no answer'})" for peer in late
         ]
 
-    def _want(self, place: _Seed) -> str:
+    def _want(self, seed: _Seed) -> str:
         if self._listens_until != inf:
             return "listens for a cluster that exists already"
-        return "is ready" if self._ready and self._heard[place.member_id].ready == self._ready else "waits for others"
+        return "is ready" if self._ready and self._heard[seed.member_id].ready == self._ready else "waits for others"
 
 
 def _is_sound(status: BootstrapStatus) -> bool:
@@ -520,13 +520,13 @@ def _is_sound(status: BootstrapStatus) -> bool:
         and status.level >= 1
         and is_sound(status.cluster_name)
         and len(status.asked) <= ADDRESS_CHARS_MAX
-        and len(addresses) <= PLACES_MAX
+        and len(addresses) <= SEEDS_MAX
         and all(0 < len(address) <= ADDRESS_CHARS_MAX and address.isprintable() for address in addresses)
     )
 
 
-def _label(address: str, place: _Seed) -> str:
-    return address if place.peer in ("", address) else f"{place.peer} at {address}"
+def _label(address: str, seed: _Seed) -> str:
+    return address if seed.peer in ("", address) else f"{seed.peer} at {address}"
 
 
 def _cluster_id(members: Iterable[MemberRecord]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from actors.gossip.bootstrap import FOUNDERS_MAX, PLACES_MAX
+from actors.gossip.bootstrap import FOUNDERS_MAX, SEEDS_MAX
 from actors.gossip.context import Source
 from actors.gossip.messages import BootstrapStatus, LookUp
 from tests.simulation.replicas import NAME, Replicas
@@ -120,7 +120,7 @@ def test_a_permission_for_an_earlier_set_founds_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    "addresses", [[""], ["x" * 5_000], ["a\nb:1"], [f"10.1.0.1:{port}" for port in range(PLACES_MAX + 1)]]
+    "addresses", [[""], ["x" * 5_000], ["a\nb:1"], [f"10.1.0.1:{port}" for port in range(SEEDS_MAX + 1)]]
 )
 def test_unsound_addresses_of_another_founder_are_ignored(addresses: list[str]) -> None:
     """They would be dialled, logged and waited for."""

@@ -16,7 +16,15 @@ from msgspec import to_builtins
 
 from actors.backups.mark import NAME as MARK
 from commands.backups.key import backup_key_option, decrypted, with_key
-from commands.backups.places import InputPlace, backups_at, downloaded, mark_at, scratch_file, split, why_latest_is_gone
+from commands.backups.locations import (
+    InputLocation,
+    backups_at,
+    downloaded,
+    mark_at,
+    scratch_file,
+    split,
+    why_latest_is_gone,
+)
 from commands.common.printing import say, say_json, say_lines
 from quorate.settings.option_types import STDIO, Choice
 from storage.backup.chain import moment_text
@@ -44,7 +52,7 @@ class CannotCheckError(QuorateError):
 
 
 @click.command()
-@click.argument("path", metavar="DIR|FILE|URL", type=InputPlace(exists=True, allow_dash=True))
+@click.argument("path", metavar="DIR|FILE|URL", type=InputLocation(exists=True, allow_dash=True))
 @click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
 @backup_key_option
 def check(path: str | Bucket, form: str, backup_key: BackupKey | None) -> None:

@@ -1,7 +1,7 @@
 """The commands `backup` and `restore`.
 
 - backup.py, backup_source.py: `backup`, and reading a cluster at one revision
-- places.py: folders and buckets as the FILE of both; moment.py: the time of `restore --at`
+- locations.py: folders and buckets as the FILE of both; moment.py: the time of `restore --at`
 - key.py: their option --backup-key
 - restore.py: `restore` checks a backup, and chooses one of the ways below
 - restore_keys.py, restore_batches.py: the key-value store, all at once or by ordinary writes

@@ -22,7 +22,7 @@ from msgspec import to_builtins
 
 from commands.backups.backup_source import BackupSource
 from commands.backups.key import backup_key_option, decrypted, with_key
-from commands.backups.places import OutputPlace, backups_at, scratch_file, split, upload
+from commands.backups.locations import OutputLocation, backups_at, scratch_file, split, upload
 from commands.common.atomic_file import sync_name, whole_file
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
@@ -44,7 +44,7 @@ _DRAFT: Final = ".quorate-backup"
 
 
 @click.command()
-@click.argument("file", type=OutputPlace(allow_dash=True), metavar="FILE|DIR|URL")
+@click.argument("file", type=OutputLocation(allow_dash=True), metavar="FILE|DIR|URL")
 @click.option(
     "--every",
     type=Seconds(1, 366 * 86_400),
@@ -146,12 +146,12 @@ def _warn(source: BackupSource, written: BackupWriter) -> None:
         say(f"the backup has only the keys of {source.left_out}: --state saves its whole snapshot", err=True)
 
 
-def _add(source: BackupSource, place: str | Bucket, keep: int | None, key: BackupKey | None) -> dict[str, Any]:
+def _add(source: BackupSource, location: str | Bucket, keep: int | None, key: BackupKey | None) -> dict[str, Any]:
     """Add a backup to a bucket or a folder, then remove the oldest."""
-    if isinstance(place, Bucket):
-        bucket, name = split(place)
+    if isinstance(location, Bucket):
+        bucket, name = split(location)
         return _upload(source, _listed(bucket, key), name, keep)
-    folder = Path(place)
+    folder = Path(location)
     with _locked(folder):
         target = _listed(FolderTarget(folder), key)
         if key:
@@ -165,9 +165,9 @@ def _add(source: BackupSource, place: str | Bucket, keep: int | None, key: Backu
     return report_of(str(path), written)
 
 
-def _listed(place: Target, key: BackupKey | None) -> Target:
+def _listed(location: Target, key: BackupKey | None) -> Target:
     """The target with the key. A wrong URL or key fails here, before the store is read."""
-    target = with_key(place, key)
+    target = with_key(location, key)
     backups_at(target)
     target.check_key()
     return target
@@ -202,12 +202,17 @@ def _alike(target: Target, cluster_id: str, *, is_stale: bool, is_in_doubt: bool
 
 
 def _rounds(
-    remote: Remote, source: BackupSource, place: str | Bucket, every_s: float, keep: int | None, key: BackupKey | None
+    remote: Remote,
+    source: BackupSource,
+    location: str | Bucket,
+    every_s: float,
+    keep: int | None,
+    key: BackupKey | None,
 ) -> Iterator[float]:
     """Make backups for ever; yields the pauses between them."""
     newest = 0.0
-    target = split(place)[0] if isinstance(place, Bucket) else FolderTarget(Path(place))
-    with nullcontext() if isinstance(place, Bucket) else _locked(Path(place)), suppress(ClientError, TargetError):
+    target = split(location)[0] if isinstance(location, Bucket) else FolderTarget(Path(location))
+    with nullcontext() if isinstance(location, Bucket) else _locked(Path(location)), suppress(ClientError, TargetError):
         made = _alike(target, source.cluster_id(), is_stale=source.is_stale)
         newest = max((one.entry.modified_at for one in made), default=0.0)
     age_s = time.time() - newest
@@ -218,7 +223,7 @@ def _rounds(
         due = time.monotonic() + every_s
         with suppress(OSError):  # the output may go to the disk that is full
             try:
-                added = _add(source, place, keep, key)
+                added = _add(source, location, keep, key)
                 source.report_done()
                 remote.show_row(added, _line)
             except QuorateError as error:

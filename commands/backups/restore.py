@@ -15,8 +15,8 @@ import click
 
 from commands.backups.backup import report_of, summary, warn_of_marks
 from commands.backups.key import backup_key_option, decrypted, with_key
+from commands.backups.locations import InputLocation, downloaded, mark_at, split, state_at, target_at
 from commands.backups.moment import Moment
-from commands.backups.places import InputPlace, downloaded, mark_at, split, state_at, target_at
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
@@ -34,7 +34,7 @@ from transport.system.disk import temporary_file
 
 
 @click.command()
-@click.argument("place", type=InputPlace(allow_dash=True), metavar="FILE|DIR|URL")
+@click.argument("location", type=InputLocation(allow_dash=True), metavar="FILE|DIR|URL")
 @click.option(
     "--force",
     is_flag=True,
@@ -54,7 +54,7 @@ from transport.system.disk import temporary_file
 @backup_key_option
 @remote_command()
 def restore(
-    remote: Remote, place: str | Bucket, force: bool, replace: bool, at: float | None, backup_key: BackupKey | None
+    remote: Remote, location: str | Bucket, force: bool, replace: bool, at: float | None, backup_key: BackupKey | None
 ) -> None:
     """Write the keys of a backup FILE into a store that is empty, or holds only locks.
 
@@ -67,8 +67,8 @@ def restore(
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
-    with backup_at(place, at, backup_key) as (file, wanted):
-        owner = _owner_of(place) if replace and at is not None and not force else ""
+    with backup_at(location, at, backup_key) as (file, wanted):
+        owner = _owner_of(location) if replace and at is not None and not force else ""
         try:
             checked = BackupReader(wanted, _shown(file))
             warn_of_marks(checked.head)
@@ -91,9 +91,9 @@ def restore(
     remote.show(report, lambda _: line, err=file == STDIO)
 
 
-def _owner_of(place: str | Bucket) -> str:
+def _owner_of(location: str | Bucket) -> str:
     """The cluster that backs up to a target; "" if that is not known."""
-    mark = mark_at(split(place)[0] if isinstance(place, Bucket) else FolderTarget(Path(place)))
+    mark = mark_at(split(location)[0] if isinstance(location, Bucket) else FolderTarget(Path(location)))
     return mark.cluster_id if mark else ""
 
 
@@ -106,23 +106,23 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 
 
 @contextmanager
-def backup_at(place: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
+def backup_at(location: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
     """The name of the backup that is meant, and its content."""
     with ExitStack() as opened:
-        if target := target_at(place):
+        if target := target_at(location):
             target = with_key(target, key)
             name, file = opened.enter_context(state_at(target, at))
-            path = os.path.join(place, name) if isinstance(place, str) else f"{target}/{name}"
-            is_plain_file = isinstance(place, str) and not key
+            path = os.path.join(location, name) if isinstance(location, str) else f"{target}/{name}"
+            is_plain_file = isinstance(location, str) and not key
             yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))
         elif at is not None:
             raise click.UsageError("--at needs the folder or the URL that the servers back up to, not one file")
-        elif isinstance(place, Bucket):
-            home, name = split(place)
+        elif isinstance(location, Bucket):
+            home, name = split(location)
             file = decrypted(opened.enter_context(downloaded(home, name)), f"{home}/{name}", key, home)
             yield f"{home}/{name}", file if file.seekable() else opened.enter_context(_copied(file))
         else:
-            yield place, opened.enter_context(_read(place, key))
+            yield location, opened.enter_context(_read(location, key))
 
 
 @contextmanager

@@ -17,8 +17,8 @@ from msgspec.structs import asdict
 from commands.backups.backup import warn_of_marks
 from commands.backups.backup_source import ProgressLine
 from commands.backups.key import backup_key_option, with_key
+from commands.backups.locations import InputLocation, scratch_file, target_at
 from commands.backups.moment import Moment
-from commands.backups.places import InputPlace, scratch_file, target_at
 from commands.backups.restore import backup_at
 from commands.common.atomic_file import draft_of, whole_file
 from commands.common.printing import is_terminal, say
@@ -98,7 +98,7 @@ class _EmptyPrefixes:
 @click.option(
     "--from",
     "place",
-    type=InputPlace(allow_dash=True),
+    type=InputLocation(allow_dash=True),
     metavar="FILE|DIR|URL",
     help="Read a backup, or the latest state of a folder or a bucket.  That needs no server.",
 )

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from typing import BinaryIO, Final
 
 from commands.backups.backup_source import ProgressLine
-from commands.backups.places import backups_at, mark_at, scratch_file, why_latest_is_gone
+from commands.backups.locations import backups_at, mark_at, scratch_file, why_latest_is_gone
 from commands.common.printing import say
 from commands.exports.rows import Shapes, is_passing, is_schema, key_path_of
 from storage.backup.chain import moment_text

@@ -263,7 +263,7 @@ class OpenInput(click.File):
 TEXT: Final = Text()
 NON_EMPTY: Final = Text(non_empty)
 HOST_PORT: Final = Text(_host_port)
-PLACE: Final = BackupLocation()
+LOCATION: Final = BackupLocation()
 TAGS: Final = Tags()
 TIMEOUT: Final = Seconds(0, SECONDS_MAX, min_open=True)
 FILE: Final = NonEmptyPath(dir_okay=False, path_type=Path)

@@ -26,8 +26,8 @@ from quorate.settings.log_setup import FORMATS, LEVELS
 from quorate.settings.option_types import (
     FILE,
     FOLDER,
+    LOCATION,
     NON_EMPTY,
-    PLACE,
     TAGS,
     Choice,
     HostPort,
@@ -276,7 +276,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--backup-to",
-        type=PLACE,
+        type=LOCATION,
         metavar="DIR|URL",
         help="Back up to this folder, which all servers share, or to s3://BUCKET/PREFIX.  A bucket needs the extra s3, "
         "and takes its credentials from the AWS_* variables.",

@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from actors.backups.mark import NAME, Mark
+from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
-from commands.backups.places import state_at
 from commands.check import check
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError

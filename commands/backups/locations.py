@@ -18,7 +18,7 @@ from attrs import evolve
 from actors.backups.mark import NAME as MARK
 from actors.backups.mark import Mark, MarkRefusedError, decode
 from commands.common.printing import say
-from quorate.settings.option_types import PLACE, STDIO, NonEmptyPath, OutputPath
+from quorate.settings.option_types import LOCATION, STDIO, NonEmptyPath, OutputPath
 from storage.backup.bucket_target import BucketTarget
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.chain import bases_until, moment_text
@@ -35,17 +35,17 @@ SUFFIX: Final = ".backup"
 """A URL that ends so names one backup. Any other names a target."""
 
 
-class InputPlace(NonEmptyPath):
+class InputLocation(NonEmptyPath):
     """A path as text, or a Bucket."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """The place, or the usage error."""
+        """The location, or the usage error."""
         if is_url(value) or (value.lower().startswith("s3:/") and not Path(value).parent.exists()):
-            value = parse_location(PLACE.convert(value, param, ctx))
+            value = parse_location(LOCATION.convert(value, param, ctx))
         return value if isinstance(value, Bucket) else super().convert(value, param, ctx)
 
 
-class OutputPlace(InputPlace, OutputPath):
+class OutputLocation(InputLocation, OutputPath):
     """The same for writing."""
 
 
@@ -57,11 +57,11 @@ def split(bucket: Bucket) -> tuple[Target, str]:
     return BucketTarget(evolve(bucket, prefix=prefix, typed_prefix="")), name
 
 
-def target_at(place: str | Bucket) -> Target | None:
-    """The folder or the bucket; None if the place is one file."""
-    if isinstance(place, Bucket):
-        return None if place.prefix.endswith(SUFFIX) else BucketTarget(place)
-    return FolderTarget(Path(place)) if place != STDIO and os.path.isdir(place) else None
+def target_at(location: str | Bucket) -> Target | None:
+    """The folder or the bucket; None if the location is one file."""
+    if isinstance(location, Bucket):
+        return None if location.prefix.endswith(SUFFIX) else BucketTarget(location)
+    return FolderTarget(Path(location)) if location != STDIO and os.path.isdir(location) else None
 
 
 @contextmanager

@@ -10,6 +10,7 @@
 - runtime/: how actors get messages, take turns and are restarted
 - config.py, identity.py, app.py: a server's settings, its identity and its state machine
 - origin.py: what a cluster's id and term tell of its recoveries
+- verdict.py: whether the backup target lets a server serve
 - exposure.py: who can use a server without a key
 - leaving.py: leaving a cluster for good
 - node_status.py: a former module name, kept for pickles

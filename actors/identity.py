@@ -2,8 +2,6 @@
 
 import time
 from collections.abc import Callable, Mapping
-from math import inf
-from typing import Literal
 
 from attrs import define, field
 
@@ -22,11 +20,6 @@ class Identity:
     is_sealed: whether the cluster is sealed for its final backup, as Raft last knew it (actors/backups/final.py).
     is_ending: whether this server has begun a stop that may lead to a final backup.
     cluster_name: as gossip knows it, given, stored or learned; "" for none.
-    stranded: what the target says while this cluster cannot serve.  "free": nobody holds the mark.  "taken": another
-        cluster of this deployment does.  Both are said only of a server without data.  "recovered": that cluster was
-        recovered from this one.  A stranded server lets no empty one in, or they would draw each other back for ever.
-    cleared_until: with a target, until when this server may serve, by `boot_now` (actors/backups/tenure.py).
-    replaced: a line about the successor to which its cluster yields, or "".  It then lets no empty server in.
     time_of_day: tells the cluster's time in seconds since 1970, by which backups and shipped changes are dated.
     """
 
@@ -41,9 +34,6 @@ class Identity:
     is_sealed: bool = False
     is_ending: bool = False
     cluster_name: str = ""
-    stranded: Literal["", "free", "taken", "recovered"] = ""
-    cleared_until: float = -inf
-    replaced: str = ""
     time_of_day: Callable[[], float] = field(factory=lambda: time.time, eq=False, repr=False)
 
     def adopt_cluster(self, cluster_id: str) -> bool:

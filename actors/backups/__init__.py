@@ -6,9 +6,10 @@
 - schedule.py: when a backup is due
 - upkeep.py: merging and pruning at the target
 - spool.py: writing this server's state into a file
-- mark.py, mark_actor.py: the mark, which says whose the target is, and the actor that holds it
-- lookout.py: what a server has seen of the mark, across its restarts
-- tenure.py: whether a cluster may serve, or has been replaced
+- ownership.py, mark_actor.py: the state machine that says who owns the target and who may serve, and its actor
+- mark.py: the mark as it is stored, and which claims it refuses
+- lease_io.py, lease_report.py: its reads and puts, and what people are told of it
+- lookout.py: what a server has seen of it, across its restarts
 - key_actor.py: putting a backup key into use
 - founding.py: founders restore the latest backup
 - messages.py, mark_messages.py: what the actors are asked

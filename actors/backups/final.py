@@ -1,17 +1,11 @@
 """The end of a cluster and its way back: the actor `final`, which works on the leader.
 
 A stopping voter that finds the quorum ending asks for the final backup (actors/reconciler/stop_plan.py), and stays
-until it is stored.  The leader then takes these steps.  The next leader takes them again if it has to.
+until it is stored.  The leader seals the cluster: the seal is in Raft's configuration, and no leader appends a command
+behind it, or confirms a read.  It ships the tail, and makes a whole backup if the time allows or shipping fails.  When
+nobody asks any more and a majority of the voters stays, it tries to lift the seal.
 
-1. It seals the cluster.  The seal is in Raft's configuration, and no leader appends a command behind it, or
-   confirms a read.
-2. It ships the tail once the seal is applied.  The target then has every write that was ever acknowledged.
-3. It makes a whole backup if the time allows.  Where the tail cannot be shipped, it needs that backup instead.
-4. It notes in the seal that it will release the mark, if the target answers.
-5. It releases the mark, and notes in the seal that the state is saved.
-
-When nobody asks any more and a majority of the voters stays, the leader holds the mark again and lifts the seal.
-Before step 4 no founder was invited, so it lifts the seal even if the target is away.
+ownership.py decides the order of the steps, and whether the seal may be lifted.
 """
 
 import asyncio
@@ -25,6 +19,7 @@ from msgspec import Struct
 from actors.backups import mark_messages
 from actors.backups.mark_messages import Hold, Permit, Release, Sealed
 from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail
+from actors.backups.ownership import FinalStep, final_steps, first_seal, needs_target, seal_after_claim
 from actors.gossip.member import Member, Status
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
 from actors.raft.core.messages import (
@@ -200,30 +195,42 @@ class FinalActor(Actor):
         return False
 
     async def _save(self) -> FinalProgress:
-        if (level := await self._level()) < SEAL_FROM_LEVEL:
+        if not first_seal(level := await self._level()):
             why_not = await self._back_up(final=False)
             made = f"an ordinary backup failed too ({why_not})" if why_not else "the last backup is not final"
             needs = f"refusing writes takes level {SEAL_FROM_LEVEL}, and the cluster is at level {level}"
             return FinalProgress(why_not=f"{made}: {needs}; upgrade every server", is_over=True)
         if not (await self._view()).seal:
-            await self._set("held" if level >= HELD_FROM_LEVEL else "closed")
+            await self._set(first_seal(level))
             _log.info("the quorum is about to end: the cluster is sealed, and takes no more writes")
         seal = (await self._view()).seal
-        if await self._has_state():
-            if seal != "saved" and (why_not := await self._store()):
-                return FinalProgress(why_not=why_not)
-            self._progress = FinalProgress(is_stored=True)
-            if seal == "held":
+        if seal == "saved":
+            self._is_shipped = level >= HELD_FROM_LEVEL  # another leader may have stored it
+        for step in final_steps(seal, has_data=await self._has_state()):
+            if outcome := await self._take(step):
+                return outcome
+        return _SAVED
+
+    async def _take(self, step: FinalStep) -> FinalProgress | None:
+        """Take one step.  Returns the attempt's outcome if no other step may follow."""
+        match step:
+            case FinalStep.STORE:
+                if why_not := await self._store():
+                    return FinalProgress(why_not=why_not)
+                self._progress = FinalProgress(is_stored=True)
+            case FinalStep.RENEW:
                 if why_not := (await self._ask_mark(Hold())).why_not:
                     self._warn(_NOT_RELEASED, why_not)
                     return _SAVED
+            case FinalStep.CLOSE:
                 await self._set("closed")
                 await self._applied()
-            is_shipped = level >= HELD_FROM_LEVEL if seal == "saved" else self._is_shipped
-            self._warn(_NOT_RELEASED, (await self._ask_mark(Release(is_shipped))).why_not)
-        if seal != "saved":
-            await self._set("saved")
-        return _SAVED
+            case FinalStep.RELEASE:
+                self._progress = FinalProgress(is_stored=True)
+                self._warn(_NOT_RELEASED, (await self._ask_mark(Release(self._is_shipped))).why_not)
+            case FinalStep.FINISH:
+                await self._set("saved")
+        return None
 
     async def _store(self) -> str:
         """Have the target hold every write of the sealed cluster; returns why it does not yet."""
@@ -296,15 +303,15 @@ class FinalActor(Actor):
         return True
 
     async def _may_serve(self, seal: Seal) -> bool:
-        """Take the mark back.  A cluster that has never released it does not wait for a target that is away."""
-        permit = await self._ask_mark(Hold(), MARK_TIMEOUT_S if seal == "held" else mark_messages.ASK_TIMEOUT_S)
-        if permit.why_not and seal == "held":
-            if not permit.is_refused:
-                self._warn("the cluster has not released its target, and goes on without it", permit.why_not)
-                return True
-            await self._set("closed")  # so that a later outage does not hide what the mark has said
+        """Try to take the mark back; returns whether the seal may be lifted."""
+        permit = await self._ask_mark(Hold(), mark_messages.ASK_TIMEOUT_S if needs_target(seal) else MARK_TIMEOUT_S)
+        if not (next_seal := seal_after_claim(seal, permit)):
+            self._warn("the cluster has not released its target, and goes on without it", permit.why_not)
+            return True
+        if next_seal != seal:
+            await self._set(next_seal)
         self._warn("the cluster stays sealed, and answers only stale reads", permit.why_not)
-        return not permit.why_not
+        return False
 
     async def _level(self) -> int:
         until = self.context.now() + LEVEL_WAIT_S
@@ -319,10 +326,7 @@ class FinalActor(Actor):
             await asyncio.sleep(STEP_S)
 
     async def _has_state(self) -> bool:
-        """Wait until the seal and all before it are applied.  Returns whether there is a state to back up.
-
-        A cluster that has not restored its backup yet has taken no write, and must not hide that backup.
-        """
+        """Wait until the seal and all before it are applied.  Returns whether there is a state to back up."""
         return not (await self._applied()).restoring
 
     async def _applied(self) -> RaftStatus:

@@ -12,15 +12,17 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from actors.app import STORE
-from actors.backups.mark import NAME, Claimant, how_to_skip
+from actors.backups.mark import NAME, Claimant, MarkRefusedError, MustWaitError, how_to_skip, with_formers
 from actors.backups.mark_messages import News
+from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.config import ConfigError
 from actors.raft.core.messages import EndRestore, FoundingStep, RaftStatusRequest, StoreRequest
 from actors.runtime.actor import AskError
@@ -30,12 +32,15 @@ from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, part_name
 from storage.backup.staging import BUILD_LEVEL, Begin, Build, Commit, Part, Step, StorePlan
-from storage.backup.target import TargetError, in_thread, open_target
+from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
 from transport.protocol import encode_payload
+from transport.telemetry.logs import logger
 from transport.util.text import amount, counted, shortened
 
 if TYPE_CHECKING:
+    from actors.backups.lease_io import LeaseClient
+    from actors.backups.ownership import Ownership
     from actors.runtime.actor import Ref
     from storage.backup.catalog import Backup
     from storage.backup.target import Target
@@ -45,6 +50,8 @@ STEP_TIMEOUT_S: Final = 600.0
 _FIRST_LOOK_S: Final = 3.0
 _RETRY_S: Final = 0.05
 _UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60))
+
+_log = logger("quorate.backups")
 
 
 class InterruptedRestoreError(AskError):
@@ -61,6 +68,57 @@ class Restored:
     news: News
     takeover: Segment | None
     source: dict[str, int | None]
+
+
+class Restorer:
+    """Restores under the ownership lease.  folder: where downloads are kept meanwhile."""
+
+    def __init__(self, raft: Ref, target: Target, lease: LeaseClient, core: Ownership, folder: Path) -> None:
+        self._raft, self._lease, self._core, self._folder = raft, lease, core, folder
+        self._target, self._log_folder = target, target.below(FOLDER)
+
+    async def run(self, me: Claimant, time_of_day: Callable[[], float]) -> News | None:
+        """Restore and open the store.  Returns None if that has to begin again, after a pause.  Raises AskError."""
+        try:
+            return await self._restore(me, time_of_day)
+        except (MarkRefusedError, BackupError) as error:
+            is_passing = isinstance(error, TargetError | MustWaitError)
+            self._core.report.restore_failed(str(error), needs_person=not is_passing)
+            # Another download of a large, damaged backup is dear.
+            await asyncio.sleep(self._core.renew_s if isinstance(error, TargetError) else self._core.stale_s / 2)
+            return None
+
+    async def _restore(self, me: Claimant, time_of_day: Callable[[], float]) -> News | None:
+        mark, backups = await self._lease.claim(me)
+        if backups and not self._core.report.restore_error:
+            _log.info("restoring %s from %s", backups[-1].name, self._target)
+        done = await restore_latest(
+            self._raft,
+            me,
+            self._target,
+            backups,
+            self._folder,
+            has_ended=mark.ended,
+            reaches=mark.shipped,
+            time_of_day=time_of_day,
+        )
+        restored = evolve(me, restored=backups[-1].name if backups else "")
+        await self._lease.claim(restored, lambda mark, _: with_formers(mark, done.source))
+        if me.ships and done.takeover and not await self._lease.retry(partial(self._fence, done.takeover)):
+            _log.info("the log at %s has grown during the restore, which begins again", self._target)
+            return None
+        await end_restore(self._raft, me.term)
+        return done.news
+
+    async def _fence(self, takeover: Segment) -> bool:
+        """Create the next segment, so that no previous owner can.  Returns False if one was first."""
+        name, data = part_name(takeover.number), takeover.encode()
+        try:
+            await self._log_folder.put(name, data, replaces=None)
+        except LostRaceError:
+            found = await self._log_folder.read(name, BACKLOG_BYTES_MAX)
+            return found is not None and found.data == data
+        return True
 
 
 async def check_first_start(place: str) -> None:

@@ -6,22 +6,18 @@ processes have watched one version add up.  The time between them does not count
 
 from __future__ import annotations
 
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from actors.backups.mark import NAME, Claimant, Mark, Watch, are_apart
 from transport.util.text import escaped
 
-FILE_NAME: Final = "watched"
 KEPT_SHARE: Final = 0.9
 """A new process watches the rest of the time itself, since the owner may have started with it."""
 
 
-class _Seen(Struct, frozen=True):
+class Seen(Struct, frozen=True):
     """living: the DNS names of another deployment, which has written the mark while this server watched."""
 
     place: str
@@ -32,14 +28,13 @@ class _Seen(Struct, frozen=True):
 
 
 class Lookout(Watch):
-    """A watch with a file in the data directory.  If that file is lost, the watch begins anew."""
+    """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes."""
 
-    def __init__(self, stale_s: float, data_dir: Path, place: str) -> None:
+    def __init__(self, stale_s: float, kept: Seen) -> None:
         super().__init__(stale_s)
-        self._path, self._place = data_dir / FILE_NAME, place
-        self._kept = self._load() or _Seen(place)
-        self._living = self._kept.living
-        self.is_replaced = self._kept.is_replaced
+        self.kept, self._place = kept, kept.place
+        self._living = self.kept.living
+        self.is_replaced = self.kept.is_replaced
         self._is_first = True
 
     def see(self, me: Claimant, found: Mark | None, version: str | None, asked_at: float, answered_at: float) -> bool:
@@ -49,10 +44,10 @@ class Lookout(Watch):
         elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
             self._living = found.peers
         self.is_stale(version, asked_at, answered_at)
-        if self._is_first and me.is_empty and version and version == self._kept.version:
-            self._since -= self._kept.unchanged_s
+        if self._is_first and me.is_empty and version and version == self.kept.version:
+            self._since -= self.kept.unchanged_s
         self._is_first = False
-        if me.is_empty or self._living != self._kept.living:
+        if me.is_empty or self._living != self.kept.living:
             self._keep()
         return self.unchanged_s >= self._stale_s
 
@@ -75,21 +70,10 @@ class Lookout(Watch):
     def failed(self) -> None:
         """Begin the count anew, also for the next process."""
         super().failed()
-        if self._kept.unchanged_s:
+        if self.kept.unchanged_s:
             self._keep()
-
-    def _load(self) -> _Seen | None:
-        with suppress(OSError, ValueError):
-            seen = msgspec.json.decode(self._path.read_bytes(), type=_Seen)
-            return seen if seen.place == self._place else None
-        return None
 
     def _keep(self) -> None:
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self._stale_s) if self._version else 0.0
-        seen = _Seen(self._place, self._version if unchanged_s else None, unchanged_s, self._living, self.is_replaced)
-        if seen != self._kept:
-            self._kept, draft = seen, self._path.with_suffix(".new")
-            with suppress(OSError):
-                draft.touch(0o600)
-                draft.write_bytes(msgspec.json.encode(seen))
-                draft.replace(self._path)
+        version = self._version if unchanged_s else None
+        self.kept = Seen(self._place, version, unchanged_s, self._living, self.is_replaced)

@@ -16,14 +16,14 @@ So of two that race one reads again, and a put whose answer was lost is found by
 7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the mark of a cluster that ships.
 8. A server with data shows its life in a mark that no leader renews.  That holds founders back, but no heir of rule 4.
 9. Founders and heirs that have watched the owner live in another deployment leave its mark alone (lookout.py).
-10. The mark names its former owners, so that one which returns knows that it was replaced (tenure.py).
+10. The mark names its former owners, so that one which returns knows that it was replaced (ownership.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
-from typing import Final, Literal
+from typing import Final
 from zlib import crc32
 
 import msgspec
@@ -34,13 +34,15 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gossip.cluster_name import covers, present, ways_out
 from actors.gossip.member import NAME_CHARS_MAX
-from actors.origin import descends
+from actors.origin import descends, have_one_origin
 from storage.backup.catalog import Backup, next_number
 from transport.address import parse_address
-from transport.util.text import escaped, shortened
+from transport.util.text import counted, escaped, shortened
 
 NAME: Final = "quorate.mark"
 FORMERS_MAX: Final = 100
+COUNTED_MAX: Final = 1_000_000
+"""Revisions that are further apart may be of two epochs, so their difference is no number of writes."""
 
 _SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
 """Founders of 0.4.0 refuse the mark of another app, and show this name."""
@@ -192,16 +194,45 @@ def is_heir(me: Claimant, found: Mark) -> bool:
     return has_its_server or descends(me.cluster_id, me.term, found.cluster_id, found.term)
 
 
-def how_stranded(me: Claimant, found: Mark, *, is_free: bool) -> Literal["", "free", "taken", "recovered"]:
-    """What the mark tells a server whose cluster cannot serve; see `Identity.stranded`."""
-    is_own = found.cluster_id == me.cluster_id
-    if not found.fences or are_apart(me, found):
-        return ""
-    if descends(found.cluster_id, found.term, me.cluster_id, me.term) and not is_own:
-        return "recovered"
-    if me.is_empty and is_free:
-        return "free"
-    return "taken" if me.is_empty and not (is_own or found.leaderless_s) else ""
+def succeeds(mark: Mark, me: Claimant) -> bool:
+    """Whether the mark's owner goes on from this cluster's data, directly or through others."""
+    if me.is_empty or mark.cluster_id == me.cluster_id:
+        return False
+    if is_heir(me, mark):
+        return mark.restoring
+    is_former = any(have_one_origin(former, me.cluster_id) for former in mark.formers)
+    return is_former or descends(mark.cluster_id, mark.term, me.cluster_id, me.term)
+
+
+def why_replaced(mark: Mark, me: Claimant, revision: int | None, place: str) -> str:
+    """What an operator has to know of a successor.  revision: this cluster's last, if that is known."""
+    owner = f"the mark at {place} belongs to cluster {escaped(mark.cluster_id[:120])}"
+    if is_heir(me, mark):
+        return f"{owner}, which restores this one's data: this one takes no writes; to keep it, stop the new servers"
+    restored = mark.formers.get(me.cluster_id)
+    if restored is None:
+        lacks = "may lack its last writes"
+    elif revision is None or revision - restored > COUNTED_MAX:
+        lacks = f"lacks any writes after revision {restored}"
+    else:
+        lacks = f"lacks {counted(max(0, revision - restored), 'write')} of it"
+    return (
+        f"{owner}, which has replaced this one and {lacks}: save this one's data with `backup FILE --consistency "
+        f"stale`, then empty its data directories; or to take the target back and give up that cluster's writes, stop "
+        f"it and remove {NAME} there"
+    )
+
+
+def is_elsewhere(mark: Mark, me: Claimant) -> bool:
+    """Whether the mark's owner has another DNS name of peers, and no common cluster name."""
+    if mark.cluster_name and covers(me.cluster_name, mark.cluster_name):
+        return False
+    return bool(me.peers and mark.peers) and {*me.peers}.isdisjoint(mark.peers)
+
+
+def needs_put(me: Claimant, found: Mark, *, keeps_release: bool) -> bool:
+    """False if another founder of this cluster was first, or if the cluster has released the mark and is ending."""
+    return found.cluster_id != me.cluster_id or bool(me.term and not (found.released and keeps_release))
 
 
 def needs_listing(me: Claimant, found: Mark | None) -> bool:
@@ -217,16 +248,14 @@ def claim(
     backups: listed after the mark was read.  place: the target, for people.
     stale_s: after how long an unchanged mark is stale.  Messages do not count down, since each new text is logged.
     """
-    is_own = found is not None and found.cluster_id == me.cluster_id
-    if me.restored is not None and not (is_own and me.restored == (backups[-1].name if backups else "")):
-        # Another cluster has had the mark meanwhile, or a paused owner has ended its upload.
-        raise MustWaitError(f"{place} has changed during the restore, which begins again")
+    if me.restored is not None:
+        _check_restored(me, found, backups, place)
     if found is None:
         if me.is_empty and backups and not is_stale:
             raise MustWaitError(
                 f"{place} has backups but no {NAME}: waiting {stale_s:g} s to see if a living cluster writes it"
             )
-    elif is_own:
+    elif found.cluster_id == me.cluster_id:
         _check_own(me, found, backups, place)
     elif me.is_empty:
         _check_vacated(me, found, place, is_stale=is_stale, stale_s=stale_s)
@@ -234,13 +263,23 @@ def claim(
         _check_inherited(me, found, backups, place, is_stale=is_stale)
     if me.is_empty:
         _check_latest(found, backups, place)
-    awaits_restore = me.is_empty and me.restored is None
+    is_own = found is not None and found.cluster_id == me.cluster_id
+    return _renewed(me, found if found and is_own else _taken_over(found, backups))
+
+
+def _taken_over(found: Mark | None, backups: Sequence[Backup]) -> Mark:
+    """What a new owner keeps of another's mark, or begins with."""
     mark = found or Mark("", 0, (), (), "")
-    if backups and not is_own and backups[-1].number >= mark.latest_number:
+    if backups:
         mark = recorded(mark, backups[-1])
-    if found and not (is_own or found.restoring):
+    if found and not found.restoring:
         mark = with_formers(mark, {found.cluster_id: None})
-    return replace(
+        mark = replace(mark, served=found.cluster_id, served_term=found.term)
+    return replace(mark, restoring=True, peers=())
+
+
+def _renewed(me: Claimant, mark: Mark) -> Mark:
+    mark = replace(
         mark,
         cluster_id=me.cluster_id,
         term=me.term,
@@ -249,15 +288,14 @@ def claim(
         app=me.app,
         cluster_name=present(me.cluster_name) or mark.cluster_name,
         renewals=mark.renewals + 1,
-        restoring=awaits_restore and (mark.restoring or not is_own),
         released=False,
-        ended=mark.ended and awaits_restore,
-        ships=(mark.ships and me.app == STORE) or (me.ships and not awaits_restore),
-        served=(mark.served if mark.restoring or is_own else mark.cluster_id) if awaits_restore else "",
-        served_term=(mark.served_term if mark.restoring or is_own else mark.term) if awaits_restore else 0,
-        peers=me.peers or (mark.peers if is_own else ()),
+        ships=mark.ships and me.app == STORE,
+        peers=me.peers or mark.peers,
         leaderless_s=0.0,
     )
+    if me.is_empty and me.restored is None:
+        return mark  # its restore is still to come
+    return replace(mark, restoring=False, ended=False, ships=mark.ships or me.ships, served="", served_term=0)
 
 
 def with_formers(mark: Mark, formers: dict[str, int | None]) -> Mark:
@@ -281,6 +319,12 @@ def released(mark: Mark, backups: Sequence[Backup], *, is_shipped: bool = False)
     """The mark of a sealed cluster, free for founders.  It vouches for a shipped tail, or for its own final backup."""
     ended = bool(backups) and backups[-1].is_final and backups[-1].is_of(mark.cluster_id)
     return replace(mark, released=True, ended=is_shipped or ended)
+
+
+def _check_restored(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: str) -> None:
+    """Another cluster may have had the mark during the restore, or a paused owner may have ended its upload."""
+    if found is None or found.cluster_id != me.cluster_id or me.restored != (backups[-1].name if backups else ""):
+        raise MustWaitError(f"{place} has changed during the restore, which begins again")
 
 
 def _check_latest(found: Mark | None, backups: Sequence[Backup], place: str) -> None:

@@ -67,7 +67,7 @@ class Outlook(Struct, frozen=True):
 
 @message("mark.news_request", retry=False)
 class NewsRequest(Struct, frozen=True):
-    """For `status` and `health`, and from a follower that is not cleared.  Answered with `News`."""
+    """For `status` and `health`, and from a follower that may not serve.  Answered with `News`."""
 
 
 @message("mark.news", retry=False)
@@ -80,7 +80,8 @@ class News(Struct, frozen=True):
     warning: what does not hold at this target, although backups go on.
     had_backup: whether that restore has found any.
     cannot_restore: the restore has failed for a reason that needs a person.
-    is_cleared, has_paused: as in tenure.py.  yields: the trouble is a successor.
+    is_cleared: the server's verdict is valid.  has_paused: it has run out since the target last answered.
+    yields: the trouble is a successor.  state: a `State` of ownership.py; "" from release 0.5.0.
     """
 
     trouble: str = ""
@@ -92,6 +93,7 @@ class News(Struct, frozen=True):
     is_cleared: bool = True
     has_paused: bool = False
     yields: bool = False
+    state: str = ""
 
 
 @message("mark.sealed", retry=False)

@@ -129,6 +129,7 @@ def status_view(report: Row) -> str:
             ("log", f"commit {raft.commit_index}, applied {raft.applied_index}"),
             *([("store", _store(raft))] if raft.has_keys else ()),
             *(("ALARM", alarm) for alarm in (raft.store_full, raft.store_over_budget) if alarm),
+            *([("ownership", status.ownership)] if status.ownership else ()),
             *([("mark", status.mark_error)] if status.mark_error and status.cluster_id else ()),
             *([("founding", status.restored)] if status.restored else ()),
             *([("quarantine", raft.quarantine)] if raft.quarantine else ()),

@@ -49,6 +49,7 @@ from actors.gateway.operations.operations import Operations
 from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
+from actors.verdict import OwnershipVerdict
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.local_socket import TICKET, SocketTicket
 from transport.operations import OPERATIONS, operation
@@ -231,6 +232,12 @@ class Gateway(Actor):
     def on_applied_up_to(self, msg: AppliedUpTo, sender: Sender) -> None:
         """This server's Raft has applied entries."""
         self._watches.applied(msg.applied)
+
+    @handles(OwnershipVerdict)
+    def on_verdict(self, msg: OwnershipVerdict, sender: Sender) -> None:
+        """Keep what the backup target says, for errors and reports."""
+        if sender.is_local:
+            self._leaderless.verdict = msg
 
     @handles(LeaderChanged)
     def on_leader_changed(self, msg: LeaderChanged, sender: Sender) -> None:

@@ -9,7 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.gossip import messages
@@ -22,6 +22,7 @@ from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
+from actors.verdict import OwnershipVerdict
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
 from transport.address_choice import servers_of
@@ -83,7 +84,12 @@ class GossipActor(Actor):
         self._identity = identity
         self._config = config
         self._process = process
-        self._wanted = wanted
+        self._verdict = OwnershipVerdict()
+        self._wanted = replace(
+            wanted,
+            may_end=lambda: wanted.may_end() or not self._verdict.admits_empty_servers,
+            is_replaced=lambda: bool(self._verdict.why_replaced),
+        )
         self._lag_at = 0.0
         self._serf = SerfWriter(context)
         self._listeners = [context.ref(name) for name in LISTENERS]
@@ -135,6 +141,11 @@ class GossipActor(Actor):
             self._lag_at = now
             self._swim.observe_lag(self._process.loop_lag_s())
         self._carry_out(self._swim.tick(now))
+
+    @handles(OwnershipVerdict)
+    def _on_verdict(self, msg: OwnershipVerdict, sender: Sender) -> None:
+        if sender.is_local:
+            self._verdict = msg
 
     @handles(messages.SuspectDead)
     def _on_suspect_dead(self, msg: messages.SuspectDead, sender: Sender) -> None:

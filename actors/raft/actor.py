@@ -81,6 +81,7 @@ from actors.raft.status import RaftStatus, raft_status, raft_view, with_comparis
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
+from actors.verdict import OwnershipVerdict
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
     DiskErrorReport,
@@ -162,6 +163,7 @@ class RaftActor(Actor):
         self._config, self._timing = config, config.raft_timing
         self._found_cluster = found_cluster
         self._has_target = bool(config.backup_to)
+        self._verdict = OwnershipVerdict()
         self._replays = replays or Replays()
         self._applier = Applier(machine(), self._replays.failing)
         self._mark = mark
@@ -275,7 +277,7 @@ class RaftActor(Actor):
 
     def _is_cleared(self) -> bool:
         """The clock is read for each batch: after a freeze, clients may be heard before any timer."""
-        return self.context.boot_now() < self._identity.cleared_until or self._core.state.configuration.restoring
+        return self._verdict.may_serve(self.context.boot_now()) or self._core.state.configuration.restoring
 
     async def on_stop(self) -> None:
         """Close the mark's file."""
@@ -447,6 +449,11 @@ class RaftActor(Actor):
     def _keeps_newcomers_out(self) -> bool:
         """An empty server can go over to a successor.  One that has got the log cannot."""
         return self._has_target and not self._is_cleared()
+
+    @handles(OwnershipVerdict)
+    def _on_ownership(self, msg: OwnershipVerdict, sender: Sender) -> None:
+        if sender.is_local:
+            self._verdict = msg
 
     @handles(SetSeal)
     def _on_set_seal(self, msg: SetSeal, sender: Sender) -> Json:
@@ -781,7 +788,7 @@ class RaftActor(Actor):
         self._sleeps.look()
         fresh_at = self._core.leader.fresh_at()
         # A successor may have served for any time.
-        if fresh_at == -inf or self._core.state.configuration.seal or self._identity.replaced:
+        if fresh_at == -inf or self._core.state.configuration.seal or self._verdict.why_replaced:
             return AGE_UNKNOWN_MS
         return max(0, int((self.context.now() - fresh_at + self._sleeps.since(fresh_at)) * 1000))
 

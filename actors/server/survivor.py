@@ -28,6 +28,7 @@ from actors.backups.messages import IsOutrun
 from actors.gossip.member import Status
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
 from actors.runtime.actor import AskError
+from actors.verdict import Orphaned, OwnershipVerdict, VerdictRequest
 from storage.disk.data_dir import begin_anew
 from storage.disk.recovery import move_empty_server, read_sound
 from storage.disk.serf_db import KnownMember
@@ -183,7 +184,7 @@ class Survivor:
             with suppress(ClientError):  # The gateway is being restarted.
                 own = convert(await self._host._ask("status"), Standing)
                 is_lost = own.cluster_id and not self.is_recovering and (own.restoring or not own.quorum)
-                if not (is_lost and self._host.identity.stranded):
+                if not (is_lost and await self._orphaned()):
                     hopeful_at = loop.time()
                 if own.has_data and not own.is_newcomer:
                     return
@@ -194,8 +195,16 @@ class Survivor:
                     await self._begin_anew(own)
                     hopeful_at = loop.time()
 
+    async def _orphaned(self) -> Orphaned:
+        verdict = OwnershipVerdict()
+        if self._host.config.backup_to:
+            with suppress(AskError):
+                actor = self._host.system.ref("mark", owner="node")
+                verdict = await actor.ask(VerdictRequest(), timeout_s=ASK_TIMEOUT_S)
+        return verdict.orphaned
+
     async def _may_begin_anew(self, own: Standing) -> bool:
-        config, stranded = self._host.config, self._host.identity.stranded
+        config, stranded = self._host.config, await self._orphaned()
         if not (stranded and config.peers) or own.quarantine or (stranded == "free" and not config.bootstrap_expect):
             return False
         if stranded != "free" and own.cluster_id != self._left:

@@ -178,7 +178,6 @@ class Wiring:
                 bind=config.bind,
                 has_key=config.key_file is not None,
                 may_end=self._may_end,
-                is_replaced=lambda: bool(identity.replaced),
                 is_empty=lambda: not identity.level,
                 cluster_name=config.cluster_name,
             ),
@@ -188,7 +187,7 @@ class Wiring:
         identity = self.server.identity
         # Empty servers that restart would otherwise draw each other back into a cluster that has ended.
         has_heard_no_leader = bool(self.server.config.backup_to) and not identity.level
-        return any((identity.is_sealed, identity.is_ending, identity.stranded, identity.replaced, has_heard_no_leader))
+        return identity.is_sealed or identity.is_ending or has_heard_no_leader
 
     def _raft(self, context: Context, *, found_cluster: bool) -> Actor:
         from actors.raft.actor import RaftActor

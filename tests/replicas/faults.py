@@ -7,7 +7,7 @@ import signal
 import time
 from math import inf
 
-from actors.backups.mark_actor import STALE_S
+from actors.backups.ownership import STALE_S
 from tests.replicas.service import REPLICAS, pause, until
 
 PATIENCE_S = 3 * STALE_S["lan"]

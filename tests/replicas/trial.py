@@ -6,7 +6,7 @@ import random
 import signal
 from contextlib import contextmanager
 
-from actors.backups.mark_actor import STALE_S
+from actors.backups.ownership import STALE_S
 from tests.replicas.bucket import KEY_TEXT
 from tests.replicas.fleet import READY_S, ZONES
 from tests.replicas.ledger import LOST, SECOND_CLUSTER, SHIPPED_LOST, SOLD_TWICE, BrokenPromiseError, raise_for

@@ -7,8 +7,10 @@ from math import inf
 import pytest
 from attrs import evolve
 
+from actors.backups.founding import Restorer
+from actors.backups.lease_io import LeaseClient
 from actors.backups.mark import NAME, decode
-from actors.backups.mark_actor import MarkActor
+from actors.backups.ownership import Ownership
 from actors.raft.core.core import RaftCore
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, until
@@ -74,7 +76,7 @@ async def test_founders_wait_while_a_hidden_survivor_lives(world):
 
 @story
 async def test_founders_pass_no_address_at_a_target_that_was_not_probed(world):
-    world.patch(MarkActor, "_probe", lambda _: asyncio.sleep(0))
+    world.patch(LeaseClient, "probe", lambda _: asyncio.sleep(0))
     await serve(world)
     world.lose_all()
     await stay_out(start(world))
@@ -91,14 +93,14 @@ async def test_founders_pass_an_address_that_a_neighbour_has_taken(world):
 @story
 async def test_a_founder_that_loses_the_others_before_the_restore_begins_anew(world):
     lose(world, await serve(world))
-    restore = MarkActor._restore
-    world.patch(MarkActor, "_restore", lambda _: asyncio.sleep(1))
+    restore = Restorer.run
+    world.patch(Restorer, "run", lambda *_: asyncio.sleep(1))
     last, *lost = world.servers = start(world)
     assert await until(lambda: world.leader and has_data(last.host), 60)
     await asyncio.sleep(2)
     lose(world, lost)
     await asyncio.sleep(5)
-    world.patch(MarkActor, "_restore", restore)
+    world.patch(Restorer, "run", restore)
     await come_back(world, [last, *start(world, 2)])
 
 
@@ -106,7 +108,7 @@ async def test_a_founder_that_loses_the_others_before_the_restore_begins_anew(wo
 async def test_founders_that_lose_the_mark_before_the_restore_join_its_returning_owner(world):
     owners = await serve(world)
     lose(world, owners)
-    world.patch(MarkActor, "_restore", lambda _: asyncio.sleep(1))
+    world.patch(Restorer, "run", lambda *_: asyncio.sleep(1))
     founders = world.servers = start(world)
     assert await until(lambda: world.leader and all(has_data(one.host) for one in founders), 60)
     for one in founders:
@@ -187,14 +189,14 @@ async def test_replicas_return_from_zero_under_a_new_dns_name(world):
 async def test_two_founders_that_name_each_other_restore_whichever_has_taken_the_mark(world):
     lose(world, await serve(world))
     await asyncio.sleep(1)
-    restore = MarkActor._restore
-    world.patch(MarkActor, "_restore", lambda _: asyncio.sleep(1))
+    restore = Restorer.run
+    world.patch(Restorer, "run", lambda *_: asyncio.sleep(1))
     pair = [world.add_host(own, peers=f"{other}.internal:7946", bootstrap_expect=2) for own, other in ("ab", "ba")]
     world.servers = [host.start() for host in pair]
     assert await until(lambda: world.leader, 60)
     await asyncio.sleep(3)
     await world.change_leader()
-    world.patch(MarkActor, "_restore", restore)
+    world.patch(Restorer, "run", restore)
     await come_back(world, world.servers)
 
 
@@ -241,7 +243,7 @@ async def test_replicas_come_back_when_all_are_lost_while_one_catches_up(world):
 async def test_founders_pass_no_address_of_a_cluster_that_may_have_servers_of_an_older_release(world):
     world.patch("actors.gossip.bootstrap.LEVEL", 4)
     world.patch("actors.raft.actor.RaftCore", partial(RaftCore, known_level=4))
-    world.patch(MarkActor, "_show_life", lambda *_: asyncio.sleep(0))
+    world.patch(Ownership, "_heartbeat", lambda *_: None)
     await world.found()
     await asyncio.sleep(5)
     *lost, survivor = world.servers

@@ -6,8 +6,9 @@ from math import inf
 import pytest
 from attrs import evolve
 
-from actors.backups.lookout import FILE_NAME
+from actors.backups.lease_io import FILE_NAME
 from actors.backups.mark import NAME
+from actors.backups.mark_actor import MarkActor
 from storage.kv.messages.protocol import list_keys, put
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, leads, until
@@ -57,6 +58,18 @@ async def assert_stopped(hosts):
     reads = [host.process.call(lambda node: node.read(list_keys(), timeout_s=12), 12) for host in hosts]
     assert not any(await asyncio.gather(*map(writes, hosts), *reads))
     assert not any([await is_ready(host) for host in hosts])
+
+
+async def states(hosts):
+    return {(await host.process.ask("status"))["ownership"] for host in hosts}
+
+
+async def kill_actor(host, name):
+    async def kill(node):
+        node.system.kill(name, incarnation=1)
+
+    await host.process.call(kill, 1)
+    await asyncio.sleep(4)
 
 
 async def alarms(host):
@@ -200,3 +213,40 @@ async def test_an_empty_server_gets_no_log_before_the_cluster_has_asked_its_targ
     assert await until(lambda: cluster_of(new) and any(map(leads, old)), 10)
     assert not await until(lambda: has_data(new), 1.5)
     assert await until(lambda: has_data(new), 15)
+
+
+@story
+async def test_status_shows_the_state_at_every_server(world):
+    old = await serve(world)
+    assert await states(old) == {"owner"}
+    cut_off(old)
+    await asyncio.sleep(60)
+    assert await states(old) == {"cut off"}
+    await reach_bucket(old)
+    assert await states(old) == {"owner"}
+    cut_off(old)
+    await replace(world, old)
+    await reach_bucket(old)
+    assert await states(old) == {"replaced"}
+    # The verdict does not change any more, so a restarted actor gets it only if it is sent again.
+    await kill_actor(old[0], "gateway")
+    assert (await old[0].process.ask("status"))["is_replaced"]
+
+
+@story
+async def test_a_hung_actor_prolongs_no_verdict(world):
+    (host,) = await serve(world, size=1)
+    world.patch(MarkActor, "_ask_raft", lambda _: asyncio.sleep(999))
+    assert await writes(host)
+    await kill_actor(host, "raft")
+    assert await writes(host)
+    await asyncio.sleep(11)
+    assert not await writes(host)
+
+
+@story
+async def test_a_restarted_actor_takes_its_verdict_back(world):
+    (host,) = await serve(world, size=1)
+    world.patch(MarkActor, "_ask_raft", lambda _: asyncio.sleep(999))
+    await kill_actor(host, "mark")
+    assert not await writes(host)

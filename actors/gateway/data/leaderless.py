@@ -15,6 +15,7 @@ from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.restoring import NOT_RESTORED
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import AskError
+from actors.verdict import OwnershipVerdict
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.util.text import counted
 
@@ -52,6 +53,7 @@ class Leaderless:
 
     def __init__(self, context: Context, identity: Identity, *, has_target: bool = False) -> None:
         self._has_target = has_target
+        self.verdict = OwnershipVerdict()
         self._context = context
         self._identity = identity
         self._answers: list[AnswerClient] = []
@@ -81,11 +83,11 @@ class Leaderless:
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
             return f"{self._identity.name} cannot say why ({error})"
-        if replaced := self._identity.replaced:
+        if replaced := self.verdict.why_replaced:
             return f"the cluster is sealed: {replaced}" if raft.sealed else replaced
         if raft.quorum and not raft.serves and raft.voters:
             return f"{NOT_RESTORED}: `health` says how that stands"
-        is_cleared = not self._has_target or self._context.boot_now() < self._identity.cleared_until
+        is_cleared = not self._has_target or self.verdict.may_serve(self._context.boot_now())
         if raft.quorum and not (is_cleared or raft.sealed):
             return NOT_CLEARED
         return why_no_quorum(self._identity.name, raft, view)

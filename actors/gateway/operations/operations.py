@@ -326,8 +326,16 @@ class Operations:
 
     async def _server_status(self) -> ServerStatus:
         gossip = await self._gossip_status()
-        status, news = status_report(self._server, await self._raft(), await self._gossip(), gossip), await self._mark()
-        return replace(status, mark_error=news.trouble, restored=news.restored, backups=await self._backups())
+        raft, view = await self._raft(), await self._gossip()
+        status = status_report(self._server, raft, view, gossip, self._leaderless.verdict.why_replaced)
+        news = await self._mark()
+        return replace(
+            status,
+            ownership=news.state or None,
+            mark_error=news.trouble,
+            restored=news.restored,
+            backups=await self._backups(),
+        )
 
     async def _releases(self, _arguments: NoArguments, timeout_s: float) -> Any:
         """Ask every living server for its `status`, which all releases answer."""
@@ -360,7 +368,7 @@ class Operations:
         identity = self._server.identity
         gossip = await _or_none(self._gossip_status()) if view and not identity.cluster_id else None
         unjoined = why_unjoined(identity.name, gossip) if gossip and gossip["mustering"] else ""
-        report = health_report(self._server, raft, view, why_wait, unjoined)
+        report = health_report(self._server, raft, view, why_wait, unjoined, self._leaderless.verdict.why_replaced)
         if backups := await self._backups():
             report = with_backups(report, backups, self._server.config.ship_every)
         if (news := await self._mark()).warning:

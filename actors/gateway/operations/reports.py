@@ -61,7 +61,9 @@ TOLERANT_FROM_SERVERS: Final = 3
 """A smaller cluster cannot survive a failure, and is not warned of it."""
 
 
-def status_report(server: Server, raft: RaftStatus, view: MembersView, gossip: Mapping[str, Any]) -> ServerStatus:
+def status_report(
+    server: Server, raft: RaftStatus, view: MembersView, gossip: Mapping[str, Any], why_replaced: str
+) -> ServerStatus:
     """The answer to `status`: this server, its view of the cluster, and the servers that it wants to join."""
     identity = server.identity
     unjoined = why_unjoined(identity.name, gossip)
@@ -73,7 +75,7 @@ def status_report(server: Server, raft: RaftStatus, view: MembersView, gossip: M
         id=identity.id,
         address=identity.address,
         raft=raft,
-        why_no_quorum=_why_no_quorum(identity, raft, view) if identity.cluster_id else unjoined,
+        why_no_quorum=_why_no_quorum(identity, raft, view, why_replaced) if identity.cluster_id else unjoined,
         members=dict(sorted(counts.items())),
         join_state=gossip["join_state"],
         seeking=gossip["seeking"],
@@ -85,7 +87,7 @@ def status_report(server: Server, raft: RaftStatus, view: MembersView, gossip: M
         memory=server.memory_report(),
         unshipped_max_s=server.config.ship_every + UNSHIPPED_GRACE_S if server.config.backup_to else None,
         starting=server.is_starting,
-        is_replaced=bool(identity.replaced),
+        is_replaced=bool(why_replaced),
         recovering=server.survivor.is_recovering,
         recovery_fault=server.survivor.error,
         recovery_copy=server.survivor.copy,
@@ -232,16 +234,21 @@ def force_leave_report(member: Mapping[str, Any], raft: RaftStatus | None) -> Js
 
 
 def health_report(
-    server: Server, raft: RaftStatus | None, view: MembersView | None, why_wait: str | None, unjoined: str = ""
+    server: Server,
+    raft: RaftStatus | None,
+    view: MembersView | None,
+    why_wait: str | None,
+    unjoined: str = "",
+    why_replaced: str = "",
 ) -> Json:
     """The answer to `health`: all checks and their results.
 
     healthy: this server works, and its cluster has a leader and a quorum.  ready: it also listens at all its ports, is
     a member, is in the Raft configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait`
     is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
-    `unjoined`: why this server has no cluster yet.
+    `unjoined`: why this server has no cluster yet.  `why_replaced`: as in its `OwnershipVerdict`.
     """
-    why = unjoined or (_why_no_quorum(server.identity, raft, view) if raft and view else "")
+    why = unjoined or (_why_no_quorum(server.identity, raft, view, why_replaced) if raft and view else "")
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if raft and raft.voters and not raft.serves:
@@ -426,10 +433,10 @@ def _disk_check(raft: RaftStatus) -> Json:
     return _check("disk", not raft.storage_error, raft.storage_error or "raft.db takes writes")
 
 
-def _why_no_quorum(identity: Identity, raft: RaftStatus, view: MembersView) -> str:
+def _why_no_quorum(identity: Identity, raft: RaftStatus, view: MembersView, why_replaced: str) -> str:
     if not identity.cluster_id:
         return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
-    return "" if raft.quorum else identity.replaced or why_no_quorum(identity.name, raft, view)
+    return "" if raft.quorum else why_replaced or why_no_quorum(identity.name, raft, view)
 
 
 def _quorum_check(raft: RaftStatus, why_none: str) -> Json:

@@ -51,6 +51,7 @@ class ServerStatus(Struct, frozen=True, kw_only=True):
     boot: int = 0
     version: str | None = None
     known_level: int
+    ownership: str | None = None
     mark_error: str = ""
     restored: str = ""
     backups: BackupStatus | None = None

@@ -22,7 +22,7 @@ from actors.config import RaftTiming
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gossip.config import LOCAL
 from actors.raft.recovery import Standing
-from actors.runtime.system import System, SystemLimits
+from actors.runtime.system import Cell, OperatorKill, System, SystemLimits
 from actors.server.wiring import import_rest
 from storage.disk.raft_db import RaftDb
 from transport.frozen_texts import CONNECTION_REFUSED
@@ -117,9 +117,12 @@ def _log(_logger, _level, text, arguments, exc_info=None, **_):
             process.world.fail(sys.exception())
 
 
-def _crash(_cell, error):
-    """No fault here excuses the crash of an actor, and its supervisor would hide it."""
-    _process().world.fail(error)
+def _crash(cell, error, crash=Cell.crash):
+    """No fault here excuses the crash of an actor, and its supervisor would hide it.  A test may kill one."""
+    if isinstance(error, OperatorKill):
+        crash(cell, error)
+    else:
+        _process().world.fail(error)
 
 
 def _system(*, server_id, address, rng):

@@ -5,17 +5,20 @@ without the mutation: a seed's run changes with every request that the product a
 """
 
 from contextlib import nullcontext
+from math import inf
 from unittest.mock import patch
 
 from actors.backups.final import FinalActor
-from actors.backups.lookout import Lookout
+from actors.backups.founding import Restorer
+from actors.backups.lookout import Lookout, Seen
 from actors.backups.mark_actor import MarkActor
-from actors.backups.tenure import Tenure
+from actors.backups.ownership import Ownership
 from actors.gossip.bootstrap import Bootstrap
 from actors.raft.actor import RaftActor
 from actors.raft.recovery import Standing
 from actors.server.stopping import Stopping
 from actors.server.survivor import Survivor
+from actors.verdict import OwnershipVerdict
 from storage.backup.target import Target
 from tests.simulation.mutations.table import Patch, Table
 
@@ -29,7 +32,7 @@ def _fails(story, file="test_life.py"):
 @_fails("a_cluster_that_restarts_while_the_bucket_is_away_serves")
 def every_seal_waits_for_the_bucket() -> Patch:
     """a seal does not say that the mark is still held"""
-    return patch("actors.backups.final.HELD_FROM_LEVEL", 99)
+    return patch("actors.backups.ownership.HELD_FROM_LEVEL", 99)
 
 
 @_fails("an_orderly_stop_loses_no_write_that_an_outage_has_held_back")
@@ -47,7 +50,7 @@ def a_survivor_takes_its_copy_along() -> Patch:
 @_fails("writes_outlast_total_losses_in_a_row_without_any_base", "test_shipping.py")
 def a_successor_creates_no_segment() -> Patch:
     """founders serve without having taken the log's next number"""
-    return patch.object(MarkActor, "_fence", return_value=True)
+    return patch.object(Restorer, "_fence", return_value=True)
 
 
 @_fails("a_lost_download_of_a_small_backup_does_not_hold_founders_for_minutes")
@@ -59,7 +62,7 @@ def small_transfers_wait_for_minutes() -> Patch:
 @_fails("replicas_come_back_although_their_application_crashes_during_the_wait")
 def each_process_watches_anew() -> Patch:
     """a founder forgets at a restart for how long it has watched the mark"""
-    return patch.object(Lookout, "_load", return_value=None)
+    return patch("actors.backups.mark_actor.load_seen", lambda _, target: Seen(target))
 
 
 @_fails("a_founder_that_loses_the_others_before_the_restore_begins_anew", "test_founders.py")
@@ -71,7 +74,7 @@ def nobody_begins_anew() -> Patch:
 @_fails("founders_that_lose_the_mark_before_the_restore_join_its_returning_owner", "test_founders.py")
 def founders_with_a_leader_wait_for_ever() -> Patch:
     """only a server without a quorum asks whether its cluster is over"""
-    return patch.object(MarkActor, "_is_restore_stuck", return_value=False)
+    return patch.object(Ownership, "_is_restore_stuck", return_value=False)
 
 
 @_fails("founders_pass_a_dead_address")
@@ -83,7 +86,7 @@ def founders_wait_for_a_dead_address() -> Patch:
 @_fails("founders_wait_while_a_hidden_survivor_lives", "test_founders.py")
 def a_survivor_shows_no_life() -> Patch:
     """only a leader changes the mark"""
-    return patch.object(MarkActor, "_show_life", return_value=None)
+    return patch.object(Ownership, "_heartbeat", return_value=None)
 
 
 @_fails("a_cluster_that_was_recovered_twice_takes_the_mark_without_any_of_its_servers", "test_founders.py")
@@ -119,19 +122,19 @@ def a_cluster_serves_before_it_asks() -> Patch:
 @_fails("old_disks_count_what_is_lacking_and_stay_stopped_without_the_bucket", "test_replaced.py")
 def a_restart_forgets_the_successor() -> Patch:
     """a replaced cluster does not seal itself"""
-    return patch.object(MarkActor, "_seal", return_value=None)
+    return patch.object(Ownership, "_must_seal", return_value=False)
 
 
 @_fails("a_silent_bucket_delays_a_start_by_seconds_and_no_change_of_leader", "test_replaced.py")
 def a_start_waits_for_the_bucket() -> Patch:
     """a cluster serves only once the target has answered"""
-    return patch.object(Tenure, "_has_waited", return_value=False)
+    return patch.object(Ownership, "_has_waited", return_value=False)
 
 
 @_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")
 def a_running_cluster_yields_to_staging() -> Patch:
     """every successor stops a cluster that has never paused"""
-    return patch("actors.backups.tenure.is_elsewhere", return_value=False)
+    return patch("actors.backups.ownership.is_elsewhere", return_value=False)
 
 
 @_fails("replicas_return_from_zero_although_a_replaced_cluster_is_in_their_name", "test_replaced.py")
@@ -143,7 +146,7 @@ def a_replaced_cluster_calls_founders() -> Patch:
 @_fails("an_empty_server_lets_no_other_into_a_cluster_that_may_have_ended")
 def empty_servers_draw_each_other_back() -> Patch:
     """a server that has heard no leader lets others in"""
-    return patch("actors.server.wiring.Wiring._may_end", lambda self: bool(self.server.identity.stranded))
+    return patch("actors.server.wiring.Wiring._may_end", return_value=False)
 
 
 @_fails("the_founders_of_a_replaced_cluster_do_not_hold_back_later_ones")
@@ -162,7 +165,7 @@ def a_replaced_cluster_prevents_a_recovery() -> Patch:
 @_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")
 def a_new_leader_asks_no_voter() -> Patch:
     """a leader that has just started takes its whole cluster for paused"""
-    return patch.object(MarkActor, "_ask_voters", return_value=None)
+    return patch.object(Ownership, "must_ask_voters", return_value=False)
 
 
 @_fails("an_empty_server_gets_no_log_before_the_cluster_has_asked_its_target", "test_replaced.py")
@@ -175,3 +178,15 @@ def old_disks_take_in_newcomers() -> Patch:
 def empty_replacements_are_a_second_cluster() -> Patch:
     """a recovered server reports the empty servers that it has left behind"""
     return patch("actors.gossip.second_cluster.have_one_origin", return_value=False)
+
+
+@_fails("a_hung_actor_prolongs_no_verdict", "test_replaced.py")
+def a_verdict_has_no_deadline() -> Patch:
+    """a yes holds until the next verdict"""
+    return patch.object(OwnershipVerdict, "may_serve", lambda self, _: self.valid_until > -inf)
+
+
+@_fails("status_shows_the_state_at_every_server", "test_replaced.py")
+def a_verdict_is_sent_once() -> Patch:
+    """a restarted actor waits for the next verdict"""
+    return patch.object(MarkActor, "_on_died", return_value=None)

@@ -36,6 +36,17 @@ WORLD = {"aiohttp", "asyncio", "random", "socket", "sqlite3", "subprocess", "thr
 
 # The cores: every module of these folders but the ones named, which carry a core's effects out, and single files.
 CORE_FOLDERS = {
+    "actors/backups": {
+        "actor.py",
+        "final.py",
+        "founding.py",
+        "key_actor.py",
+        "lease_io.py",
+        "mark_actor.py",
+        "shipper.py",
+        "spool.py",
+        "upkeep.py",
+    },
     "actors/events": {"actor.py", "runner.py", "stream.py"},
     "actors/gossip": {"actor.py"},
     "actors/keyring": {"actor.py"},

@@ -35,6 +35,7 @@ from actors.raft.core.messages import (
 from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.messages import WhoStops
 from actors.runtime.actor import Actor, Context, Sender, handles
+from actors.verdict import OwnershipVerdict
 from storage.backup.catalog import Backup, backups_in, name_of
 from storage.backup.file_format import BackupReader, Head, StatePage
 from storage.backup.folder_target import FolderTarget
@@ -110,11 +111,15 @@ class Server:
 
 
 class Played(Actor):
-    """Raft, gateway, reconciler and shipper."""
+    """Raft, gossip, gateway, reconciler and shipper."""
 
     def __init__(self, context: Context, server: Server) -> None:
         super().__init__(context)
         self._server = server
+
+    @handles(OwnershipVerdict)
+    def _on_verdict(self, msg: OwnershipVerdict, sender: Sender) -> None:
+        pass
 
     @handles(WhoLeads)
     def _on_who_leads(self, msg: WhoLeads, sender: Sender) -> None:
@@ -173,7 +178,10 @@ async def serving(path: Path) -> AsyncIterator[Server]:
     async with Stage() as stage:
         server = Server(stage, path)
         await stage.play(
-            *((name, partial(Played, server=server)) for name in ("raft", "gateway", "reconciler", "shipper")),
+            *(
+                (name, partial(Played, server=server))
+                for name in ("raft", "gossip", "gateway", "reconciler", "shipper")
+            ),
             ("mark", partial(MarkActor, keyring=Keyring(None), target=FolderTarget(path), **own)),
             ("backups", partial(BackupsActor, target=server.target, **own)),
             ("final", FinalActor),

@@ -1,0 +1,174 @@
+"""Reads, conditional puts and the probe of the ownership lease, and the file in which a server keeps what it saw."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from actors.backups.lookout import Seen
+from actors.backups.mark import NAME, Claimant, Mark, MarkRefusedError, MustWaitError, decode, needs_listing, needs_put
+from actors.backups.messages import Mistrust
+from actors.backups.ownership import Ownership, Reading, Time
+from actors.runtime.actor import Context
+from storage.backup.catalog import Backup, backups_in
+from storage.backup.target import LostRaceError, Stored, Target, TargetError
+
+FILE_NAME: Final = "watched"
+RACES_MAX: Final = 4
+ANSWER_S: Final = 1.0
+"""A write that takes longer begins again, so that a lost answer does not use up a stop.  A slow target gets more."""
+ANSWER_MAX_S: Final = 4.0
+"""Beyond this the target's own patience counts."""
+
+_NO_VERSION: Final = f'"{0:032}"'
+
+T = TypeVar("T")
+Change = Callable[[Mark, Sequence[Backup]], Mark]
+
+
+def time_of(context: Context) -> Time:
+    """The present moment."""
+    return Time(context.now(), context.boot_now())
+
+
+def load_seen(data_dir: Path, place: str) -> Seen:
+    """What earlier processes have seen at this target; nothing if the file is lost or damaged."""
+    with suppress(OSError, ValueError):
+        seen = msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=Seen)
+        if seen.place == place:
+            return seen
+    return Seen(place)
+
+
+def save_seen(data_dir: Path, seen: Seen) -> None:
+    """Keep it for the next process, if the disk allows."""
+    draft = data_dir / f"{FILE_NAME}.new"
+    with suppress(OSError):
+        draft.touch(0o600)
+        draft.write_bytes(msgspec.json.encode(seen))
+        draft.replace(data_dir / FILE_NAME)
+
+
+class LeaseClient:
+    """Brings the target's answers to the core.  flush: called after each, since it may have changed the verdict."""
+
+    def __init__(self, context: Context, target: Target, core: Ownership, flush: Callable[[], None]) -> None:
+        self._context, self._target, self._core, self._flush = context, target, core, flush
+        self.reading, self.writing = asyncio.Lock(), asyncio.Lock()
+        self._written: Stored | None = None
+        """The lease as this server has last written it; None if it may have changed."""
+        self._answer_s = ANSWER_S
+
+    async def read(self) -> Reading:
+        """Read the lease.  Raises TargetError, and MarkRefusedError if it is damaged."""
+        async with self.reading:
+            asked_at = time_of(self._context)
+            try:
+                return self._decode(await self.retry(partial(self._target.read, NAME)), asked_at)
+            except TargetError:
+                self._failed()
+                raise
+
+    async def peek(self) -> Reading:
+        """Read it once, without an effect on the count of its expiry."""
+        asked_at = time_of(self._context)
+        return self._decode(await self._target.read(NAME), asked_at)
+
+    async def put(self, lease: Mark, replaces: str | None) -> str:
+        """Put a lease without claiming it; returns its version.  Raises LostRaceError and TargetError."""
+        return await self.retry(partial(self._target.put, NAME, lease.encode(), replaces=replaces))
+
+    async def claim(
+        self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False
+    ) -> tuple[Mark, list[Backup]]:
+        """Claim or renew the lease, with a change.  Returns it, and the backups if they were listed."""
+        async with self.writing:
+            try:
+                for _ in range(RACES_MAX):
+                    with suppress(LostRaceError):
+                        return await self.retry(partial(self._try_claim, me, change, keeps_release=keeps_release))
+            except TargetError:
+                self._failed()
+                raise
+        raise MustWaitError(f"others keep writing {NAME} at {self._target}")
+
+    async def probe(self) -> bool | None:
+        """Whether the target honours the conditions of a put; None if that is still unknown.
+
+        It puts the lease again as it is, under conditions that do not hold.  That needs no other object or right.
+        """
+
+        async def is_taken(data: bytes, version: str | None) -> bool:
+            try:
+                async with self._target.within(self._answer_s):
+                    await self._target.put(NAME, data, replaces=version)
+            except LostRaceError:
+                return False
+            return True
+
+        async with self.writing:
+            if self._written is not None:
+                data = self._written.data
+                with suppress(TargetError):
+                    # The first create is right if an operator has just removed the lease.
+                    overwrites = await is_taken(data, None) and await is_taken(data, None)
+                    return not (overwrites or await is_taken(data, _NO_VERSION))
+        return None
+
+    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an attempt that gets no answer, each time with twice the patience."""
+        while True:
+            began = self._context.now()
+            try:
+                async with asyncio.timeout(self._answer_s if self._answer_s <= ANSWER_MAX_S else None):
+                    outcome = await attempt()
+            except TimeoutError:
+                self._answer_s *= 2
+            else:
+                self._answer_s = max(ANSWER_S, 4 * (self._context.now() - began))
+                return outcome
+
+    async def _try_claim(
+        self, me: Claimant, change: Change | None, *, keeps_release: bool
+    ) -> tuple[Mark, list[Backup]]:
+        asked_at = time_of(self._context)
+        stored, self._written = self._written, None
+        # Where conditions hold, the put itself shows whether the lease has changed.
+        if not (stored and self._core.fences) or me.is_empty or keeps_release:
+            stored = await self._target.read(NAME)
+        reading = self._decode(stored, asked_at)
+        try:
+            is_stale = self._core.read_for_claim(me, reading)
+        finally:
+            self._flush()
+        found = reading.lease
+        if found and not needs_put(me, found, keeps_release=keeps_release):
+            return found, []
+        if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
+            self._context.ref("shipper").tell(Mistrust(f"{NAME} was missing, or another cluster's"))
+        backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
+        if me.is_empty:
+            self._target.check_key()
+        lease = self._core.next_lease(me, found, backups, is_stale=is_stale)
+        if me.is_empty and not backups and (why := self._target.why_no_first_start()):
+            raise MarkRefusedError(why)
+        lease = change(lease, backups) if change else lease
+        data = lease.encode()
+        self._written = Stored(data, await self._target.put(NAME, data, replaces=reading.version))
+        self._core.written(me, lease, asked_at, time_of(self._context))
+        self._flush()
+        return lease, backups
+
+    def _decode(self, stored: Stored | None, asked_at: Time) -> Reading:
+        lease, version = (decode(stored.data, str(self._target)), stored.version) if stored else (None, None)
+        return Reading(lease, version, asked_at, time_of(self._context))
+
+    def _failed(self) -> None:
+        self._core.target_failed()
+        self._flush()

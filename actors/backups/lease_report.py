@@ -1,0 +1,87 @@
+"""What a server tells people about the ownership lease and the restore.
+
+The leader knows what is wrong.  It tells the other servers, so that `health` says it at each of them.
+"""
+
+import logging
+from collections.abc import Sequence
+from math import inf
+
+from msgspec.structs import replace
+
+from actors.backups.mark_messages import News
+from actors.raft.status import PeerStatus
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
+
+_log = logger("quorate.backups")
+
+
+class LeaseReport:
+    """One server's lines, each logged once.  Times are monotonic."""
+
+    def __init__(self, server_id: str, place: str, stale_s: float) -> None:
+        self._server_id, self._place, self._stale_s = server_id, place, stale_s
+        self.latest = News()
+        self.lease_error = self.restore_error = ""
+        self._cannot_restore = False
+        self._current_until = inf
+        self._tells_until = -inf
+        self._founders: set[str] = set()
+        """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
+
+    def current(self, now: float) -> News:
+        """The latest status, without an error or a warning that is out of date."""
+        return self.latest if now < self._current_until else replace(self.latest, trouble="", warning="")
+
+    def say(self, why_not: str, *, until: float) -> None:
+        """Show why this server founds no cluster.  Gossip logs it."""
+        self.latest, self._current_until = News(why_not), until
+
+    def heard(self, status: News, now: float) -> None:
+        """Take the leader's lines."""
+        restored = escaped(status.restored) or self.latest.restored
+        self._note(replace(status, trouble=escaped(status.trouble), restored=restored, warning=escaped(status.warning)))
+        self._current_until = now + self._stale_s
+
+    def stepped_down(self, *, until: float) -> None:
+        """Let the lines run out that this server has made as the leader."""
+        if self._current_until == inf:
+            self._current_until = until
+
+    def restore_failed(self, why: str, *, needs_person: bool) -> None:
+        """Note a failure for the next `publish`."""
+        self.restore_error, self._cannot_restore = why, needs_person
+
+    def publish(
+        self, peers: Sequence[PeerStatus], now: float, *, fences: bool | None, restored: News | None
+    ) -> dict[str, News]:
+        """Update the leader's lines.  Returns what to tell, by address: during a fault, and shortly after a change."""
+        before, warning = self.latest, ""
+        if restored:
+            self.restore_error, self._founders = "", {peer.id for peer in peers}
+        if fences is False:
+            warning = (
+                f"the target {self._place} ignores the conditions of a put: backups go on, but two clusters can take "
+                "it at once, and a former leader can overwrite later changes there; use a service that honours "
+                "If-Match and If-None-Match"
+            )
+        error, cannot_restore = self.lease_error or self.restore_error, self._cannot_restore and self.restore_error
+        self._note(replace(restored or before, trouble=error, warning=warning, cannot_restore=bool(cannot_restore)))
+        self._current_until = inf
+        if self.latest != before or error or warning:
+            self._tells_until = now + self._stale_s  # a founder may join late
+        return {
+            peer.address: self.latest if peer.id in self._founders else replace(self.latest, restored="")
+            for peer in peers
+            if peer.id != self._server_id and now < self._tells_until
+        }
+
+    def _note(self, status: News) -> None:
+        if status.trouble and status.trouble != self.latest.trouble:
+            _log.warning("%s", status.trouble)
+        if status.warning and status.warning != self.latest.warning:
+            _log.warning("%s", status.warning)
+        if status.restored != self.latest.restored:
+            _log.log(logging.INFO if status.is_whole else logging.WARNING, "%s", status.restored)
+        self.latest = status

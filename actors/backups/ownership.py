@@ -1,0 +1,570 @@
+"""Who owns the backup target, and who may serve: a pure state machine, one for each server.
+
+The owner holds the *ownership lease*, a small object that its leader renews by conditional puts (mark.py).  Raft's
+status, the time, and the answers of the target and of other servers go in.  Requests and one verdict come out.
+Times below are for an expiry of 30 s.
+
+When does a cluster stop serving?
+    - When it finds the lease with a successor, a cluster that goes on from its data (`_found_other_owner`).
+    - When its verdict runs out.  A verdict is valid for 15 s, and is extended while the server has a leader (`tick`).
+      So an election costs nothing, but after a start, a freeze or 15 s without a leader the cluster has to ask.
+    - When its quorum stops in order, and seals it (`final_steps`).  `seal_after_claim` says when it serves again.
+
+When may new servers restore?
+    When the lease is free: its owner has released it, or they have seen it unchanged for 30 s (`_is_free`).  A server
+    with data and no leader keeps changing it, so they wait for that one too (`observed`).  Name, key and app must
+    match, and the latest backup must be there (`next_lease`).  They serve once the restore is committed.
+
+What happens while the target is silent?
+    A cluster that serves goes on, and one that has to ask serves after 3.5 s (`_has_waited`): an outage of the target
+    must not be one of the application.  So a cluster that alone is cut off can serve beside its successor.  Three wait
+    for the target: new servers, whose 30 s begin anew (`target_failed`); a cluster that knows it was replaced; and a
+    sealed one that may have released the lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import Enum, StrEnum, auto
+from math import inf
+from typing import Final, NamedTuple
+
+from attrs import evolve
+from msgspec.structs import replace
+
+from actors.backups.lease_report import LeaseReport
+from actors.backups.lookout import Lookout
+from actors.backups.mark import (
+    NAME,
+    Claimant,
+    Mark,
+    MarkRefusedError,
+    MustWaitError,
+    are_apart,
+    claim,
+    is_elsewhere,
+    is_heir,
+    succeeds,
+    why_replaced,
+    with_formers,
+)
+from actors.backups.mark_messages import News, Outlook, Permit
+from actors.gossip.messages import MarkOwner
+from actors.origin import descends
+from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
+from actors.raft.status import RaftStatus
+from actors.verdict import Orphaned, OwnershipVerdict
+from storage.backup.catalog import Backup
+from storage.backup.segments import SHIPS_FROM_LEVEL
+from transport.util.text import escaped
+
+STALE_S: Final = {"local": 12.0, "lan": 30.0, "wan": 30.0}
+"""After so long without a renewal the ownership lease is free, by timing profile."""
+RENEWALS: Final = 6
+"""How often the leader renews it in that time."""
+PATIENCE_S: Final = 3.5
+"""How long a cluster asks a silent target before it serves.  Retries get over two lost answers in this time."""
+TICK_S: Final = 1.0
+ASKING_TICK_S: Final = 0.05
+
+
+class State(StrEnum):
+    """How a cluster stands at its target, as one server knows it.  docs/reference/backups.md has the same table."""
+
+    WAITING = "waiting"
+    """The server has no cluster yet."""
+    RESTORING = "restoring"
+    """New servers have taken the ownership lease, and have not committed their restore."""
+    ASKING = "asking"
+    """The cluster has paused for so long that it may have a successor."""
+    OWNER = "owner"
+    """It holds the ownership lease."""
+    CUT_OFF = "cut off"
+    """The target fails."""
+    RECOVERED = "recovered"
+    """It was recovered from the owner, and takes the ownership lease once that is free."""
+    STRANGER = "stranger"
+    """The ownership lease is an unrelated cluster's, or cannot be used."""
+    RIVAL = "rival"
+    """It has never paused, and its successor is of another deployment, which may be a staging."""
+    YIELDING = "yielding"
+    """New servers are restoring its data."""
+    REPLACED = "replaced"
+    """A successor has served."""
+    SEALED = "sealed"
+    """Its quorum has stopped in order."""
+
+    @property
+    def serves(self) -> bool:
+        """Whether a cluster in this state answers clients."""
+        return self in (State.OWNER, State.CUT_OFF, State.RECOVERED, State.STRANGER, State.RIVAL)
+
+
+class Request(Enum):
+    """What the actor is asked to do, in the order of a round.  Each names the method that takes the answer."""
+
+    OBSERVE = auto()
+    """Read the ownership lease in the background: `observed`."""
+    CANCEL_RESTORE = auto()
+    ASK_VOTERS = auto()
+    """Ask whether they may still serve, since a leader's own restart is no pause of its cluster: `voter_answered`."""
+    RENEW = auto()
+    """Claim or renew the ownership lease: `renewed` or `renewal_failed`."""
+    PROBE = auto()
+    """Try whether the target honours the conditions of a put: `probed`."""
+    READ_REVISION = auto()
+    """Ask Raft for the store's revision, to say what the successor lacks: `revision_read`."""
+    SEAL = auto()
+    """Seal a replaced cluster, which outlasts leaders and restarts."""
+    RESTORE = auto()
+    """Restore in the background, unless that is under way."""
+    REPORT = auto()
+    """Tell the other servers what is wrong."""
+
+
+class Time(NamedTuple):
+    """One moment by both clocks.  A machine's sleep uses up its verdict (boot), but expires no owner (monotonic)."""
+
+    monotonic: float
+    boot: float
+
+
+class Reading(NamedTuple):
+    """The target's answer to a read of the ownership lease.  lease, version: None if it has none."""
+
+    lease: Mark | None
+    version: str | None
+    asked_at: Time
+    answered_at: Time
+
+
+class Ownership:
+    """One server's state machine.  place: the target, for people.  watch: it has what earlier processes have seen."""
+
+    def __init__(self, server_id: str, place: str, stale_s: float, watch: Lookout) -> None:
+        self._server_id, self._place = server_id, place
+        self.stale_s, self.renew_s = stale_s, stale_s / RENEWALS
+        self.watch = watch
+        self.report = LeaseReport(server_id, place, stale_s)
+        self.verdict = OwnershipVerdict()
+        self.fences: bool | None = None
+        """Whether the target honours the conditions of a put; None until it was probed."""
+
+        self._state = State.REPLACED if watch.is_replaced else State.ASKING
+        """What the target or the leader has said last.  `state` adds Raft's part and the time."""
+        self._successor: Mark | None = None
+        self._has_paused = True
+        """Whether the verdict has run out since the target last answered."""
+        self._ticked_at, self._asks_since = -inf, inf
+
+        self._raft = RaftStatus()
+        self._leader_address = ""
+        self._rounds_without_quorum = 0
+        self._round: Iterator[Request] = iter(())
+
+        self._renewal: tuple[Claimant, Mark, float] | None = None
+        """As what this leader has last renewed the lease, with what, and when.  None if that has failed."""
+        self._is_probe_due = False
+        self._shipped = 0
+        self._formers: dict[str, int | None] = {}
+        """The previous owners to name if the lease is removed."""
+
+    # --- the state, and who may serve ---
+
+    def state(self, now: Time) -> State:
+        """The present state."""
+        if self._state in (State.YIELDING, State.REPLACED):
+            return self._state
+        if not self._raft.peers:
+            return State.WAITING
+        if self._raft.sealed:
+            return State.SEALED
+        if self._raft.restoring:
+            return State.RESTORING
+        return self._state if self._may_serve(now) else State.ASKING
+
+    def _may_serve(self, now: Time) -> bool:
+        return self.verdict.may_serve(now.boot)
+
+    def _enter(self, state: State, asked_at: Time, now: Time) -> None:
+        """Change the state.  Nothing else changes how long the verdict is valid."""
+        self._state = state
+        if not state.serves:
+            self.verdict = replace(self.verdict, valid_until=-inf)
+            return
+        # Half the expiry, from the question on: no successor can have taken the lease by then.
+        valid_until = max(self.verdict.valid_until, asked_at.boot + self.stale_s / 2)
+        why = "" if now.boot < valid_until else self.verdict.why_replaced
+        self.verdict = replace(self.verdict, valid_until=valid_until, why_replaced=why)
+        self._successor = None
+        self.watch.note_replaced(False)
+
+    def tick(self, now: Time) -> None:
+        """Let time pass.  A server that has a leader extends its verdict, without a word from the target."""
+        may_serve, was_frozen = self._may_serve(now), now.boot - self._ticked_at > PATIENCE_S
+        self._ticked_at = now.boot
+        if may_serve or was_frozen or not self._has_leader:
+            self._asks_since = inf
+        if not may_serve:
+            self._has_paused, self._asks_since = True, min(self._asks_since, now.boot)
+        if self._has_leader and may_serve:
+            self._enter(self._state, now, now)
+        elif self._has_leader and self._has_waited(now):
+            self._enter(State.CUT_OFF, now, now)
+
+    def next_tick_s(self, now: Time) -> float:
+        """The time until the next `tick`.  It is short while clients wait for the verdict alone."""
+        is_urgent = self._has_leader and not (self._may_serve(now) or self.verdict.why_replaced)
+        return ASKING_TICK_S if is_urgent else TICK_S
+
+    def _has_waited(self, now: Time) -> bool:
+        return now.boot - self._asks_since >= PATIENCE_S and not self.watch.is_replaced
+
+    def _found_other_owner(self, me: Claimant, other: Mark, asked_at: Time, now: Time) -> None:
+        if not succeeds(other, me):
+            state = State.RECOVERED if is_heir(me, other) else State.STRANGER
+        elif self._may_serve(now) and not self._has_paused and is_elsewhere(other, me):
+            state = State.RIVAL
+        else:
+            state = State.YIELDING if is_heir(me, other) else State.REPLACED
+        self._enter(state, asked_at, now)
+        if state.serves:
+            self._has_paused = False
+        else:
+            self._successor, self._asks_since = other, now.boot
+            self.watch.note_replaced(state is State.REPLACED)
+        if succeeds(other, me):
+            # If this cluster takes the target back, the other is the one that was replaced.
+            self._formers = other.formers | {other.cluster_id: None}
+
+    def revision_read(self, me: Claimant, revision: int | None) -> None:
+        """Explain the successor.  revision: None for a program's own state machine."""
+        if self._successor:
+            self.report.lease_error = why_replaced(self._successor, me, revision, self._place)
+            self.verdict = replace(self.verdict, why_replaced=self.report.lease_error)
+
+    # --- Raft and the other servers ---
+
+    def raft_answered(self, raft: RaftStatus) -> None:
+        """Take Raft's latest status."""
+        self._raft = raft
+
+    def leader_changed(self, address: str) -> None:
+        """Take the leader's address: "" if this server leads, or none does."""
+        self._leader_address = address
+
+    @property
+    def _has_leader(self) -> bool:
+        raft = self._raft
+        return raft.established or bool(self._leader_address and (raft.quorum or not raft.peers))
+
+    def leader_to_ask(self) -> str:
+        """The address to ask after a tick, or "".  A follower asks its leader in place of the target."""
+        return self._leader_address if self._has_paused or self.report.latest.trouble else ""
+
+    def leader_answered(self, address: str, answer: News, asked_at: Time, now: Time) -> None:
+        """Take over the leader's verdict."""
+        if address != self._leader_address:
+            return
+        self._asks_since = inf
+        if answer.is_cleared:
+            self._serve_like(answer, asked_at, now)
+        elif answer.yields:
+            is_replaced = answer.state == State.REPLACED if answer.state else self._raft.sealed
+            self._enter(State.REPLACED if is_replaced else State.YIELDING, asked_at, now)
+            self.verdict = replace(self.verdict, why_replaced=escaped(answer.trouble))
+
+    def leader_reported(self, status: News, now: Time) -> None:
+        """Take what the leader tells unasked.  Its age is unknown, so it neither extends nor ends the verdict."""
+        self.report.heard(status, now.monotonic)
+        if self._state.serves:
+            self._state = _serving_state(status)
+
+    def must_ask_voters(self, raft: RaftStatus, now: Time) -> bool:
+        """Whether a leader asks the voters before the target.  One of 0.4.0 would always say that it may serve."""
+        return not (self._may_serve(now) or self._successor or raft.restoring) and raft.level >= SHIPS_FROM_LEVEL
+
+    def voter_answered(self, answer: News, asked_at: Time, now: Time) -> None:
+        """Take over the verdict of a voter that may still serve."""
+        if answer.is_cleared and not self._successor:
+            self._serve_like(answer, asked_at, now)
+
+    def _serve_like(self, other: News, asked_at: Time, now: Time) -> None:
+        self._enter(_serving_state(other), asked_at, now)
+        self._has_paused, self._asks_since = other.has_paused, inf
+
+    def status(self, now: Time) -> News:
+        """The answer to other servers, `status` and `health`."""
+        status = self.report.current(now.monotonic)
+        return replace(
+            status,
+            trouble=self.verdict.why_replaced or status.trouble,
+            is_cleared=self._may_serve(now),
+            has_paused=self._has_paused,
+            yields=bool(self._successor and self.verdict.why_replaced),
+            state=self.state(now).value,
+        )
+
+    # --- requests ---
+
+    def begin_round(self, me: Claimant, raft: RaftStatus, now: Time) -> None:
+        """Begin a round of requests.  One is due every `TICK_S`, and at each change of leader."""
+        self._rounds_without_quorum = 0 if raft.quorum or not me.cluster_id else self._rounds_without_quorum + 1
+        if raft.quorum and not self._is_restore_stuck(raft, now):
+            self._set_orphaned("")
+        if not (raft.established and raft.restoring):
+            self.report.restore_error = ""
+        if not raft.established:
+            self._renewal = None
+            self.report.stepped_down(until=now.monotonic + self.renew_s)
+        self._round = iter(Request)
+
+    def next_request(self, me: Claimant, raft: RaftStatus, now: Time) -> Request | None:
+        """The round's next request, given the answers so far; None at its end."""
+        is_failing = raft.established and bool(self.report.lease_error)
+        due = {
+            # One round without a quorum is an election, which costs no request.
+            Request.OBSERVE: self._rounds_without_quorum > 1 or is_failing or self._is_restore_stuck(raft, now),
+            Request.CANCEL_RESTORE: not raft.established,
+        }
+        if raft.established:
+            due |= {
+                Request.ASK_VOTERS: self.must_ask_voters(raft, now),
+                Request.RENEW: self._is_renewal_due(me, now),
+                Request.PROBE: self._is_probe_due,
+                Request.READ_REVISION: self._successor is not None,
+                Request.SEAL: self._must_seal(),
+                Request.RESTORE: raft.restoring and self._renewal is not None and not raft.sealed,
+                Request.REPORT: True,
+            }
+        return next(filter(due.get, self._round), None)
+
+    def _is_renewal_due(self, me: Claimant, now: Time) -> bool:
+        if self._renewal is None or not self._may_serve(now):
+            return True
+        renewed_as, lease, renewed_at = self._renewal
+        # New servers need the probe's outcome, should this cluster be lost soon.
+        is_outdated = me != renewed_as or (self._expiry_proves_death and not lease.fences)
+        return is_outdated or now.monotonic >= renewed_at + self.renew_s
+
+    def _must_seal(self) -> bool:
+        return self._successor is not None and self.watch.is_replaced and not self._raft.sealed
+
+    def _is_restore_stuck(self, raft: RaftStatus, now: Time) -> bool:
+        """Whether the leader cannot restore.  The owner may have returned, and taken the lease back."""
+        return raft.restoring and bool(self.report.current(now.monotonic).trouble)
+
+    # --- writing the lease: `read_for_claim`, `next_lease`, a conditional put, `written` ---
+
+    def read_for_claim(self, me: Claimant, reading: Reading) -> bool:
+        """Take the read before a put; returns whether the lease has expired.  Raises MarkRefusedError."""
+        found, is_stale = reading.lease, self._see(me, reading)
+        if found is None:
+            if self.watch.is_replaced and self.watch.unchanged_s < self.stale_s / 2:
+                raise MustWaitError(f"{self._place} has no {NAME}: waiting to see if the successor lives and writes it")
+            return is_stale
+        if not me.is_empty:
+            if found.cluster_id != me.cluster_id:
+                self._found_other_owner(me, found, reading.asked_at, reading.answered_at)
+            # The heartbeats of survivors hold back new servers, but no recovered cluster.
+            is_stale = found.leaderless_s + self.watch.unchanged_s >= self.stale_s
+        if (me.is_empty or is_heir(me, found)) and (why := self.watch.why_not_found(me, found)):
+            raise MarkRefusedError(why)
+        return is_stale
+
+    def next_lease(self, me: Claimant, found: Mark | None, backups: Sequence[Backup], *, is_stale: bool) -> Mark:
+        """The lease to put in place of the one that was read.  Raises MarkRefusedError."""
+        lease = claim(me, found, backups, self._place, is_stale=is_stale, stale_s=self.stale_s)
+        lease = replace(lease, shipped=self._shipped or lease.shipped)
+        if self.fences is not None:
+            lease = replace(lease, fences=self._expiry_proves_death)
+        return lease if found else with_formers(lease, self._formers)
+
+    def written(self, me: Claimant, lease: Mark, asked_at: Time, now: Time) -> None:
+        """The target has taken the put.  Servers that only plan a cluster have no term, and do not serve yet."""
+        self._formers = lease.formers
+        if me.term:
+            self._enter(State.OWNER, asked_at, now)
+            self._has_paused = False
+
+    def renewed(self, me: Claimant, lease: Mark, asked_at: Time) -> None:
+        """A round's renewal has succeeded."""
+        self._renewal, self.report.lease_error = (me, lease, asked_at.monotonic), ""
+        self._is_probe_due = self.fences is None
+
+    def renewal_failed(self, why: str, *, is_refused: bool) -> None:
+        """A round's renewal has failed.  That alone stops no cluster.  is_refused: the target has answered."""
+        self._renewal, self.report.lease_error = None, why
+        if self._state in (State.OWNER, State.CUT_OFF):
+            self._state = State.STRANGER if is_refused else State.CUT_OFF
+
+    def refusal(self, why: str) -> Permit:
+        """The answer to an actor whose claim the lease refuses."""
+        # The usual advice, another target, would let a replaced cluster serve beside its successor.
+        return Permit((self.verdict.why_replaced if self.watch.is_replaced else "") or why, is_refused=True)
+
+    def target_failed(self) -> None:
+        """Count the expiry anew: during an outage a living owner cannot renew either."""
+        self.watch.failed()
+
+    def probed(self, fences: bool | None) -> None:
+        """Take the probe's outcome.  After None, the next renewal probes again."""
+        self.fences, self._is_probe_due = fences, False
+
+    def shipped(self, number: int) -> None:
+        """Note the log's last segment, for the next renewal."""
+        self._shipped = number
+
+    @property
+    def _expiry_proves_death(self) -> bool:
+        """A survivor of 0.4.0 writes no heartbeat, so below level 5 it may outlive the lease."""
+        return bool(self.fences) and self._raft.level >= SHIPS_FROM_LEVEL
+
+    # --- new servers ---
+
+    def _see(self, me: Claimant, reading: Reading) -> bool:
+        lease, version, asked_at, answered_at = reading
+        return self.watch.see(me, lease, version, asked_at.monotonic, answered_at.monotonic)
+
+    def _is_free(self, lease: Mark | None) -> bool:
+        """Whether the lease that was read last is released or expired, and that proves its owner gone."""
+        return bool(lease and lease.fences and (lease.released or self.watch.unchanged_s >= self.stale_s))
+
+    def read_for_founder(self, me: Claimant, reading: Reading) -> MarkOwner:
+        """Say whose the target is.  If the lease is free, new servers need not wait for silent addresses."""
+        self._see(me, reading)
+        found, is_free = reading.lease, self._is_free(reading.lease)
+        self._set_orphaned("free" if is_free else "")
+        if why_not := self.watch.why_not_found(me, found):
+            self.report.say(why_not, until=reading.answered_at.monotonic + self.stale_s / 2)
+        return MarkOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
+
+    def founder_claimed(self, why_not: str, now: Time) -> None:
+        """Take the outcome of the claim for a planned cluster."""
+        self.report.say(why_not, until=now.monotonic + self.renew_s)
+        if not why_not:
+            self._set_orphaned("")
+
+    def dry_run(self, me: Claimant, cluster_id: str, reading: Reading, backups: Sequence[Backup]) -> Outlook:
+        """Try a new server's claim as if the lease were free.  Raises MarkRefusedError."""
+        found = reading.lease
+        served = claim(me, found, backups, self._place, is_stale=True, stale_s=self.stale_s).served
+        if self.watch.why_not_found(me, found) or self.report.latest.cannot_restore:
+            return Outlook(is_refused=True)
+        if served and served == cluster_id:
+            return Outlook(is_returning=self._raft.restoring and bool(backups))
+        version = reading.version if found and not (found.restoring or found.released) else None
+        return Outlook(is_returning=bool(served or backups) and not self._raft.serves, owner_version=version)
+
+    # --- while no leader of this cluster renews the lease ---
+
+    def observed(self, me: Claimant, raft: RaftStatus, reading: Reading) -> Mark | None:
+        """Take the answer to `OBSERVE`.  Returns a heartbeat to put in place of the lease, if one is due."""
+        found, now = reading.lease, reading.answered_at
+        self._see(me, reading)
+        self._set_orphaned("")
+        if found and found.ships and self._server_id not in me.servers and raft.is_newcomer:
+            me = evolve(me, is_empty=True)  # it was still catching up, and `recover` refuses it
+        if self._rounds_without_quorum and not self._may_serve(now):
+            self._check_for_successor(me, found, now)
+        if found is None or self.watch.why_not_found(me, found):
+            return None
+        is_survivor = not raft.established if found.cluster_id == me.cluster_id else is_heir(me, found)
+        if is_survivor and not me.is_empty:
+            return self._heartbeat(found)
+        has_lost_lease = self._is_restore_stuck(raft, now) and not (self._is_free(found) or found.restoring)
+        if self._rounds_without_quorum or has_lost_lease:
+            self._set_orphaned(self._how_orphaned(me, found))
+        return None
+
+    def observation_failed(self) -> None:
+        """No server gives up its cluster on an old answer."""
+        self._set_orphaned("")
+
+    def heartbeat_written(self, version: str, now: Time) -> None:
+        """Count the time to the next heartbeat from here."""
+        self.watch.is_stale(version, now.monotonic, now.monotonic)
+
+    def _heartbeat(self, found: Mark) -> Mark | None:
+        """Change a lease whose renewal is overdue, so that new servers wait: this one may have unshipped writes."""
+        if found.released or self.watch.unchanged_s < self.renew_s:
+            return None
+        return replace(found, leaderless_s=round(found.leaderless_s + self.watch.unchanged_s, 3))
+
+    def _check_for_successor(self, me: Claimant, found: Mark | None, now: Time) -> None:
+        why = ""
+        if found and succeeds(found, me) and not is_heir(me, found):
+            why = why_replaced(found, me, None, self._place)
+            if not is_elsewhere(found, me):  # else it is not final: the other servers may never have paused
+                self._found_other_owner(me, found, now, now)
+        self._enter(State.REPLACED if why or self.watch.is_replaced else State.ASKING, now, now)
+        self.verdict = replace(self.verdict, why_replaced=why)
+
+    def _how_orphaned(self, me: Claimant, found: Mark) -> Orphaned:
+        is_own = found.cluster_id == me.cluster_id
+        if not found.fences or are_apart(me, found):
+            return ""
+        if descends(found.cluster_id, found.term, me.cluster_id, me.term) and not is_own:
+            return "recovered"
+        if me.is_empty and self._is_free(found):
+            return "free"
+        return "taken" if me.is_empty and not (is_own or found.leaderless_s) else ""
+
+    def _set_orphaned(self, orphaned: Orphaned) -> None:
+        self.verdict = replace(self.verdict, orphaned=orphaned)
+
+
+def _serving_state(status: News) -> State:
+    """The state of a server that serves on another's word.  Release 0.5.0 names none."""
+    named = (state for state in State if state.serves and state == status.state)
+    return next(named, State.CUT_OFF if status.trouble else State.OWNER)
+
+
+# --- the final backup ---
+# Its state is the seal in Raft's configuration, so the next leader goes on from there:
+# "" (serving) -> "held" (the lease is not released) -> "closed" (it may be) -> "saved".  final.py takes the steps.
+
+
+class FinalStep(Enum):
+    """What the leader of a sealed cluster does before its quorum ends."""
+
+    STORE = auto()
+    """Bring every write to the target.  No other step is taken until this has succeeded."""
+    RENEW = auto()
+    """If this fails, the steps end: the seal stays "held", so the cluster can return while the target is away."""
+    CLOSE = auto()
+    """Commit the seal "closed" first, since a release may arrive although its answer is lost."""
+    RELEASE = auto()
+    """Free the lease.  If this fails, new servers wait for its expiry."""
+    FINISH = auto()
+    """Set the seal "saved"."""
+
+
+def first_seal(level: int) -> Seal:
+    """The seal with which a final backup begins; "" at a level that has none."""
+    if level < SEAL_FROM_LEVEL:
+        return ""
+    return "held" if level >= HELD_FROM_LEVEL else "closed"
+
+
+def final_steps(seal: Seal, *, has_data: bool) -> list[FinalStep]:
+    """The steps that remain once a seal is applied.  A cluster that has not restored must not hide its backup."""
+    if seal == "saved":
+        return [FinalStep.RELEASE] if has_data else []
+    if not has_data:
+        return [FinalStep.FINISH]
+    return [*FinalStep] if seal == "held" else [FinalStep.STORE, FinalStep.RELEASE, FinalStep.FINISH]
+
+
+def needs_target(seal: Seal) -> bool:
+    """Whether a sealed cluster must hear from the target before it serves: it may have invited a successor."""
+    return seal != "held"
+
+
+def seal_after_claim(seal: Seal, permit: Permit) -> Seal:
+    """The seal of a cluster whose quorum stays after all, once it has tried to take the lease back.  "" serves."""
+    if not permit.why_not:
+        return ""
+    if needs_target(seal):
+        return seal
+    return "closed" if permit.is_refused else ""  # closed, so that a later outage does not hide the refusal

@@ -1,0 +1,101 @@
+"""The states of a cluster at its target, in the core and in the manual."""
+
+import re
+
+import pytest
+from attrs import evolve
+from msgspec.structs import replace
+
+from actors.backups.lookout import Lookout, Seen
+from actors.backups.mark import Claimant, Mark
+from actors.backups.mark_messages import News
+from actors.backups.ownership import Ownership, Reading, State, Time
+from actors.raft.status import PeerStatus, RaftStatus
+from tests.unit.project.sources import ROOT
+
+ME = Claimant("a" * 32, 2, ("me",), (), "App", peers=("shop",))
+OWN = Mark(ME.cluster_id, 2, ("me",), (), "App")
+OTHER = Mark("b" * 32, 1, ("other",), (), "App")
+SUCCESSOR = replace(OTHER, formers={ME.cluster_id: 7})
+STAGING = replace(SUCCESSOR, peers=("staging",))
+LEADS = RaftStatus(established=True, quorum=True, peers=[PeerStatus(id="me")])
+
+
+def at(seconds):
+    return Time(seconds, seconds)
+
+
+def started(raft=LEADS):
+    core = Ownership("me", "there", 30, Lookout(30, Seen("there")))
+    core.raft_answered(raft)
+    return core
+
+
+def owner():
+    core = started()
+    core.written(ME, OWN, at(0), at(0))
+    return core
+
+
+def finds(core, lease, seconds, me=ME):
+    return core.read_for_claim(me, Reading(lease, "1", at(seconds), at(seconds)))
+
+
+def test_the_manual_lists_each_state_and_whether_it_serves():
+    table = (ROOT / "docs/reference/backups.md").read_text().split("| State | When | Serves |")[1].split("\n\n")[0]
+    rows = re.findall(r"^\| `?([^|`]+)`? \|[^|]+\| (\w+)", table, re.MULTILINE)
+    assert rows == [(state.value, "yes" if state.serves else "no") for state in State]
+
+
+@pytest.mark.parametrize(
+    ("lease", "seconds", "state"),
+    [
+        (OWN, 1, State.OWNER),
+        (OWN, 15, State.ASKING),
+        (OTHER, 1, State.STRANGER),
+        (replace(OTHER, servers=("me",)), 1, State.RECOVERED),
+        (STAGING, 1, State.RIVAL),
+        (STAGING, 15, State.REPLACED),
+        (replace(SUCCESSOR, restoring=True, served=ME.cluster_id), 1, State.YIELDING),
+        (SUCCESSOR, 1, State.REPLACED),
+    ],
+)
+def test_what_the_leader_finds_decides_its_state_and_its_verdict(lease, seconds, state):
+    finds(core := owner(), lease, seconds)
+    assert (core.state(at(seconds)), core.verdict.may_serve(seconds)) == (state, state.serves)
+
+
+def test_raft_decides_the_states_before_and_after_a_cluster_serves():
+    rafts = RaftStatus(), replace(LEADS, restoring=True), replace(LEADS, sealed=True)
+    assert [started(raft).state(at(0)) for raft in rafts] == [State.WAITING, State.RESTORING, State.SEALED]
+
+
+def test_a_silent_target_holds_a_start_back_for_seconds_and_a_replaced_cluster_for_good():
+    fresh, replaced = started(), started()
+    finds(replaced, SUCCESSOR, 0)
+    for second in range(60):
+        fresh.tick(now := at(second))
+        replaced.tick(now)
+        assert fresh.state(now) is (State.ASKING if second < 4 else State.CUT_OFF)
+        assert not replaced.verdict.may_serve(second)
+
+
+def test_a_late_answer_counts_from_its_question():
+    core = started()
+    core.written(ME, OWN, at(0), at(20))
+    assert not core.verdict.may_serve(20)
+
+
+def test_an_outage_begins_the_wait_of_new_servers_anew():
+    core, founder = started(RaftStatus()), evolve(ME, term=0, is_empty=True)
+    assert not any(finds(core, OTHER, second, founder) for second in range(20))
+    core.target_failed()
+    assert next(second for second in range(20, 99) if finds(core, OTHER, second, founder)) == 50
+
+
+@pytest.mark.parametrize("name", ["", "of a later release"])
+def test_a_follower_serves_under_a_leader_that_names_no_known_state(name):
+    core = started(replace(LEADS, established=False))
+    core.leader_changed("leader:1")
+    core.leader_answered("leader:1", News(state=name), at(0), at(0))
+    assert core.state(at(1)) is State.OWNER

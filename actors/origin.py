@@ -1,6 +1,6 @@
 """What a cluster's id and term tell of its recoveries.
 
-Gossip needs this, and so do clients that read the mark.  So it imports nothing, unlike raft/recovery.py.
+Gossip needs this, and so do clients that read the ownership lease.  So it imports nothing, unlike raft/recovery.py.
 """
 
 from typing import Final

@@ -14,13 +14,13 @@ from typing import BinaryIO
 import click
 from msgspec import to_builtins
 
-from actors.backups.mark import NAME as MARK
+from actors.backups.lease import NAME as LEASE_NAME
 from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.locations import (
     InputLocation,
     backups_at,
     downloaded,
-    mark_at,
+    lease_at,
     scratch_file,
     split,
     why_latest_is_gone,
@@ -94,13 +94,13 @@ def _opened(path: str) -> AbstractContextManager[BinaryIO]:
 def _is_target(folder: Path) -> bool:
     if any(os.path.exists(folder / name) for name in (RAFT_DB, SERF_DB)):
         return False
-    return any(any(folder.glob(pattern)) for pattern in (MARK, "quorate-*.backup", f"{FOLDER}/000*"))
+    return any(any(folder.glob(pattern)) for pattern in (LEASE_NAME, "quorate-*.backup", f"{FOLDER}/000*"))
 
 
 def _check_target(target: Target, form: str) -> None:
-    mark = mark_at(target)
-    gone = why_latest_is_gone(mark, backups_at(target))
-    result = asyncio.run(inspect(target, scratch_file, mark.shipped if mark else 0))
+    lease = lease_at(target)
+    gone = why_latest_is_gone(lease, backups_at(target))
+    result = asyncio.run(inspect(target, scratch_file, lease.shipped if lease else 0))
     result.findings += [gone] if gone else []
     if not (result.backups or result.segments or result.findings):
         raise CannotCheckError(f"{target} has no backup: check the name")

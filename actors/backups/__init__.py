@@ -4,13 +4,13 @@
 - shipping.py, shipper.py: the rules by which changes get into the target's log, and their actor
 - final.py: the seal and the final backup when the last quorum stops, and lifting the seal
 - schedule.py: when a backup is due
-- upkeep.py: merging and pruning at the target
+- compaction.py: merging and pruning at the target
 - spool.py: writing this server's state into a file
-- ownership.py, mark_actor.py: the state machine that says who owns the target and who may serve, and its actor
-- mark.py: the mark as it is stored, and which claims it refuses
+- ownership.py, ownership_actor.py: the state machine that says who owns the target and who may serve, and its actor
+- lease.py: the ownership lease as it is stored, and which claims it refuses
 - lease_io.py, lease_report.py: its reads and puts, and what people are told of it
-- lookout.py: what a server has seen of it, across its restarts
+- expiry.py: what a server has seen of it, across its restarts
 - key_actor.py: putting a backup key into use
 - founding.py: founders restore the latest backup
-- messages.py, mark_messages.py: what the actors are asked
+- messages.py, lease_messages.py: what the actors are asked
 """

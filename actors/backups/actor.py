@@ -15,12 +15,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
-from actors.backups.mark_messages import Hold, Permit, Record
+from actors.backups.compaction import Compaction, policy_of
+from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
+from actors.backups.lease_messages import Hold, Permit, Record
 from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, KeyNews, ShipTail, Tail
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
-from actors.backups.upkeep import Upkeep, policy_of
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
@@ -60,11 +60,11 @@ class BackupsActor(Actor):
         """Where the state was when it was last read, and its digest."""
         self._awaited_base = 0
         self._is_due = asyncio.Event()
-        """Set by a break in the log."""
+        """Set by a gap in the log."""
         self._is_storing = False
         self._is_leader_silent = False
         """As one without --backup-to is. This server then tells what it holds unshipped itself."""
-        self._upkeep: tuple[Upkeep, asyncio.Task[None]] | None = None
+        self._compaction: tuple[Compaction, asyncio.Task[None]] | None = None
         self._outdated = ""
         """A base that is not under the backup key in use."""
         self._sound_from = 0
@@ -86,7 +86,7 @@ class BackupsActor(Actor):
         self._leader = msg
         if msg.is_me and not self._config.backup_key:
             self._status = replace(self._status, key_warnings=[])
-        self._set_upkeep(leads=msg.ready)
+        self._set_compaction(leads=msg.ready)
         if not msg.ready:
             # The log leads on from a former leader's base too. Else one that outlasts each leader would never be made.
             if not (self._is_storing and self._ships):
@@ -207,13 +207,15 @@ class BackupsActor(Actor):
 
     # --- merging and pruning ---
 
-    def _set_upkeep(self, *, leads: bool) -> None:
-        if leads and self._upkeep is None:
-            upkeep = Upkeep(self, self._target, self._identity.cluster_id, policy_of(self._config), self.context.now)
-            self._upkeep = upkeep, self.context.spawn(upkeep.run(), name="upkeep")
-        elif self._upkeep and not leads:
-            self._upkeep[1].cancel()
-            self._upkeep = None
+    def _set_compaction(self, *, leads: bool) -> None:
+        if leads and self._compaction is None:
+            compaction = Compaction(
+                self, self._target, self._identity.cluster_id, policy_of(self._config), self.context.now
+            )
+            self._compaction = compaction, self.context.spawn(compaction.run(), name="compaction")
+        elif self._compaction and not leads:
+            self._compaction[1].cancel()
+            self._compaction = None
 
     async def is_in_doubt(self) -> bool:
         """Whether this server's copy may be damaged."""
@@ -230,7 +232,7 @@ class BackupsActor(Actor):
             self._is_due.set()
 
     def warn(self, warning: str) -> None:
-        """Show the upkeep's trouble in `health`; "" ends it."""
+        """Show the compaction's warning in `health`; "" ends it."""
         if warning and not self._status.upkeep_error:
             _log.warning("%s", warning)
         self._status = replace(self._status, upkeep_error=warning)
@@ -248,9 +250,9 @@ class BackupsActor(Actor):
         try:
             async with self._one_at_a_time:
                 latest = await self._store(final=final)
-                await self._ask_mark(Record(latest.name))
-                if self._upkeep and not final:
-                    self._upkeep[0].note_base(latest.name)
+                await self._ask_lease(Record(latest.name))
+                if self._compaction and not final:
+                    self._compaction[0].note_base(latest.name)
                 if final and latest.is_in_doubt:
                     raise BackupError(f"{latest.name} is of a copy in doubt, so founders will not restore it")
         except BackupError:
@@ -275,10 +277,10 @@ class BackupsActor(Actor):
             # A leader begins the target's log only once it has applied its own. A base from before would be made twice.
             await self._copy.catch_up(final=False)
         # The log's end is noted before the store is read, so that the backup has all that the log has up to there.
-        tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=MARK_TIMEOUT_S) if self._ships else Tail()
-        # The number is taken before the store is read, so that a higher one has a later state. It is the mark's alone:
-        # after a pause, the listing may show the backups of a successor.
-        permit, backups = await self._ask_mark(Hold()), await self._list(final=final)
+        tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=LEASE_TIMEOUT_S) if self._ships else Tail()
+        # The number is taken before the store is read, so that a higher one has a later state.
+        # Only the ownership lease gives it: after a pause, the listing may show the backups of a successor.
+        permit, backups = await self._ask_lease(Hold()), await self._list(final=final)
         self._target.check_key()
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
@@ -363,9 +365,9 @@ class BackupsActor(Actor):
             self.context.ref("shipper").tell(Based(log_from))
         return backups
 
-    async def _ask_mark(self, question: Hold | Record) -> Permit:
+    async def _ask_lease(self, question: Hold | Record) -> Permit:
         """Raises BackupError unless this cluster owns the target."""
-        permit: Permit = await self.context.ref("mark").ask(question, timeout_s=MARK_TIMEOUT_S)
+        permit: Permit = await self.context.ref("mark").ask(question, timeout_s=LEASE_TIMEOUT_S)
         if permit.why_not:
             raise BackupError(permit.why_not)
         return permit

@@ -16,8 +16,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from actors.backups import mark_messages
-from actors.backups.mark_messages import Hold, Permit, Release, Sealed
+from actors.backups import lease_messages
+from actors.backups.lease_messages import Hold, Permit, Release, Sealed
 from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail
 from actors.backups.ownership import FinalStep, final_steps, first_seal, needs_target, seal_after_claim
 from actors.gossip.member import Member, Status
@@ -43,11 +43,11 @@ WANTED_S: Final = 3.0
 """A request holds this long.  A stopping server repeats it, so a hanging target keeps no seal that nobody wants."""
 BACKUP_TIMEOUT_S: Final = 86_400.0
 """The time limit that counts is that of the servers which ask."""
-MARK_TIMEOUT_S: Final = 4.0
+LEASE_TIMEOUT_S: Final = 4.0
 """The actor `mark` gets over two lost answers in this time."""
-MARK_TRIES: Final = 3
+LEASE_TRIES: Final = 3
 RELEASE_S: Final = 2.0
-"""The end of a stop is kept for the release of the mark."""
+"""The end of a stop is kept for the release of the ownership lease."""
 BACKUP_BYTES_PER_S: Final = 50 << 20
 """A backup that is not needed is not begun if it would be late even at this speed."""
 LEVEL_WAIT_S: Final = 1.5
@@ -56,7 +56,7 @@ STEP_S: Final = 0.02
 RETRY_S: Final = 0.5
 RETRY_MAX_S: Final = 4.0
 
-_NOT_RELEASED: Final = "the mark is not released, so new servers wait until it is stale"
+_NOT_RELEASED: Final = "the ownership lease is not released, so new servers wait until it is stale"
 
 _log = logger("quorate.backups")
 
@@ -75,7 +75,7 @@ class FinalWanted(Struct, frozen=True):
 class FinalProgress(Struct, frozen=True):
     """How far the final backup is.  why_not: what has failed so far.  is_over: waiting would change nothing.
 
-    is_stored: the target has every write, but the leader still needs its quorum to release the mark.
+    is_stored: the target has every write, but the leader still needs its quorum to release the ownership lease.
     """
 
     is_saved: bool = False
@@ -219,7 +219,7 @@ class FinalActor(Actor):
                     return FinalProgress(why_not=why_not)
                 self._progress = FinalProgress(is_stored=True)
             case FinalStep.RENEW:
-                if why_not := (await self._ask_mark(Hold())).why_not:
+                if why_not := (await self._ask_lease(Hold())).why_not:
                     self._warn(_NOT_RELEASED, why_not)
                     return _SAVED
             case FinalStep.CLOSE:
@@ -227,7 +227,7 @@ class FinalActor(Actor):
                 await self._applied()
             case FinalStep.RELEASE:
                 self._progress = FinalProgress(is_stored=True)
-                self._warn(_NOT_RELEASED, (await self._ask_mark(Release(self._is_shipped))).why_not)
+                self._warn(_NOT_RELEASED, (await self._ask_lease(Release(self._is_shipped))).why_not)
             case FinalStep.FINISH:
                 await self._set("saved")
         return None
@@ -252,7 +252,7 @@ class FinalActor(Actor):
         return why_not
 
     async def _back_up_in_spare_time(self) -> str:
-        """Make a whole backup unless that would endanger the release of the mark; returns why there is none."""
+        """Make a whole backup unless that endangers the ownership lease's release; returns why there is none."""
         size = (await self._applied()).store_bytes
         spare_s = self._ends_at - RELEASE_S - self.context.now()
         if size < spare_s * BACKUP_BYTES_PER_S:
@@ -261,7 +261,7 @@ class FinalActor(Actor):
             if backup.done():
                 return backup.result()
         if self._backup is not None:
-            # It would take the mark back after the release.
+            # It would take the ownership lease back after the release.
             self.context.ref("backups").tell(BreakOff())
             await asyncio.wait([self._backup[2]])
             self._backup = None
@@ -277,11 +277,11 @@ class FinalActor(Actor):
             self._backup = *seal, self.context.spawn(self._back_up(final=True), name="final backup")
         return self._backup[2]
 
-    async def _ask_mark(self, question: Hold | Release, timeout_s: float = MARK_TIMEOUT_S) -> Permit:
+    async def _ask_lease(self, question: Hold | Release, timeout_s: float = LEASE_TIMEOUT_S) -> Permit:
         """Ask, and again if the target fails."""
         permit, until = Permit("the target has not answered in time"), self.context.now() + timeout_s
         with suppress(AskError):
-            for _ in range(MARK_TRIES):
+            for _ in range(LEASE_TRIES):
                 permit = await self.context.ref("mark").ask(question, timeout_s=max(STEP_S, until - self.context.now()))
                 if not permit.why_not or permit.is_refused:
                     break
@@ -294,7 +294,7 @@ class FinalActor(Actor):
             return True
         if not (await call_roll(self.context.ref, view, ASK_TIMEOUT_S)).quorum_stays:
             return False
-        # Without a state the restore comes next, which waits for the mark itself.
+        # Without a state the restore comes next, which waits for the ownership lease itself.
         if await self._has_state() and not await self._may_serve(view.seal):
             return False
         await self._set("")
@@ -303,8 +303,8 @@ class FinalActor(Actor):
         return True
 
     async def _may_serve(self, seal: Seal) -> bool:
-        """Try to take the mark back; returns whether the seal may be lifted."""
-        permit = await self._ask_mark(Hold(), mark_messages.ASK_TIMEOUT_S if needs_target(seal) else MARK_TIMEOUT_S)
+        """Try to take the ownership lease back; returns whether the seal may be lifted."""
+        permit = await self._ask_lease(Hold(), lease_messages.ASK_TIMEOUT_S if needs_target(seal) else LEASE_TIMEOUT_S)
         if not (next_seal := seal_after_claim(seal, permit)):
             self._warn("the cluster has not released its target, and goes on without it", permit.why_not)
             return True

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import evolve, frozen
 
 from actors.app import STORE
-from actors.backups.mark import NAME, Claimant, MarkRefusedError, MustWaitError, how_to_skip, with_formers
-from actors.backups.mark_messages import News
+from actors.backups.lease import NAME, Claimant, LeaseRefusedError, MustWaitError, how_to_skip, with_previous_owners
+from actors.backups.lease_messages import LeaseStatus
 from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.config import ConfigError
 from actors.raft.core.messages import EndRestore, FoundingStep, RaftStatusRequest, StoreRequest
@@ -62,10 +62,10 @@ class InterruptedRestoreError(AskError):
 class Restored:
     """takeover: the segment that must be created before the cluster serves; None for a program's own state machine.
 
-    source: the cluster whose state it was, as for `Mark.formers`.
+    source: the cluster whose state it was, as for `OwnershipLease.previous_owners`.
     """
 
-    news: News
+    status: LeaseStatus
     takeover: Segment | None
     source: dict[str, int | None]
 
@@ -77,19 +77,19 @@ class Restorer:
         self._raft, self._lease, self._core, self._folder = raft, lease, core, folder
         self._target, self._log_folder = target, target.below(FOLDER)
 
-    async def run(self, me: Claimant, time_of_day: Callable[[], float]) -> News | None:
+    async def run(self, me: Claimant, time_of_day: Callable[[], float]) -> LeaseStatus | None:
         """Restore and open the store.  Returns None if that has to begin again, after a pause.  Raises AskError."""
         try:
             return await self._restore(me, time_of_day)
-        except (MarkRefusedError, BackupError) as error:
+        except (LeaseRefusedError, BackupError) as error:
             is_passing = isinstance(error, TargetError | MustWaitError)
             self._core.report.restore_failed(str(error), needs_person=not is_passing)
             # Another download of a large, damaged backup is dear.
             await asyncio.sleep(self._core.renew_s if isinstance(error, TargetError) else self._core.stale_s / 2)
             return None
 
-    async def _restore(self, me: Claimant, time_of_day: Callable[[], float]) -> News | None:
-        mark, backups = await self._lease.claim(me)
+    async def _restore(self, me: Claimant, time_of_day: Callable[[], float]) -> LeaseStatus | None:
+        lease, backups = await self._lease.claim(me)
         if backups and not self._core.report.restore_error:
             _log.info("restoring %s from %s", backups[-1].name, self._target)
         done = await restore_latest(
@@ -98,17 +98,17 @@ class Restorer:
             self._target,
             backups,
             self._folder,
-            has_ended=mark.ended,
-            reaches=mark.shipped,
+            has_ended=lease.ended,
+            reaches=lease.shipped,
             time_of_day=time_of_day,
         )
         restored = evolve(me, restored=backups[-1].name if backups else "")
-        await self._lease.claim(restored, lambda mark, _: with_formers(mark, done.source))
+        await self._lease.claim(restored, lambda lease, _: with_previous_owners(lease, done.source))
         if me.ships and done.takeover and not await self._lease.retry(partial(self._fence, done.takeover)):
             _log.info("the log at %s has grown during the restore, which begins again", self._target)
             return None
         await end_restore(self._raft, me.term)
-        return done.news
+        return done.status
 
     async def _fence(self, takeover: Segment) -> bool:
         """Create the next segment, so that no previous owner can.  Returns False if one was first."""
@@ -121,12 +121,12 @@ class Restorer:
         return True
 
 
-async def check_first_start(place: str) -> None:
+async def check_first_start(location: str) -> None:
     """Refuse the first start of a lone server if its target is empty and may be the wrong one.  Raises ConfigError.
 
     Founders with peers may still join a cluster.  The actor `mark` refuses them, and this one if the target fails now.
     """
-    target = open_target(place)
+    target = open_target(location)
     if why := target.why_no_first_start():
         with suppress(TargetError, TimeoutError):
             if not backups_in(await asyncio.wait_for(target.entries(), _FIRST_LOOK_S)):
@@ -146,22 +146,25 @@ async def restore_latest(
 ) -> Restored:
     """Make the latest state at the target this cluster's.  Raises BackupError and AskError.
 
-    folder: where downloads are kept meanwhile.  has_ended: whether the mark says that the target lacks no write.
-    reaches: the last segment that the mark names.
+    folder: where downloads are kept meanwhile.  has_ended: whether the ownership lease says that the target lacks no
+        write.
+    reaches: the last segment that the ownership lease names.
     """
     try:
         async with fetched(target, lambda: tempfile.TemporaryFile(dir=folder), reaches=reaches) as found:
             if not (found.base or found.is_replayed):
                 line = f"{target} has no backup: the cluster begins with an empty store"
-                news = News(restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks)
-                return Restored(news, _takeover(me, found, 0, time_of_day()), {})
+                status = LeaseStatus(
+                    restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks
+                )
+                return Restored(status, _takeover(me, found, 0, time_of_day()), {})
             shown = f"{found.source} at {target}"
             checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
             level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).level
             begin, parts = _upload(found, checked, survey, store, level)
             if why := await _send(raft, me.term, begin, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
-                raise BackupError(f"{shown} cannot be restored ({why}): mend that, or {how_to_skip(backups)}")
+                raise BackupError(f"{shown} cannot be restored ({why}): repair that, or {how_to_skip(backups)}")
     except DamagedBaseError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
     except BrokenLogError as error:
@@ -173,7 +176,7 @@ async def restore_latest(
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
     takeover = _takeover(me, found, revision_after(begin.plan), time_of_day()) if begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
-    return Restored(_news(found, checked, shown, has_ended=has_ended), takeover, source)
+    return Restored(_status(found, checked, shown, has_ended=has_ended), takeover, source)
 
 
 async def end_restore(raft: Ref, term: int) -> None:
@@ -256,7 +259,7 @@ def _takeover(me: Claimant, found: Found, revision: int, at: float) -> Segment |
     return Segment(found.last_number + 1, me.cluster_id, me.term, [frame])
 
 
-def _news(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_ended: bool) -> News:
+def _status(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_ended: bool) -> LeaseStatus:
     head = checked.head
     content = f"the state of {head.app}" if head.app else counted(checked.keys, "key")
     was_shipped = found.is_replayed or bool(found.base and found.base.log_from)
@@ -264,7 +267,7 @@ def _news(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_end
     if found.lacks:
         worth = f"later writes are lost: {found.lacks}"
     elif is_whole:
-        # Servers that lift their seal without the target leave no trace in the mark.
+        # Servers that lift their seal without the target leave no trace in the ownership lease.
         worth = "it was final, so no write is lost, unless its servers ran again without this target"
     elif head.final:
         worth = "it was final, but a cluster may have served since"
@@ -275,7 +278,7 @@ def _news(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_end
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
     when = f"{'last changed' if found.is_replayed else 'made'} {_age(head.made_at)} ({made})"
     line = f"restored {content}, {amount(checked.bytes)}, from {shown}, {when}; {worth}"
-    return News(restored=line, is_whole=is_whole, had_backup=True)
+    return LeaseStatus(restored=line, is_whole=is_whole, had_backup=True)
 
 
 def _age(made_at: float) -> str:

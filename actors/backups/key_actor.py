@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from actors.backups.mark import NAME as MARK
-from actors.backups.mark import MarkRefusedError, decode
+from actors.backups.lease import NAME as LEASE_NAME
+from actors.backups.lease import LeaseRefusedError, decode
 from actors.backups.messages import BackupKeys, BackupKeysRequest, KeyNews
 from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest
@@ -80,7 +80,7 @@ class BackupKeyActor(Actor):
             try:
                 raft = await self._raft_status()
                 await self._decide(self._keys.own, raft, await self._ask_servers(raft))
-            except (AskError, MarkRefusedError) as error:
+            except (AskError, LeaseRefusedError) as error:
                 raise TargetError(f"cannot begin to encrypt: {error}") from None
 
     async def _keep(self, own: BackupKey) -> None:
@@ -92,7 +92,7 @@ class BackupKeyActor(Actor):
                     self.context.ref("backups").tell(await self._look(own, raft))
             except AskError:
                 pass  # Raft is starting
-            except (BackupError, MarkRefusedError) as error:
+            except (BackupError, LeaseRefusedError) as error:
                 if self._keys.in_use != own.fingerprint:
                     self.context.ref("backups").tell(KeyNews([_not_in_use(own, str(error))]))
                 self._listed_in_term = 0
@@ -133,9 +133,9 @@ class BackupKeyActor(Actor):
                     return
             elif await self._has_record():
                 return
-            stored = await self._target.read(MARK)
+            stored = await self._target.read(LEASE_NAME)
             if not stored or decode(stored.data, str(self._target)).cluster_id != self._identity.cluster_id:
-                raise MarkRefusedError(f"this cluster does not hold the mark at {self._target}")
+                raise LeaseRefusedError(f"this cluster does not hold the ownership lease at {self._target}")
             await self._target.begin(own)
             _log.info("backups to %s are encrypted with the backup key %s", self._target, own.fingerprint)
 

@@ -11,8 +11,17 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from actors.backups.lookout import Seen
-from actors.backups.mark import NAME, Claimant, Mark, MarkRefusedError, MustWaitError, decode, needs_listing, needs_put
+from actors.backups.expiry import Seen
+from actors.backups.lease import (
+    NAME,
+    Claimant,
+    LeaseRefusedError,
+    MustWaitError,
+    OwnershipLease,
+    decode,
+    needs_listing,
+    needs_put,
+)
 from actors.backups.messages import Mistrust
 from actors.backups.ownership import Ownership, Reading, Time
 from actors.runtime.actor import Context
@@ -29,7 +38,7 @@ ANSWER_MAX_S: Final = 4.0
 _NO_VERSION: Final = f'"{0:032}"'
 
 T = TypeVar("T")
-Change = Callable[[Mark, Sequence[Backup]], Mark]
+Change = Callable[[OwnershipLease, Sequence[Backup]], OwnershipLease]
 
 
 def time_of(context: Context) -> Time:
@@ -37,13 +46,13 @@ def time_of(context: Context) -> Time:
     return Time(context.now(), context.boot_now())
 
 
-def load_seen(data_dir: Path, place: str) -> Seen:
+def load_seen(data_dir: Path, location: str) -> Seen:
     """What earlier processes have seen at this target; nothing if the file is lost or damaged."""
     with suppress(OSError, ValueError):
         seen = msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=Seen)
-        if seen.place == place:
+        if seen.location == location:
             return seen
-    return Seen(place)
+    return Seen(location)
 
 
 def save_seen(data_dir: Path, seen: Seen) -> None:
@@ -62,11 +71,11 @@ class LeaseClient:
         self._context, self._target, self._core, self._flush = context, target, core, flush
         self.reading, self.writing = asyncio.Lock(), asyncio.Lock()
         self._written: Stored | None = None
-        """The lease as this server has last written it; None if it may have changed."""
+        """The ownership lease as this server has last written it; None if it may have changed."""
         self._answer_s = ANSWER_S
 
     async def read(self) -> Reading:
-        """Read the lease.  Raises TargetError, and MarkRefusedError if it is damaged."""
+        """Read the ownership lease.  Raises TargetError, and LeaseRefusedError if it is damaged."""
         async with self.reading:
             asked_at = time_of(self._context)
             try:
@@ -80,14 +89,14 @@ class LeaseClient:
         asked_at = time_of(self._context)
         return self._decode(await self._target.read(NAME), asked_at)
 
-    async def put(self, lease: Mark, replaces: str | None) -> str:
-        """Put a lease without claiming it; returns its version.  Raises LostRaceError and TargetError."""
+    async def put(self, lease: OwnershipLease, replaces: str | None) -> str:
+        """Put an ownership lease without claiming it; returns its version.  Raises LostRaceError and TargetError."""
         return await self.retry(partial(self._target.put, NAME, lease.encode(), replaces=replaces))
 
     async def claim(
         self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False
-    ) -> tuple[Mark, list[Backup]]:
-        """Claim or renew the lease, with a change.  Returns it, and the backups if they were listed."""
+    ) -> tuple[OwnershipLease, list[Backup]]:
+        """Claim or renew the ownership lease, with a change.  Returns it, and the backups if they were listed."""
         async with self.writing:
             try:
                 for _ in range(RACES_MAX):
@@ -101,7 +110,8 @@ class LeaseClient:
     async def probe(self) -> bool | None:
         """Whether the target honours the conditions of a put; None if that is still unknown.
 
-        It puts the lease again as it is, under conditions that do not hold.  That needs no other object or right.
+        It puts the ownership lease again as it is, under conditions that do not hold.  That needs no other object or
+        right.
         """
 
         async def is_taken(data: bytes, version: str | None) -> bool:
@@ -116,7 +126,7 @@ class LeaseClient:
             if self._written is not None:
                 data = self._written.data
                 with suppress(TargetError):
-                    # The first create is right if an operator has just removed the lease.
+                    # The first create is right if an operator has just removed the ownership lease.
                     overwrites = await is_taken(data, None) and await is_taken(data, None)
                     return not (overwrites or await is_taken(data, _NO_VERSION))
         return None
@@ -136,10 +146,10 @@ class LeaseClient:
 
     async def _try_claim(
         self, me: Claimant, change: Change | None, *, keeps_release: bool
-    ) -> tuple[Mark, list[Backup]]:
+    ) -> tuple[OwnershipLease, list[Backup]]:
         asked_at = time_of(self._context)
         stored, self._written = self._written, None
-        # Where conditions hold, the put itself shows whether the lease has changed.
+        # Where conditions hold, the put itself shows whether the ownership lease has changed.
         if not (stored and self._core.fences) or me.is_empty or keeps_release:
             stored = await self._target.read(NAME)
         reading = self._decode(stored, asked_at)
@@ -157,7 +167,7 @@ class LeaseClient:
             self._target.check_key()
         lease = self._core.next_lease(me, found, backups, is_stale=is_stale)
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
-            raise MarkRefusedError(why)
+            raise LeaseRefusedError(why)
         lease = change(lease, backups) if change else lease
         data = lease.encode()
         self._written = Stored(data, await self._target.put(NAME, data, replaces=reading.version))

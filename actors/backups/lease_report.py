@@ -9,7 +9,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from actors.backups.mark_messages import News
+from actors.backups.lease_messages import LeaseStatus
 from actors.raft.status import PeerStatus
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
@@ -20,9 +20,9 @@ _log = logger("quorate.backups")
 class LeaseReport:
     """One server's lines, each logged once.  Times are monotonic."""
 
-    def __init__(self, server_id: str, place: str, stale_s: float) -> None:
-        self._server_id, self._place, self._stale_s = server_id, place, stale_s
-        self.latest = News()
+    def __init__(self, server_id: str, location: str, stale_s: float) -> None:
+        self._server_id, self._location, self._stale_s = server_id, location, stale_s
+        self.latest = LeaseStatus()
         self.lease_error = self.restore_error = ""
         self._cannot_restore = False
         self._current_until = inf
@@ -30,18 +30,18 @@ class LeaseReport:
         self._founders: set[str] = set()
         """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
 
-    def current(self, now: float) -> News:
+    def current(self, now: float) -> LeaseStatus:
         """The latest status, without an error or a warning that is out of date."""
-        return self.latest if now < self._current_until else replace(self.latest, trouble="", warning="")
+        return self.latest if now < self._current_until else replace(self.latest, error="", warning="")
 
     def say(self, why_not: str, *, until: float) -> None:
         """Show why this server founds no cluster.  Gossip logs it."""
-        self.latest, self._current_until = News(why_not), until
+        self.latest, self._current_until = LeaseStatus(why_not), until
 
-    def heard(self, status: News, now: float) -> None:
+    def heard(self, status: LeaseStatus, now: float) -> None:
         """Take the leader's lines."""
         restored = escaped(status.restored) or self.latest.restored
-        self._note(replace(status, trouble=escaped(status.trouble), restored=restored, warning=escaped(status.warning)))
+        self._note(replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning)))
         self._current_until = now + self._stale_s
 
     def stepped_down(self, *, until: float) -> None:
@@ -54,20 +54,20 @@ class LeaseReport:
         self.restore_error, self._cannot_restore = why, needs_person
 
     def publish(
-        self, peers: Sequence[PeerStatus], now: float, *, fences: bool | None, restored: News | None
-    ) -> dict[str, News]:
+        self, peers: Sequence[PeerStatus], now: float, *, fences: bool | None, restored: LeaseStatus | None
+    ) -> dict[str, LeaseStatus]:
         """Update the leader's lines.  Returns what to tell, by address: during a fault, and shortly after a change."""
         before, warning = self.latest, ""
         if restored:
             self.restore_error, self._founders = "", {peer.id for peer in peers}
         if fences is False:
             warning = (
-                f"the target {self._place} ignores the conditions of a put: backups go on, but two clusters can take "
-                "it at once, and a former leader can overwrite later changes there; use a service that honours "
+                f"the target {self._location} ignores the conditions of a put: backups go on, but two clusters can "
+                f"take it at once, and a former leader can overwrite later changes there; use a service that honours "
                 "If-Match and If-None-Match"
             )
         error, cannot_restore = self.lease_error or self.restore_error, self._cannot_restore and self.restore_error
-        self._note(replace(restored or before, trouble=error, warning=warning, cannot_restore=bool(cannot_restore)))
+        self._note(replace(restored or before, error=error, warning=warning, cannot_restore=bool(cannot_restore)))
         self._current_until = inf
         if self.latest != before or error or warning:
             self._tells_until = now + self._stale_s  # a founder may join late
@@ -77,9 +77,9 @@ class LeaseReport:
             if peer.id != self._server_id and now < self._tells_until
         }
 
-    def _note(self, status: News) -> None:
-        if status.trouble and status.trouble != self.latest.trouble:
-            _log.warning("%s", status.trouble)
+    def _note(self, status: LeaseStatus) -> None:
+        if status.error and status.error != self.latest.error:
+            _log.warning("%s", status.error)
         if status.warning and status.warning != self.latest.warning:
             _log.warning("%s", status.warning)
         if status.restored != self.latest.restored:

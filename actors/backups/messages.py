@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from transport.wire import message
 
@@ -88,9 +88,9 @@ class Tail(Struct, frozen=True):
     ships: false for a program's own state machine and below level 5, where only whole backups are made.
     why_not: why the target could not restore all that was asked for; "" if it could.
     revision: the last one in the target's log.
-    needs_base: the log has a break, and only a whole backup helps.
+    needs_base: the log has a gap, and only a whole backup helps.
     unshipped_s: as in BackupStatus. number: of the last segment that is known, or 0. awaits_base: as in a Segment.
-    before_break: the time of the last change before the last break that this server has written, or 0.
+    before_gap: the time of the last change before the last gap that this server has written, or 0.
     """
 
     ships: bool = False
@@ -100,7 +100,7 @@ class Tail(Struct, frozen=True):
     unshipped_s: float = 0.0
     number: int = 0
     awaits_base: int = 0
-    before_break: float = 0.0
+    before_gap: float = field(default=0.0, name="before_break")
 
 
 @message("shipper.tail_request")
@@ -117,7 +117,7 @@ class Based(Struct, frozen=True):
 
 @message("shipper.mistrust", retry=False)
 class Mistrust(Struct, frozen=True):
-    """The target may not be as this cluster has left it. Shipping needs the mark and a new base."""
+    """The target may not be as this cluster has left it. Shipping needs the ownership lease and a new base."""
 
     why: str
 

@@ -1,25 +1,26 @@
 """Who owns the backup target, and who may serve: a pure state machine, one for each server.
 
-The owner holds the *ownership lease*, a small object that its leader renews by conditional puts (mark.py).  Raft's
+The owner holds the *ownership lease*, a small object that its leader renews by conditional puts (lease.py).  Raft's
 status, the time, and the answers of the target and of other servers go in.  Requests and one verdict come out.
 Times below are for an expiry of 30 s.
 
 When does a cluster stop serving?
-    - When it finds the lease with a successor, a cluster that goes on from its data (`_found_other_owner`).
+    - When it finds the ownership lease with a successor, a cluster that goes on from its data (`_found_other_owner`).
+      `State.RIVAL` is the one exception.
     - When its verdict runs out.  A verdict is valid for 15 s, and is extended while the server has a leader (`tick`).
       So an election costs nothing, but after a start, a freeze or 15 s without a leader the cluster has to ask.
     - When its quorum stops in order, and seals it (`final_steps`).  `seal_after_claim` says when it serves again.
 
 When may new servers restore?
-    When the lease is free: its owner has released it, or they have seen it unchanged for 30 s (`_is_free`).  A server
-    with data and no leader keeps changing it, so they wait for that one too (`observed`).  Name, key and app must
-    match, and the latest backup must be there (`next_lease`).  They serve once the restore is committed.
+    When the ownership lease is free: it is released, or they have seen it unchanged for 30 s (`read_for_claim`).
+    A server with data and no leader keeps changing it, so they wait for that one too (`observed`).  Name, key and app
+    must match, and the latest backup must be there (`next_lease`).  They serve once the restore is committed.
 
 What happens while the target is silent?
     A cluster that serves goes on, and one that has to ask serves after 3.5 s (`_has_waited`): an outage of the target
-    must not be one of the application.  So a cluster that alone is cut off can serve beside its successor.  Three wait
+    must not be one of the application.  So a cluster that alone is cut off can serve beside its successor.  These wait
     for the target: new servers, whose 30 s begin anew (`target_failed`); a cluster that knows it was replaced; and a
-    sealed one that may have released the lease.
+    sealed one that may have released the ownership lease.
 """
 
 from __future__ import annotations
@@ -32,24 +33,24 @@ from typing import Final, NamedTuple
 from attrs import evolve
 from msgspec.structs import replace
 
-from actors.backups.lease_report import LeaseReport
-from actors.backups.lookout import Lookout
-from actors.backups.mark import (
+from actors.backups.expiry import ExpiryWatch
+from actors.backups.lease import (
     NAME,
     Claimant,
-    Mark,
-    MarkRefusedError,
+    LeaseRefusedError,
     MustWaitError,
+    OwnershipLease,
     are_apart,
     claim,
     is_elsewhere,
-    is_heir,
+    recovers_owner,
     succeeds,
     why_replaced,
-    with_formers,
+    with_previous_owners,
 )
-from actors.backups.mark_messages import News, Outlook, Permit
-from actors.gossip.messages import MarkOwner
+from actors.backups.lease_messages import DryRun, LeaseStatus, Permit
+from actors.backups.lease_report import LeaseReport
+from actors.gossip.messages import LeaseOwner
 from actors.origin import descends
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
 from actors.raft.status import RaftStatus
@@ -132,27 +133,27 @@ class Time(NamedTuple):
 class Reading(NamedTuple):
     """The target's answer to a read of the ownership lease.  lease, version: None if it has none."""
 
-    lease: Mark | None
+    lease: OwnershipLease | None
     version: str | None
     asked_at: Time
     answered_at: Time
 
 
 class Ownership:
-    """One server's state machine.  place: the target, for people.  watch: it has what earlier processes have seen."""
+    """One server's state machine.  location: the target's.  watch: it has what earlier processes have seen."""
 
-    def __init__(self, server_id: str, place: str, stale_s: float, watch: Lookout) -> None:
-        self._server_id, self._place = server_id, place
+    def __init__(self, server_id: str, location: str, stale_s: float, watch: ExpiryWatch) -> None:
+        self._server_id, self._location = server_id, location
         self.stale_s, self.renew_s = stale_s, stale_s / RENEWALS
         self.watch = watch
-        self.report = LeaseReport(server_id, place, stale_s)
+        self.report = LeaseReport(server_id, location, stale_s)
         self.verdict = OwnershipVerdict()
         self.fences: bool | None = None
         """Whether the target honours the conditions of a put; None until it was probed."""
 
         self._state = State.REPLACED if watch.is_replaced else State.ASKING
         """What the target or the leader has said last.  `state` adds Raft's part and the time."""
-        self._successor: Mark | None = None
+        self._successor: OwnershipLease | None = None
         self._has_paused = True
         """Whether the verdict has run out since the target last answered."""
         self._ticked_at, self._asks_since = -inf, inf
@@ -162,12 +163,12 @@ class Ownership:
         self._rounds_without_quorum = 0
         self._round: Iterator[Request] = iter(())
 
-        self._renewal: tuple[Claimant, Mark, float] | None = None
-        """As what this leader has last renewed the lease, with what, and when.  None if that has failed."""
+        self._renewal: tuple[Claimant, OwnershipLease, float] | None = None
+        """As what this leader has last renewed the ownership lease, with what, and when.  None if that has failed."""
         self._is_probe_due = False
         self._shipped = 0
-        self._formers: dict[str, int | None] = {}
-        """The previous owners to name if the lease is removed."""
+        self._previous_owners: dict[str, int | None] = {}
+        """The previous owners to name if the ownership lease is removed."""
 
     # --- the state, and who may serve ---
 
@@ -192,7 +193,7 @@ class Ownership:
         if not state.serves:
             self.verdict = replace(self.verdict, valid_until=-inf)
             return
-        # Half the expiry, from the question on: no successor can have taken the lease by then.
+        # Half the expiry, from the question on: no successor can have taken the ownership lease by then.
         valid_until = max(self.verdict.valid_until, asked_at.boot + self.stale_s / 2)
         why = "" if now.boot < valid_until else self.verdict.why_replaced
         self.verdict = replace(self.verdict, valid_until=valid_until, why_replaced=why)
@@ -220,13 +221,13 @@ class Ownership:
     def _has_waited(self, now: Time) -> bool:
         return now.boot - self._asks_since >= PATIENCE_S and not self.watch.is_replaced
 
-    def _found_other_owner(self, me: Claimant, other: Mark, asked_at: Time, now: Time) -> None:
+    def _found_other_owner(self, me: Claimant, other: OwnershipLease, asked_at: Time, now: Time) -> None:
         if not succeeds(other, me):
-            state = State.RECOVERED if is_heir(me, other) else State.STRANGER
+            state = State.RECOVERED if recovers_owner(me, other) else State.STRANGER
         elif self._may_serve(now) and not self._has_paused and is_elsewhere(other, me):
             state = State.RIVAL
         else:
-            state = State.YIELDING if is_heir(me, other) else State.REPLACED
+            state = State.YIELDING if recovers_owner(me, other) else State.REPLACED
         self._enter(state, asked_at, now)
         if state.serves:
             self._has_paused = False
@@ -235,12 +236,12 @@ class Ownership:
             self.watch.note_replaced(state is State.REPLACED)
         if succeeds(other, me):
             # If this cluster takes the target back, the other is the one that was replaced.
-            self._formers = other.formers | {other.cluster_id: None}
+            self._previous_owners = other.previous_owners | {other.cluster_id: None}
 
     def revision_read(self, me: Claimant, revision: int | None) -> None:
         """Explain the successor.  revision: None for a program's own state machine."""
         if self._successor:
-            self.report.lease_error = why_replaced(self._successor, me, revision, self._place)
+            self.report.lease_error = why_replaced(self._successor, me, revision, self._location)
             self.verdict = replace(self.verdict, why_replaced=self.report.lease_error)
 
     # --- Raft and the other servers ---
@@ -260,21 +261,21 @@ class Ownership:
 
     def leader_to_ask(self) -> str:
         """The address to ask after a tick, or "".  A follower asks its leader in place of the target."""
-        return self._leader_address if self._has_paused or self.report.latest.trouble else ""
+        return self._leader_address if self._has_paused or self.report.latest.error else ""
 
-    def leader_answered(self, address: str, answer: News, asked_at: Time, now: Time) -> None:
+    def leader_answered(self, address: str, answer: LeaseStatus, asked_at: Time, now: Time) -> None:
         """Take over the leader's verdict."""
         if address != self._leader_address:
             return
         self._asks_since = inf
-        if answer.is_cleared:
+        if answer.may_serve:
             self._serve_like(answer, asked_at, now)
         elif answer.yields:
             is_replaced = answer.state == State.REPLACED if answer.state else self._raft.sealed
             self._enter(State.REPLACED if is_replaced else State.YIELDING, asked_at, now)
-            self.verdict = replace(self.verdict, why_replaced=escaped(answer.trouble))
+            self.verdict = replace(self.verdict, why_replaced=escaped(answer.error))
 
-    def leader_reported(self, status: News, now: Time) -> None:
+    def leader_reported(self, status: LeaseStatus, now: Time) -> None:
         """Take what the leader tells unasked.  Its age is unknown, so it neither extends nor ends the verdict."""
         self.report.heard(status, now.monotonic)
         if self._state.serves:
@@ -284,22 +285,22 @@ class Ownership:
         """Whether a leader asks the voters before the target.  One of 0.4.0 would always say that it may serve."""
         return not (self._may_serve(now) or self._successor or raft.restoring) and raft.level >= SHIPS_FROM_LEVEL
 
-    def voter_answered(self, answer: News, asked_at: Time, now: Time) -> None:
+    def voter_answered(self, answer: LeaseStatus, asked_at: Time, now: Time) -> None:
         """Take over the verdict of a voter that may still serve."""
-        if answer.is_cleared and not self._successor:
+        if answer.may_serve and not self._successor:
             self._serve_like(answer, asked_at, now)
 
-    def _serve_like(self, other: News, asked_at: Time, now: Time) -> None:
+    def _serve_like(self, other: LeaseStatus, asked_at: Time, now: Time) -> None:
         self._enter(_serving_state(other), asked_at, now)
         self._has_paused, self._asks_since = other.has_paused, inf
 
-    def status(self, now: Time) -> News:
+    def status(self, now: Time) -> LeaseStatus:
         """The answer to other servers, `status` and `health`."""
         status = self.report.current(now.monotonic)
         return replace(
             status,
-            trouble=self.verdict.why_replaced or status.trouble,
-            is_cleared=self._may_serve(now),
+            error=self.verdict.why_replaced or status.error,
+            may_serve=self._may_serve(now),
             has_paused=self._has_paused,
             yields=bool(self._successor and self.verdict.why_replaced),
             state=self.state(now).value,
@@ -351,43 +352,47 @@ class Ownership:
         return self._successor is not None and self.watch.is_replaced and not self._raft.sealed
 
     def _is_restore_stuck(self, raft: RaftStatus, now: Time) -> bool:
-        """Whether the leader cannot restore.  The owner may have returned, and taken the lease back."""
-        return raft.restoring and bool(self.report.current(now.monotonic).trouble)
+        """Whether the leader cannot restore.  The owner may have returned, and taken the ownership lease back."""
+        return raft.restoring and bool(self.report.current(now.monotonic).error)
 
-    # --- writing the lease: `read_for_claim`, `next_lease`, a conditional put, `written` ---
+    # --- writing the ownership lease: `read_for_claim`, `next_lease`, a conditional put, `written` ---
 
     def read_for_claim(self, me: Claimant, reading: Reading) -> bool:
-        """Take the read before a put; returns whether the lease has expired.  Raises MarkRefusedError."""
+        """Take the read before a put; returns whether the ownership lease has expired.  Raises LeaseRefusedError."""
         found, is_stale = reading.lease, self._see(me, reading)
         if found is None:
             if self.watch.is_replaced and self.watch.unchanged_s < self.stale_s / 2:
-                raise MustWaitError(f"{self._place} has no {NAME}: waiting to see if the successor lives and writes it")
+                raise MustWaitError(
+                    f"{self._location} has no {NAME}: waiting to see if the successor lives and writes it"
+                )
             return is_stale
         if not me.is_empty:
             if found.cluster_id != me.cluster_id:
                 self._found_other_owner(me, found, reading.asked_at, reading.answered_at)
             # The heartbeats of survivors hold back new servers, but no recovered cluster.
             is_stale = found.leaderless_s + self.watch.unchanged_s >= self.stale_s
-        if (me.is_empty or is_heir(me, found)) and (why := self.watch.why_not_found(me, found)):
-            raise MarkRefusedError(why)
+        if (me.is_empty or recovers_owner(me, found)) and (why := self.watch.why_not_found(me, found)):
+            raise LeaseRefusedError(why)
         return is_stale
 
-    def next_lease(self, me: Claimant, found: Mark | None, backups: Sequence[Backup], *, is_stale: bool) -> Mark:
-        """The lease to put in place of the one that was read.  Raises MarkRefusedError."""
-        lease = claim(me, found, backups, self._place, is_stale=is_stale, stale_s=self.stale_s)
+    def next_lease(
+        self, me: Claimant, found: OwnershipLease | None, backups: Sequence[Backup], *, is_stale: bool
+    ) -> OwnershipLease:
+        """The ownership lease to put in place of the one that was read.  Raises LeaseRefusedError."""
+        lease = claim(me, found, backups, self._location, is_stale=is_stale, stale_s=self.stale_s)
         lease = replace(lease, shipped=self._shipped or lease.shipped)
         if self.fences is not None:
             lease = replace(lease, fences=self._expiry_proves_death)
-        return lease if found else with_formers(lease, self._formers)
+        return lease if found else with_previous_owners(lease, self._previous_owners)
 
-    def written(self, me: Claimant, lease: Mark, asked_at: Time, now: Time) -> None:
+    def written(self, me: Claimant, lease: OwnershipLease, asked_at: Time, now: Time) -> None:
         """The target has taken the put.  Servers that only plan a cluster have no term, and do not serve yet."""
-        self._formers = lease.formers
+        self._previous_owners = lease.previous_owners
         if me.term:
             self._enter(State.OWNER, asked_at, now)
             self._has_paused = False
 
-    def renewed(self, me: Claimant, lease: Mark, asked_at: Time) -> None:
+    def renewed(self, me: Claimant, lease: OwnershipLease, asked_at: Time) -> None:
         """A round's renewal has succeeded."""
         self._renewal, self.report.lease_error = (me, lease, asked_at.monotonic), ""
         self._is_probe_due = self.fences is None
@@ -399,7 +404,7 @@ class Ownership:
             self._state = State.STRANGER if is_refused else State.CUT_OFF
 
     def refusal(self, why: str) -> Permit:
-        """The answer to an actor whose claim the lease refuses."""
+        """The answer to an actor whose claim the ownership lease refuses."""
         # The usual advice, another target, would let a replaced cluster serve beside its successor.
         return Permit((self.verdict.why_replaced if self.watch.is_replaced else "") or why, is_refused=True)
 
@@ -417,7 +422,7 @@ class Ownership:
 
     @property
     def _expiry_proves_death(self) -> bool:
-        """A survivor of 0.4.0 writes no heartbeat, so below level 5 it may outlive the lease."""
+        """A survivor of 0.4.0 writes no heartbeat, so below level 5 it may outlive the ownership lease."""
         return bool(self.fences) and self._raft.level >= SHIPS_FROM_LEVEL
 
     # --- new servers ---
@@ -426,18 +431,18 @@ class Ownership:
         lease, version, asked_at, answered_at = reading
         return self.watch.see(me, lease, version, asked_at.monotonic, answered_at.monotonic)
 
-    def _is_free(self, lease: Mark | None) -> bool:
-        """Whether the lease that was read last is released or expired, and that proves its owner gone."""
+    def _owner_is_gone(self, lease: OwnershipLease | None) -> bool:
+        """Whether the ownership lease that was read last is released or expired, and that proves its owner gone."""
         return bool(lease and lease.fences and (lease.released or self.watch.unchanged_s >= self.stale_s))
 
-    def read_for_founder(self, me: Claimant, reading: Reading) -> MarkOwner:
-        """Say whose the target is.  If the lease is free, new servers need not wait for silent addresses."""
+    def read_for_founder(self, me: Claimant, reading: Reading) -> LeaseOwner:
+        """Say whose the target is.  If the ownership lease is free, new servers need not wait for silent addresses."""
         self._see(me, reading)
-        found, is_free = reading.lease, self._is_free(reading.lease)
+        found, is_free = reading.lease, self._owner_is_gone(reading.lease)
         self._set_orphaned("free" if is_free else "")
         if why_not := self.watch.why_not_found(me, found):
             self.report.say(why_not, until=reading.answered_at.monotonic + self.stale_s / 2)
-        return MarkOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
+        return LeaseOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
 
     def founder_claimed(self, why_not: str, now: Time) -> None:
         """Take the outcome of the claim for a planned cluster."""
@@ -445,21 +450,21 @@ class Ownership:
         if not why_not:
             self._set_orphaned("")
 
-    def dry_run(self, me: Claimant, cluster_id: str, reading: Reading, backups: Sequence[Backup]) -> Outlook:
-        """Try a new server's claim as if the lease were free.  Raises MarkRefusedError."""
+    def dry_run(self, me: Claimant, cluster_id: str, reading: Reading, backups: Sequence[Backup]) -> DryRun:
+        """Try a new server's claim as if the ownership lease were free.  Raises LeaseRefusedError."""
         found = reading.lease
-        served = claim(me, found, backups, self._place, is_stale=True, stale_s=self.stale_s).served
+        served = claim(me, found, backups, self._location, is_stale=True, stale_s=self.stale_s).served
         if self.watch.why_not_found(me, found) or self.report.latest.cannot_restore:
-            return Outlook(is_refused=True)
+            return DryRun(is_refused=True)
         if served and served == cluster_id:
-            return Outlook(is_returning=self._raft.restoring and bool(backups))
+            return DryRun(is_returning=self._raft.restoring and bool(backups))
         version = reading.version if found and not (found.restoring or found.released) else None
-        return Outlook(is_returning=bool(served or backups) and not self._raft.serves, owner_version=version)
+        return DryRun(is_returning=bool(served or backups) and not self._raft.serves, owner_version=version)
 
-    # --- while no leader of this cluster renews the lease ---
+    # --- while no leader of this cluster renews the ownership lease ---
 
-    def observed(self, me: Claimant, raft: RaftStatus, reading: Reading) -> Mark | None:
-        """Take the answer to `OBSERVE`.  Returns a heartbeat to put in place of the lease, if one is due."""
+    def observed(self, me: Claimant, raft: RaftStatus, reading: Reading) -> OwnershipLease | None:
+        """Take the answer to `OBSERVE`.  Returns a heartbeat to put in place of the ownership lease, if one is due."""
         found, now = reading.lease, reading.answered_at
         self._see(me, reading)
         self._set_orphaned("")
@@ -469,10 +474,10 @@ class Ownership:
             self._check_for_successor(me, found, now)
         if found is None or self.watch.why_not_found(me, found):
             return None
-        is_survivor = not raft.established if found.cluster_id == me.cluster_id else is_heir(me, found)
+        is_survivor = not raft.established if found.cluster_id == me.cluster_id else recovers_owner(me, found)
         if is_survivor and not me.is_empty:
             return self._heartbeat(found)
-        has_lost_lease = self._is_restore_stuck(raft, now) and not (self._is_free(found) or found.restoring)
+        has_lost_lease = self._is_restore_stuck(raft, now) and not (self._owner_is_gone(found) or found.restoring)
         if self._rounds_without_quorum or has_lost_lease:
             self._set_orphaned(self._how_orphaned(me, found))
         return None
@@ -485,28 +490,28 @@ class Ownership:
         """Count the time to the next heartbeat from here."""
         self.watch.is_stale(version, now.monotonic, now.monotonic)
 
-    def _heartbeat(self, found: Mark) -> Mark | None:
-        """Change a lease whose renewal is overdue, so that new servers wait: this one may have unshipped writes."""
+    def _heartbeat(self, found: OwnershipLease) -> OwnershipLease | None:
+        """Change an overdue ownership lease, so that new servers wait: this one may have unshipped writes."""
         if found.released or self.watch.unchanged_s < self.renew_s:
             return None
         return replace(found, leaderless_s=round(found.leaderless_s + self.watch.unchanged_s, 3))
 
-    def _check_for_successor(self, me: Claimant, found: Mark | None, now: Time) -> None:
+    def _check_for_successor(self, me: Claimant, found: OwnershipLease | None, now: Time) -> None:
         why = ""
-        if found and succeeds(found, me) and not is_heir(me, found):
-            why = why_replaced(found, me, None, self._place)
+        if found and succeeds(found, me) and not recovers_owner(me, found):
+            why = why_replaced(found, me, None, self._location)
             if not is_elsewhere(found, me):  # else it is not final: the other servers may never have paused
                 self._found_other_owner(me, found, now, now)
         self._enter(State.REPLACED if why or self.watch.is_replaced else State.ASKING, now, now)
         self.verdict = replace(self.verdict, why_replaced=why)
 
-    def _how_orphaned(self, me: Claimant, found: Mark) -> Orphaned:
+    def _how_orphaned(self, me: Claimant, found: OwnershipLease) -> Orphaned:
         is_own = found.cluster_id == me.cluster_id
         if not found.fences or are_apart(me, found):
             return ""
         if descends(found.cluster_id, found.term, me.cluster_id, me.term) and not is_own:
             return "recovered"
-        if me.is_empty and self._is_free(found):
+        if me.is_empty and self._owner_is_gone(found):
             return "free"
         return "taken" if me.is_empty and not (is_own or found.leaderless_s) else ""
 
@@ -514,15 +519,16 @@ class Ownership:
         self.verdict = replace(self.verdict, orphaned=orphaned)
 
 
-def _serving_state(status: News) -> State:
+def _serving_state(status: LeaseStatus) -> State:
     """The state of a server that serves on another's word.  Release 0.5.0 names none."""
     named = (state for state in State if state.serves and state == status.state)
-    return next(named, State.CUT_OFF if status.trouble else State.OWNER)
+    return next(named, State.CUT_OFF if status.error else State.OWNER)
 
 
 # --- the final backup ---
 # Its state is the seal in Raft's configuration, so the next leader goes on from there:
-# "" (serving) -> "held" (the lease is not released) -> "closed" (it may be) -> "saved".  final.py takes the steps.
+# "" (serving) -> "held" (the ownership lease is not released) -> "closed" (it may be) -> "saved".
+# final.py takes the steps.
 
 
 class FinalStep(Enum):
@@ -535,7 +541,7 @@ class FinalStep(Enum):
     CLOSE = auto()
     """Commit the seal "closed" first, since a release may arrive although its answer is lost."""
     RELEASE = auto()
-    """Free the lease.  If this fails, new servers wait for its expiry."""
+    """Free the ownership lease.  If this fails, new servers wait for its expiry."""
     FINISH = auto()
     """Set the seal "saved"."""
 
@@ -562,7 +568,7 @@ def needs_target(seal: Seal) -> bool:
 
 
 def seal_after_claim(seal: Seal, permit: Permit) -> Seal:
-    """The seal of a cluster whose quorum stays after all, once it has tried to take the lease back.  "" serves."""
+    """The seal of a cluster whose quorum stays after all, once it has claimed the ownership lease.  "" serves."""
     if not permit.why_not:
         return ""
     if needs_target(seal):

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from math import inf
 from typing import Final
 
-from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
-from actors.backups.mark_messages import Hold, Permit
+from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
+from actors.backups.lease_messages import Hold, Permit
 from actors.backups.messages import Based, IsOutrun, Mistrust, ShipTail, Tail, TailRequest
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
@@ -238,7 +238,7 @@ class ShipperActor(Actor):
 
     async def _confirm(self, why: str) -> None:
         await self._copy.catch_up(final=False)
-        permit: Permit = await self.context.ref("mark").ask(Hold(), timeout_s=MARK_TIMEOUT_S)
+        permit: Permit = await self.context.ref("mark").ask(Hold(), timeout_s=LEASE_TIMEOUT_S)
         if permit.why_not:
             raise BackupError(permit.why_not)
         await self._cut()

@@ -8,9 +8,9 @@ This is a pure core. `step` says what to do next, and the other methods take wha
 2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
    a lost answer, a former leader and a successor need no rules of their own.
 3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
-4. All else is a break, which only a base mends. It takes a leader that has confirmed its quorum and the mark after it
-   has read the log's end. Segments flow meanwhile, and tell the next leader which base is awaited.
-5. A copy in doubt ships nothing. A break follows once copies have differed, since the damage may have been shipped.
+4. All else is a gap, which only a base repairs. It takes a leader that has confirmed its quorum and the ownership lease
+   after it has read the log's end. Segments flow meanwhile, and tell the next leader which base is awaited.
+5. A copy in doubt ships nothing. A gap follows once copies have differed, since the damage may have been shipped.
 6. Merging frees numbers. So a put after a long silence counts only when a listing has shown where the log ends.
 7. A follower may commit and ship before its leader. So a leader that has caught up with the log's end reads it again.
 """
@@ -36,12 +36,12 @@ SEGMENTS_PER_BACKLOG: Final = 16
 """The backlog's size follows the memory limit, so that of a segment does too."""
 FRAME_BYTES: Final = 600
 """About what a frame takes in memory beside its changes."""
-BREAK_APART_S: Final = 0.002
-"""So a time in whole milliseconds can name the state right before a break."""
+GAP_APART_S: Final = 0.002
+"""So a time in whole milliseconds can name the state right before a gap."""
 SILENCE_S: Final = 30.0
 RETRY_MIN_S: Final = 0.25
 RETRY_MAX_S: Final = 2.0
-NO_BASE: Final = "the log at the target has a break, and the backup that mends it is not stored yet"
+NO_BASE: Final = "the log at the target has a gap, and the backup that repairs it is not stored yet"
 
 
 @frozen
@@ -60,7 +60,7 @@ class Recall:
 
 @frozen
 class Confirm:
-    """Confirm the quorum and hold the mark, for `confirmed`. why: the reason for the break that follows."""
+    """Confirm the quorum and hold the ownership lease, for `confirmed`. why: the reason for the gap that follows."""
 
     why: str
 
@@ -173,14 +173,14 @@ class Shipping:
         """What the history has after the log's end; None until it was asked."""
         self._sending: Segment | None = None
         """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
-        self._break: End | None = None
-        """Where the log ends with the break that was last prepared."""
+        self._gap: End | None = None
+        """Where the log ends with the gap that was last prepared."""
         self._mistrust = self._error = ""
         self._pause_s = RETRY_MIN_S
         self._base = self._awaited_base = 0
-        """The `log_from` of the latest good backup, and the least that would mend the last break."""
+        """The `log_from` of the latest good backup, and the least that would repair the last gap."""
         self._broken_at = inf
-        self._before_break = 0.0
+        self._before_gap = 0.0
 
     # --- what happens at this server ---
 
@@ -219,8 +219,8 @@ class Shipping:
             self._end = self._sending = None
 
     def mistrust(self, why: str) -> None:
-        """Have a break follow, since the log may not lead to this store."""
-        self._mistrust, self._break = why, None
+        """Have a gap follow, since the log may not lead to this store."""
+        self._mistrust, self._gap = why, None
 
     def based(self, log_from: int) -> None:
         """Note a good backup of this cluster at the target."""
@@ -261,7 +261,7 @@ class Shipping:
             if self._recalled is None:
                 return Recall(end.revision)
             why = "the store was restored, or its unshipped changes were too many to keep"
-        # A sealed cluster may have released the mark. Its final backup needs no break.
+        # A sealed cluster may have released the ownership lease. Its final backup needs no gap.
         return Confirm(why) if server.leads and not server.is_sealed else None
 
     def _why_not_continued(self, end: End) -> str:
@@ -274,8 +274,8 @@ class Shipping:
 
     def found(self, now: float, end: End) -> None:
         """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
-        if end == self._break:  # its answer may have been lost
-            self._mistrust, self._led_from, self._break = "", inf, None
+        if end == self._gap:  # its answer may have been lost
+            self._mistrust, self._led_from, self._gap = "", inf, None
         self._end, self._end_seen_at, self._sending, self._recalled = end, now, None, None
         if self._why_not_continued(end):
             self._number, self._shipped = end.number, -1
@@ -295,17 +295,17 @@ class Shipping:
             self.server = replace(self.server, revision=cut.revision)
 
     def confirmed(self) -> bool:
-        """Prepare the break; returns False if none is due any more."""
+        """Prepare the gap; returns False if none is due any more."""
         end, server = self._end, self.server
         if end is not None and not server.doubt:
             at, after = server.at, 0
             if end.cluster_id == server.cluster_id:
                 # It is dated at the first change that it hides, so that a restore to any later time warns.
                 at, after = min(at, self.backlog.first_at()), max(end.revision, 0)
-                at, self._before_break = max(at, end.at + BREAK_APART_S), end.at
+                at, self._before_gap = max(at, end.at + GAP_APART_S), end.at
             frame = Frame(at, after, server.revision, kind="break")
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
-            self._break = End.of(self._sending)
+            self._gap = End.of(self._sending)
         return self._sending is not None
 
     def stored(self, now: float, segment: Segment) -> None:
@@ -352,7 +352,7 @@ class Shipping:
             needs_base |= not (is_shipped or why_not)
             why_not = NO_BASE if needs_base else "" if is_shipped else why_not
         shipped, age_s = max(self._shipped, 0), max(0.0, now - self._unshipped_since)
-        return Tail(True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_break)
+        return Tail(True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_gap)
 
     @property
     def _awaits_base(self) -> int:

@@ -296,8 +296,8 @@ class GossipActor(Actor):
             case messages.MayFound() if not self._asks_gate:
                 self._asks_gate = True
                 self.context.spawn(self._ask_gate(effect), name="gate")
-            case messages.ReadMark():
-                self.context.spawn(self._read_mark(effect), name="read the mark")
+            case messages.ReadLease():
+                self.context.spawn(self._read_lease(effect), name="read the ownership lease")
             case messages.FoundCluster():
                 self.context.spawn(self._found(effect), name="found")
 
@@ -362,12 +362,12 @@ class GossipActor(Actor):
         self._carry_out(self._swim.gate_answered(self.context.now(), request.cluster_id, answer.why_not))
         self._arm()
 
-    async def _read_mark(self, request: messages.ReadMark) -> None:
+    async def _read_lease(self, request: messages.ReadLease) -> None:
         try:
             owner = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
         except AskError:
-            owner = messages.MarkOwner()
-        self._carry_out(self._swim.mark_read(self.context.now(), owner.ids, owner.why_not, is_free=owner.is_free))
+            owner = messages.LeaseOwner()
+        self._carry_out(self._swim.lease_read(self.context.now(), owner.ids, owner.why_not, is_free=owner.is_free))
         self._arm()
 
     async def _found(self, request: messages.FoundCluster) -> None:

@@ -9,11 +9,12 @@ The rules:
    them, so hosts whose DNS differs come to one set.  They keep an address until nobody names it and it is silent.
 2. It plans a cluster only while every name has given an address, every address answers as a founder that expects as
    many, and the set has at least N servers.  A silent or refusing address may be a member of a living cluster that is
-   cut off or restarts.  It is left out only while the mark is free, at a target that lets one cluster take it.
+   cut off or restarts.  It is left out only while the ownership lease is free, at a target that lets one cluster take
+   it.
 3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
    and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster if
-   its own peers or its target's mark vouch for that (same_deployment.py).  It ignores a neighbour, and waits while in
-   doubt.
+   its own peers or its target's ownership lease vouch for that (same_deployment.py).  It ignores a neighbour, and waits
+   while in doubt.
 4. It founds when every member of the set says that it is ready for the very same set.  With a backup target it also
    needs the target's permission for this very cluster (`MayFound`), which one cluster at a time gets.
 5. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
@@ -23,7 +24,8 @@ The rules:
 Why there is one cluster.  Suppose that a cluster X exists, and a set Y is founded.  By rule 4 each member of Y was
 ready for Y, and so had no cluster.  By rule 2 every address that a member of Y knew was answered by a member of Y.  So
 no name of any member of Y gave the address of a server of X, alive or down, and by rule 3 no server of X whose peers
-lead to them reached any of them while they listened.  Where an address was left out, the mark decides instead.
+lead to them reached any of them while they listened.  Where an address was left out, the ownership lease decides
+instead.
 
 X may be founded at the same moment, too: a server that gives up its plan for X keeps X's
 members in its set while they answer or are named, and one that has founded X says "ready for X" for ever, which holds Y
@@ -45,7 +47,7 @@ from msgspec import Struct
 from actors.gossip.cluster_name import differ, is_sound, present
 from actors.gossip.context import INFO, WARNING
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, MemberRecord, record_error
-from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadMark
+from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadLease
 from actors.gossip.same_deployment import DeploymentCheck, PeerMatch
 from storage.levels import LEVEL
 from transport.util.text import escaped, shortened
@@ -121,11 +123,11 @@ class Bootstrap:
         self._doubts: list[str] = []
         """A line for each of those that may be meant."""
         self._owner: list[str] | None = None
-        """The ids in the target's mark; None until that has been read."""
-        self._is_mark_free = False
+        """The ids in the target's ownership lease; None until that has been read."""
+        self._is_lease_free = False
         self._objection = ""
         """Why the target is not for this server.  It is then never ready, which holds the other founders back too."""
-        self._is_reading_mark = False
+        self._is_reading_lease = False
         self._began_at = inf
         self._planned = ""
         """The cluster that its set would found; "" while the set is not complete."""
@@ -171,9 +173,9 @@ class Bootstrap:
         self._follow_names(now)
         self._forget_silent(now)
         self._prefer_owner(now)
-        if self._is_gated and not self._is_reading_mark:
-            self._is_reading_mark = True
-            self._shared.out.append(ReadMark())
+        if self._is_gated and not self._is_reading_lease:
+            self._is_reading_lease = True
+            self._shared.out.append(ReadLease())
         if self._gate:
             self._shared.out.append(MayFound(self._ready))
         self._consider(now)
@@ -286,25 +288,25 @@ class Bootstrap:
             del self._calls_heard[next(iter(self._calls_heard))]
         self._consider(now)
 
-    def on_mark(self, now: float, owner: list[str] | None, why_not: str, *, is_free: bool) -> None:
+    def on_lease(self, now: float, owner: list[str] | None, why_not: str, *, is_free: bool) -> None:
         """The backup target has said whose it is, or has failed."""
-        self._is_reading_mark = False
+        self._is_reading_lease = False
         self._joiner.begins_at = -inf
         if owner is not None:
             self._owner, self._objection = owner, why_not
-            # The plan stands when another founder has taken the mark for it.
-            self._is_mark_free = is_free or (self._is_mark_free and self._planned in owner)
+            # The plan stands when another founder has taken the ownership lease for it.
+            self._is_lease_free = is_free or (self._is_lease_free and self._planned in owner)
         if self._is_on:
             self._prefer_owner(now)
             self._consider(now)
 
     def _prefer_owner(self, now: float) -> None:
-        """Join only the mark's cluster while DNS may be stale.  Later the peers count: a cluster may lack its mark."""
+        """Join only the target's owner while DNS may be stale.  Later the peers count: theirs may not own it."""
         is_early = now - self._began_at < self._config.dns_lag_s
         self._joiner.expects = tuple(self._owner or ()) if is_early else ()
 
     def _weigh_calls(self, now: float) -> None:
-        """Follow the callers that are meant.  The others are weighed again, since DNS and the mark may tell more."""
+        """Follow the callers that are meant.  The others are weighed again, since DNS and the target may tell more."""
         self._doubts = []
         for address, call in list(self._calls_heard.items()):
             is_meant, record = call.is_from_peer or self._is_meant(call.join), call.join.record
@@ -442,14 +444,14 @@ class Bootstrap:
             lookup = self._names.get(peer)
             if not lookup.addresses:
                 yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
-        are_enough = self._is_mark_free and len(self._members(now)) >= self._expect
+        are_enough = self._is_lease_free and len(self._members(now)) >= self._expect
         for address, seed in self._others():
             if (gap := self._gap(now, seed)) and not (are_enough and self._is_passed(now, seed)):
                 yield f"{_label(address, seed)}: {gap}"
 
     def _is_passed(self, now: float, seed: _Seed) -> bool:
         was_asked = now - seed.first_named_at >= 2 * self._config.join_timeout_s
-        return self._is_mark_free and was_asked and not self._answers(now, seed)
+        return self._is_lease_free and was_asked and not self._answers(now, seed)
 
     def _others(self) -> list[tuple[str, _Seed]]:
         return [(address, one) for address, one in self._seeds.items() if one.member_id != self._shared.roster.own_id]

@@ -275,12 +275,12 @@ class Swim:
         self._bootstrap.on_gate(now, cluster_id, why_not)
         return self._finish(now)
 
-    def mark_read(
+    def lease_read(
         self, now: float, owner: list[str] | None, why_not: str = "", *, is_free: bool = False
     ) -> list[Effect]:
-        """The outcome of a ReadMark: the fields of a MarkOwner."""
+        """The outcome of a ReadLease: the fields of a LeaseOwner."""
         now = self._wake(now)
-        self._bootstrap.on_mark(now, owner, why_not, is_free=is_free)
+        self._bootstrap.on_lease(now, owner, why_not, is_free=is_free)
         return self._finish(now)
 
     def observe_lag(self, lag_s: float) -> None:

@@ -97,9 +97,9 @@ class Joiner:
         self._next_shared_at = -inf
         self.is_stopped = False
         self.begins_at = -inf
-        """No attempt begins earlier: a founder reads its target's mark first."""
+        """No attempt begins earlier: a founder reads its target's ownership lease first."""
         self.expects: tuple[str, ...] = ()
-        """The ids in that mark.  Stale DNS may lead to a neighbour, which knows none of them and refuses."""
+        """The ids in that ownership lease.  Stale DNS may lead to a neighbour, which knows none of them and refuses."""
 
     # --- addresses ---
 
@@ -193,7 +193,7 @@ class Joiner:
             return False
         if target.asked:
             self._shared.out.append(JoinDone(target.address, ""))
-        self._mark_reached(now, target, member_id)
+        self._lease_reached(now, target, member_id)
         return True
 
     def refused(self, now: float, nonce: int, code: str, reason: str) -> bool:
@@ -208,7 +208,7 @@ class Joiner:
         # A name may stand for this server and for others: it is done with only when one of them is found.
         is_done = code == MYSELF and self._roster.live_count > 1 and not self._may_lead_to_more(target)
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
-            self._mark_reached(now, target, self._roster.own_id)
+            self._lease_reached(now, target, self._roster.own_id)
         else:
             self._fail(now, target, reason)
         return True
@@ -252,7 +252,7 @@ class Joiner:
         self._recent.pop(target.address, None)
         self._deadlines.drop(target.address)
 
-    def _mark_reached(self, now: float, target: JoinTarget, member_id: str) -> None:
+    def _lease_reached(self, now: float, target: JoinTarget, member_id: str) -> None:
         """Stop trying an address whose member has answered.  Only a configured peer may be needed again."""
         self._drop(target)
         if target.is_peer:

@@ -660,7 +660,7 @@ class FoundCluster(Effect, frozen=True):
 
 @message("backups.may_found")
 class MayFound(Effect, frozen=True):
-    """To the mark actor: may this cluster be founded (an ask, answered by FoundingAnswer)?
+    """To the actor `mark`: may this cluster be founded (an ask, answered by FoundingAnswer)?
 
     Every founder asks, with the same id, once all are ready. It asks again and again until the answer is yes, and with
     another id when the founders change.
@@ -677,15 +677,15 @@ class FoundingAnswer(Struct, frozen=True):
 
 
 @message("backups.read_mark")
-class ReadMark(Effect, frozen=True):
-    """To the mark actor: whose is the target (an ask, answered by MarkOwner)?  Then call `Swim.mark_read`."""
+class ReadLease(Effect, frozen=True):
+    """To the actor `mark`: whose is the target (an ask, answered by LeaseOwner)?  Then call `Swim.lease_read`."""
 
 
 @message("gossip.mark_owner")
-class MarkOwner(Struct, frozen=True):
-    """ids: of the cluster in the mark and of its servers; empty without a mark, None if it cannot be read.
+class LeaseOwner(Struct, frozen=True):
+    """ids: of the owner and of its servers; empty without an ownership lease, None if it cannot be read.
 
-    is_free: the mark is free, and the target lets only one cluster take it.
+    is_free: the ownership lease is free, and the target lets only one cluster take it.
     why_not: why this server must found no cluster on that target, whatever other founders have seen.
     """
 

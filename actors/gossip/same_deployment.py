@@ -4,8 +4,8 @@ A key proves trust, not identity.  A call proves nothing either: members look fo
 and a platform gives that address to anybody.  Nor does the text of a DNS name, which namespaces share.  So a caller
 says which addresses its peers give (`SeedAddresses`), and this server compares them with those that its own peers give.
 
-Founders go by the outcome, together with their target's mark (bootstrap.py).  Members go by it to tell a second
-cluster, which needs a person, from a neighbour (second_cluster.py).
+Founders go by the outcome, together with their target's ownership lease (bootstrap.py).  Members go by it to tell a
+second cluster, which needs a person, from a neighbour (second_cluster.py).
 """
 
 from __future__ import annotations

@@ -227,7 +227,7 @@ class RaftActor(Actor):
         )
         self._core.changes.wall_us = lambda: time.time_ns() // 1000
         if self._has_target:
-            self._core.state.is_cleared = self._is_cleared
+            self._core.state.may_serve = self._may_serve
         self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing, self._keyspace)
         self._chunks = ChunkSender(self.context, self._core, self._send)
         self._evidence = loaded.evidence
@@ -275,7 +275,7 @@ class RaftActor(Actor):
             bootstrap_alone(self._core, self._identity, self._applier, now, has_target=self._has_target)
         self.context.me.tell(Tick())
 
-    def _is_cleared(self) -> bool:
+    def _may_serve(self) -> bool:
         """The clock is read for each batch: after a freeze, clients may be heard before any timer."""
         return self._verdict.may_serve(self.context.boot_now()) or self._core.state.configuration.restoring
 
@@ -448,7 +448,7 @@ class RaftActor(Actor):
 
     def _keeps_newcomers_out(self) -> bool:
         """An empty server can go over to a successor.  One that has got the log cannot."""
-        return self._has_target and not self._is_cleared()
+        return self._has_target and not self._may_serve()
 
     @handles(OwnershipVerdict)
     def _on_ownership(self, msg: OwnershipVerdict, sender: Sender) -> None:

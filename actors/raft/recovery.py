@@ -83,7 +83,7 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
     new = replace(configuration, servers=_chosen(configuration, survivors))
     new = replace(new, recovered=new.level >= EPOCHS_FROM_LEVEL)
     if new.seal == "held":
-        new = replace(new, seal="closed")  # the lost majority may have gone on to release the mark
+        new = replace(new, seal="closed")  # the lost majority may have gone on to release the ownership lease
     # One survivor's log may hold a dispute, a seal or the end of the founders' restore that another's lacks.
     agreed = replace(new, dispute=None, seal="", restoring=False).encode()
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term

@@ -134,7 +134,7 @@ class Reconciler(Actor):
         if not view.is_leader:
             return PASS_EVERY_S
         if view.seal and not self._policy.backs_up:
-            # Without a target there is no mark to wait for (actors/backups/final.py).
+            # Without a target there is no ownership lease to wait for (actors/backups/final.py).
             if (await self.context.ref("raft").ask(SetSeal(self._term, ""), timeout_s=ASK_TIMEOUT_S)).value:
                 _log.info("this leader has no --backup-to: the seal is lifted, and the cluster takes writes")
             return WAITING_PASS_S

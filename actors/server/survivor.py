@@ -50,7 +50,7 @@ ASK_TIMEOUT_S: Final = 2.0
 ASKED_AT_ONCE: Final = 16
 FOLLOW_S: Final = 1.0
 """How often an empty server looks for a recovered member."""
-STRANDED_S: Final = 5.0
+ORPHANED_S: Final = 5.0
 """How long it stays in a cluster that seems to be over: the others may be starting."""
 
 _log = logger("quorate.node")
@@ -191,7 +191,7 @@ class Survivor:
                 if is_lost and not own.leader and (recovered := await self._find_recovered(own)):
                     await self._move(own, recovered)
                     hopeful_at = loop.time()
-                elif loop.time() - hopeful_at >= STRANDED_S and await self._may_begin_anew(own):
+                elif loop.time() - hopeful_at >= ORPHANED_S and await self._may_begin_anew(own):
                     await self._begin_anew(own)
                     hopeful_at = loop.time()
 
@@ -204,10 +204,10 @@ class Survivor:
         return verdict.orphaned
 
     async def _may_begin_anew(self, own: Standing) -> bool:
-        config, stranded = self._host.config, await self._orphaned()
-        if not (stranded and config.peers) or own.quarantine or (stranded == "free" and not config.bootstrap_expect):
+        config, orphaned = self._host.config, await self._orphaned()
+        if not (orphaned and config.peers) or own.quarantine or (orphaned == "free" and not config.bootstrap_expect):
             return False
-        if stranded != "free" and own.cluster_id != self._left:
+        if orphaned != "free" and own.cluster_id != self._left:
             return True
         # A survivor may be unable to reach the target.  This server would only join it again.
         members = await self._host._ask("members")

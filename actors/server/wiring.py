@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 def import_rest() -> tuple[ModuleType, ...]:
     """Import what a server needs after it has joined its cluster; this takes as long as all imports before."""
     from actors.backups import actor as backups
-    from actors.backups import mark_actor as mark
+    from actors.backups import ownership_actor
     from actors.console import actor as console
     from actors.events import actor as events
     from actors.gateway import actor as gateway
@@ -62,7 +62,7 @@ def import_rest() -> tuple[ModuleType, ...]:
     from storage import sessions
     from storage.kv import store
 
-    return backups, console, events, gateway, keyring, mark, raft, reconciler, survivor, store, sessions
+    return backups, console, events, gateway, keyring, ownership_actor, raft, reconciler, survivor, store, sessions
 
 
 def import_http() -> ModuleType:
@@ -140,7 +140,7 @@ class Wiring:
             children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
         if self.server.config.backup_to:
             children.append(ChildSpec("backup_key", self._backup_key))
-            children += [ChildSpec("mark", self._mark), ChildSpec("backups", self._backups)]
+            children += [ChildSpec("mark", self._ownership), ChildSpec("backups", self._backups)]
             children.append(ChildSpec("shipper", self._shipper))
         return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
 
@@ -251,12 +251,12 @@ class Wiring:
 
         return BackupKeyActor(context, identity=self.server.identity, target=self._target())
 
-    def _mark(self, context: Context) -> Actor:
-        from actors.backups.mark_actor import MarkActor
+    def _ownership(self, context: Context) -> Actor:
+        from actors.backups.ownership_actor import OwnershipActor
 
         identity, config = self.server.identity, self.server.config
         target = self._target(reads_plain=config.restore_plain)
-        return MarkActor(context, identity=identity, config=config, keyring=self.keyring, target=target)
+        return OwnershipActor(context, identity=identity, config=config, keyring=self.keyring, target=target)
 
     def _backups(self, context: Context) -> Actor:
         from actors.backups.actor import BackupsActor

@@ -15,8 +15,8 @@ from typing import Any, BinaryIO, Final
 import click
 from attrs import evolve
 
-from actors.backups.mark import NAME as MARK
-from actors.backups.mark import Mark, MarkRefusedError, decode
+from actors.backups.lease import NAME as LEASE_NAME
+from actors.backups.lease import LeaseRefusedError, OwnershipLease, decode
 from commands.common.printing import say
 from quorate.settings.option_types import LOCATION, STDIO, NonEmptyPath, OutputPath
 from storage.backup.bucket_target import BucketTarget
@@ -97,21 +97,21 @@ def upload(target: Target, name: str, file: BinaryIO) -> None:
     BackupReader(file, f"what was written to {target}/{name}").check()
 
 
-def mark_at(target: Target) -> Mark | None:
-    """The mark, which says how far the target must reach. Read it before any listing."""
-    stored = asyncio.run(target.read(MARK))
+def lease_at(target: Target) -> OwnershipLease | None:
+    """The ownership lease, which says how far the target must reach. Read it before any listing."""
+    stored = asyncio.run(target.read(LEASE_NAME))
     try:
         return decode(stored.data, str(target)) if stored else None
-    except MarkRefusedError:
-        say(f"warning: {MARK} is damaged, so a missing end of the log would not be noticed", err=True)
+    except LeaseRefusedError:
+        say(f"warning: {LEASE_NAME} is damaged, so a missing end of the log would not be noticed", err=True)
         return None
 
 
-def why_latest_is_gone(mark: Mark | None, backups: Sequence[Backup]) -> str:
-    """The line about a latest backup that the mark names and the target lacks; "" if there is none."""
-    if mark is None or not mark.latest_number or any(one.number >= mark.latest_number for one in backups):
+def why_latest_is_gone(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str:
+    """The line about a latest backup that the ownership lease names and the target lacks; "" if there is none."""
+    if lease is None or not lease.latest_number or any(one.number >= lease.latest_number for one in backups):
         return ""
-    return f"the latest backup, {escaped(mark.latest)}, is missing"
+    return f"the latest backup, {escaped(lease.latest)}, is missing"
 
 
 @contextmanager
@@ -120,9 +120,9 @@ def state_at(target: Target, at: float | None) -> Iterator[tuple[str, BinaryIO |
 
     Gives the name of a backup, and a file if the state was fetched. The name is "" if the log has added to it.
     """
-    mark, backups = mark_at(target), backups_at(target)
-    reaches = mark.shipped if mark else 0
-    if why := why_latest_is_gone(mark, backups):
+    lease, backups = lease_at(target), backups_at(target)
+    reaches = lease.shipped if lease else 0
+    if why := why_latest_is_gone(lease, backups):
         say(f"warning: {why}", err=True)
     if at is None and not (reaches or asyncio.run(target.below(FOLDER).entries())):
         yield _latest(target, backups), None

@@ -15,7 +15,7 @@ import click
 
 from commands.backups.backup import report_of, summary, warn_of_marks
 from commands.backups.key import backup_key_option, decrypted, with_key
-from commands.backups.locations import InputLocation, downloaded, mark_at, split, state_at, target_at
+from commands.backups.locations import InputLocation, downloaded, lease_at, split, state_at, target_at
 from commands.backups.moment import Moment
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
@@ -93,8 +93,8 @@ def restore(
 
 def _owner_of(location: str | Bucket) -> str:
     """The cluster that backs up to a target; "" if that is not known."""
-    mark = mark_at(split(location)[0] if isinstance(location, Bucket) else FolderTarget(Path(location)))
-    return mark.cluster_id if mark else ""
+    lease = lease_at(split(location)[0] if isinstance(location, Bucket) else FolderTarget(Path(location)))
+    return lease.cluster_id if lease else ""
 
 
 def _say_if_final(head: Head, *, is_of_series: bool) -> None:

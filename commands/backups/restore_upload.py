@@ -54,7 +54,7 @@ class Saved(Struct, frozen=True):
     """The answer to `backup.ship`: the target can restore the state of the time `at`, unless `why_not` has a reason.
 
     is_coming: it only lacks a whole backup, which is being made.
-    before_break: the time of the last change before the log's last break, if this leader knows it.
+    before_break: the time of the last change before the log's last gap, if this leader knows it.
     """
 
     why_not: str

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from typing import BinaryIO, Final
 
 from commands.backups.backup_source import ProgressLine
-from commands.backups.locations import backups_at, mark_at, scratch_file, why_latest_is_gone
+from commands.backups.locations import backups_at, lease_at, scratch_file, why_latest_is_gone
 from commands.common.printing import say
 from commands.exports.rows import Shapes, is_passing, is_schema, key_path_of
 from storage.backup.chain import moment_text
@@ -42,15 +42,15 @@ def deleted_rows(
     target: Target, since: float, until: float | None, prefixes: tuple[str, ...], shapes: Shapes
 ) -> Iterator[BinaryIO]:
     """A backup of these rows. It adds their shapes to `shapes`, and warns of what the target does not know."""
-    mark = mark_at(target)
-    if why := why_latest_is_gone(mark, backups_at(target)):
+    lease = lease_at(target)
+    if why := why_latest_is_gone(lease, backups_at(target)):
         say(f"warning: {why}", err=True)
     with scratch_file() as file:
         try:
             with closing(sqlite3.connect("")) as database:
                 with closing(ProgressLine("read")) as progress:
                     ledger = _Ledger(database, prefixes, shapes, progress)
-                    timeline = Timeline(target, scratch_file, ledger, until, mark.shipped if mark else 0)
+                    timeline = Timeline(target, scratch_file, ledger, until, lease.shipped if lease else 0)
                     head = asyncio.run(timeline.run(since))
                 ledger.write(file, head)
                 say(f"read the changes up to {moment_text(head.made_at)} at {escaped(str(target))}", err=True)

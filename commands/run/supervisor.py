@@ -379,7 +379,8 @@ class Supervisor:
     def _run_application(self) -> None:
         """Run it until it ends or a stop begins.  If it fails while the cluster comes back, it starts again.
 
-        The platform's restart would end the server too, whose wait for the mark and restore would never finish.
+        The platform's restart would end the server too, whose wait for the ownership lease and restore would never
+        finish.
         """
         for pause_s in chain(_APPLICATION_PAUSES_S, repeat(_APPLICATION_PAUSES_S[-1])):
             is_last = self._outlook == "back"

@@ -1,7 +1,7 @@
 """Whether the server of a failed application should stay, since its cluster is coming back from the backup target.
 
-An application that reads at its start fails before the mark is free and the restore is done.  If its server ended with
-it, each start would begin that wait anew, for ever.  The target is asked only after such a failure.
+An application that reads at its start fails before the ownership lease is free and the restore is done.  If its server
+ended with it, each start would begin that wait anew, for ever.  The target is asked only after such a failure.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final, Literal
 
-from actors.backups.mark_messages import NewsRequest, Outlook, OutlookRequest
+from actors.backups.lease_messages import DryRun, DryRunRequest, LeaseStatusRequest
 from actors.runtime.actor import AskError
 from actors.server.node import Node
 
@@ -38,23 +38,23 @@ class Comeback:
 
     async def look(self) -> Literal["returning", "back", "no"]:
         """How the return stands.  "back": it has just ended.  "no": there is none, or it needs a person."""
-        outlook = Outlook()
+        dry_run = DryRun()
         with suppress(AskError):
-            mark = self._node.system.ref("mark", owner="node")
+            actor = self._node.system.ref("mark", owner="node")
             if self._ready_at == inf:
-                outlook = await mark.ask(OutlookRequest(), timeout_s=_ANSWER_S)
-            news = await mark.ask(NewsRequest(), timeout_s=_ANSWER_S)
-            if news.restored and news.had_backup and self._returning_at == -inf:
+                dry_run = await actor.ask(DryRunRequest(), timeout_s=_ANSWER_S)
+            ownership = await actor.ask(LeaseStatusRequest(), timeout_s=_ANSWER_S)
+            if ownership.restored and ownership.had_backup and self._returning_at == -inf:
                 self._returning_at = time.monotonic()  # The restore has ended before the application's first failure.
         now = time.monotonic()
         if self._ready_at < inf:
             return "back" if self._returning_at > -inf and now < self._ready_at + _FRESH_S else "no"
-        if outlook.owner_version:
-            self._owner_changes += self._owner_version not in (None, outlook.owner_version)
-            self._owner_version = outlook.owner_version
-        # One change may be a dead owner's last put.  A living owner never frees the mark.
-        if outlook.is_refused or self._owner_changes > 1:
+        if dry_run.owner_version:
+            self._owner_changes += self._owner_version not in (None, dry_run.owner_version)
+            self._owner_version = dry_run.owner_version
+        # One change may be a dead owner's last put.  A living owner never frees the ownership lease.
+        if dry_run.is_refused or self._owner_changes > 1:
             return "no"
-        if outlook.is_returning:
+        if dry_run.is_returning:
             self._returning_at = now
         return "returning" if now < self._returning_at + _DOUBT_S else "no"

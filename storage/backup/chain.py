@@ -3,8 +3,9 @@
 This is a pure core. A state is known by its cluster and revision. Rules:
 
 1. A frame is taken if its range has the revision that was reached. One that the state has already is passed over.
-2. Nothing is taken after a break or a gap in the revisions: only a later base leads on from there.
-3. A takeover leads from the state that founders restored to theirs, also past a break whose base never came. If they
+2. Nothing is taken after a gap, whether a frame declares it or revisions are missing: only a later base leads on from
+   there.
+3. A takeover leads from the state that founders restored to theirs, also past a gap whose base never came. If they
    restored another state, this one is off the chain, as the late backup of a paused owner is. They name their base.
 4. Numbers give the order, and times only say where to stop: before the first frame that is dated too late. So a wrong
    clock never leaves out a change in the middle.
@@ -55,13 +56,13 @@ class Walk:
             if not self.has_moved:  # all that came before is older than the base too
                 self.broken_at = self.other_base = None
             return False
-        is_heir = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
-        if not (self._is_placed or self.has_moved or is_own or is_heir) and frame.at < self._head.made_at:
+        is_successor = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
+        if not (self._is_placed or self.has_moved or is_own or is_successor) and frame.at < self._head.made_at:
             return False  # the log of an earlier cluster than this one, which shipped nothing
         if frame.at > self._until:
             self.next_at, self.is_next_undated = frame.at, frame.is_undated
             return False
-        if is_heir or (is_own and frame.kind == "changes" and frame.after <= self.revision):
+        if is_successor or (is_own and frame.kind == "changes" and frame.after <= self.revision):
             self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)
             self.has_moved, self._is_cut, self.sweeps = True, False, frame.sweeps
             self.broken_at = self.other_base = None
@@ -79,7 +80,7 @@ class Walk:
         if frame.kind == "changes":
             # A large delete can begin without a revision of its own.
             return frame.revision < self.revision or (frame.revision == self.revision and not frame.sweeps)
-        # The revisions of a break prove nothing: after disks were put back, the same ones mean other states.
+        # The revisions of a gap prove nothing: after disks were put back, the same ones mean other states.
         return frame.kind == "takeover" and not self.has_moved and frame.revision <= self.revision
 
 
@@ -106,7 +107,7 @@ def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
 
 
 def last_number(parts: Sequence[Part], backups: Sequence[Backup], reaches: int = 0) -> int:
-    """The last segment that is known to have been written. reaches: as the mark says."""
+    """The last segment that is known to have been written. reaches: as the ownership lease says."""
     return max([reaches, *(part.last for part in parts), *(one.log_from - 1 for one in backups)])
 
 

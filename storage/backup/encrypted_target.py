@@ -1,4 +1,4 @@
-"""A target that encrypts what it stores in another one. Only the mark stays plain.
+"""A target that encrypts what it stores in another one. Only the ownership lease stays plain.
 
 A *record*, the object `quorate.key-NUMBER-FINGERPRINT`, says that encryption has begun. The last record names the key
 for writing, and holds all earlier keys, encrypted with that one. So a new key reads the old files, and an old key reads
@@ -44,7 +44,7 @@ from storage.backup.target import (
     joined,
 )
 
-_MARK: Final = "quorate.mark"
+_LEASE_NAME: Final = "quorate.mark"
 _RECORD: Final = re.compile(r"quorate\.key-([0-9]{8})-([0-9a-f]{16})")
 
 T = TypeVar("T")
@@ -138,7 +138,7 @@ class EncryptedTarget(Target):
 
     async def put(self, name: str, data: bytes, *, replaces: str | None) -> str:
         """Encrypt and write a small object."""
-        if name != _MARK:
+        if name != _LEASE_NAME:
             await self._prepare_write()
         return await super().put(name, data, replaces=replaces)
 
@@ -187,7 +187,7 @@ class EncryptedTarget(Target):
         return await self._run("read the keys at", lambda _: self._find_key(fingerprint))
 
     async def begin(self, key: BackupKey) -> None:
-        """Make this the key for writing, with a new record. Only the owner of the mark may."""
+        """Make this the key for writing, with a new record. Only the owner of the ownership lease may."""
         await self.entries()
         self.check_key()
         if self.keys.in_use == key.fingerprint and self.keys.records[-1].name in self.keys.names[""]:
@@ -216,7 +216,7 @@ class EncryptedTarget(Target):
 
     def _read(self, name: str, bytes_max: int) -> Stored | None:
         stored = self._inner._read(name, encrypted_size(bytes_max))
-        if stored is None or name == _MARK:
+        if stored is None or name == _LEASE_NAME:
             return stored
         is_trusted = not self.keys.in_use or bool(fingerprint_in(stored.data))
         try:
@@ -225,7 +225,7 @@ class EncryptedTarget(Target):
             return Stored(FORGED, stored.version, is_trusted=False)
 
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
-        if name != _MARK and (key := self.keys.for_writing):
+        if name != _LEASE_NAME and (key := self.keys.for_writing):
             data = joined(encrypt(key, self._folder + name, BytesIO(data)))
         return self._inner._put(call, name, data, replaces)
 

@@ -87,7 +87,7 @@ class Found:
 async def replayed(target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0) -> AsyncIterator[Found]:
     """The latest state at a target, or the last one up to a time. Raises BackupError, and the files' OSError.
 
-    reaches: the last segment that the mark names. Without it, a missing end of the log cannot be told.
+    reaches: the last segment that the ownership lease names. Without it, a missing end of the log cannot be told.
     """
     async with fetched(target, scratch, at, reaches) as found:
         if isinstance(state := found.read(), Overlaid) and found.is_replayed:

@@ -3,7 +3,7 @@
 The anchor is the latest base from before the retained time. It stays with all of the log after it, however old it is.
 A later base may go if the log leads to it from the one before, so thinning costs no moment.
 
-Segments with a break or a takeover are never merged. So the name of a merged part proves that it has neither, and a new
+Segments with a gap or a takeover are never merged. So the name of a merged part proves that it has neither, and a new
 leader reads only the few single segments. It also keeps a takeover's number taken, which fences the writer before it.
 """
 
@@ -52,7 +52,7 @@ class Clocks:
 class Content:
     """What reading a part has shown.
 
-    is_plain: it is whole, and has neither a break nor a takeover.
+    is_plain: it is whole, and has neither a gap nor a takeover.
     restored: the base from which a takeover in it began; "" for the log's beginning.
     damage: why it cannot be read.
     """
@@ -93,7 +93,7 @@ class Log:
         return part.name not in self.contents or self.contents[part.name].is_plain
 
     def unread_singles(self, parts: Iterable[Part]) -> list[Part]:
-        """Those that may hide a break or a takeover."""
+        """Those that may hide a gap or a takeover."""
         return [one for one in parts if one.first == one.last and one.name not in self.contents]
 
 

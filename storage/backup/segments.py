@@ -47,7 +47,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     ttls_ms: by id, of the leases that these records name.
     sweeps: the large deletes that are in progress at `revision`.
     time_ms: the time of Raft's log, by which claims end.
-    kind: a "break" says that the changes are unknown, so only a base at or after `revision` leads on. A "takeover"
+    kind: a "break" is a gap: the changes are unknown, so only a base at or after `revision` leads on. A "takeover"
         says that founders restored revision `after` of the cluster `parent`, beginning with the backup `base`, and so
         got to `revision`. Without a parent they began with an empty store.
     is_undated: the times of its changes were lost, so they may be much older than `at`.
@@ -74,7 +74,7 @@ class Segment(msgspec.Struct, array_like=True, frozen=True):
     term: int
     frames: list[Frame]
     awaits_base: int = 0
-    """For the next leader: a break needs a base with at least this `log_from`. 0 if none does."""
+    """For the next leader: a gap needs a base with at least this `log_from`. 0 if none does."""
     index: int = 0
     """An entry of this term in Raft's log, up to which all changes are shipped. 0 if that is not known."""
 

@@ -49,7 +49,7 @@ class Gap(NamedTuple):
 
 
 class Timeline:
-    """One pass over a target. reaches: the last segment that the mark names."""
+    """One pass over a target. reaches: the last segment that the ownership lease names."""
 
     def __init__(self, target: Target, scratch: Scratch, observer: Observer, until: float | None, reaches: int) -> None:
         self._target, self._scratch, self._observer, self._reaches = target, scratch, observer, reaches
@@ -76,7 +76,7 @@ class Timeline:
         if self._damage and self._until > walk.moment + SAME_MOMENT_S:
             raise BrokenLogError(f"at {self._target}, {self._damage}", self._number, walk.moment)
         if walk.broken_at is not None:
-            self.gaps.append(Gap(walk.moment, None, "the log has a break"))
+            self.gaps.append(Gap(walk.moment, None, "the log has a gap"))
         return Head(walk.revision, walk.cluster_id, walk.moment, __version__)
 
     async def _begin(self, since: float) -> None:
@@ -186,20 +186,20 @@ class Timeline:
         is_own = head.cluster_id == walk.cluster_id
         if is_own and head.revision > walk.revision:
             return True
-        # After a break the revisions prove nothing. A cluster that ships nothing leaves no break.
+        # After a gap the revisions prove nothing. A cluster that ships nothing leaves no gap.
         is_cut_off = bool(self._damage) or walk.broken_at is not None or not (is_own or base.log_from)
         return is_cut_off and head.made_at >= walk.moment
 
     def _note_gap(self, head: Head) -> None:
         walk = self._walk
-        if (head.cluster_id, head.revision) == (walk.cluster_id, walk.revision) and not self._is_past_break(head):
+        if (head.cluster_id, head.revision) == (walk.cluster_id, walk.revision) and not self._is_past_gap(head):
             return
-        why = "the log has a break" if self._is_past_break(head) else self._damage or "they were not shipped"
+        why = "the log has a gap" if self._is_past_gap(head) else self._damage or "they were not shipped"
         self._add_gap(walk.moment, head.made_at, why)
 
     def _add_gap(self, start: float, end: float, why: str) -> None:
         is_joined = self.gaps and self.gaps[-1][1:] == (start, why)
         self.gaps.append(Gap(self.gaps.pop().start if is_joined else start, end, why))
 
-    def _is_past_break(self, head: Head) -> bool:
+    def _is_past_gap(self, head: Head) -> bool:
         return self._walk.broken_at is not None and head.made_at >= self._walk.broken_at

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.backups.mark import NAME, Mark, decode
+from actors.backups.lease import NAME, OwnershipLease, decode
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupWriter, Head
 from storage.backup.folder_target import _LOCK, FolderTarget
@@ -51,20 +51,22 @@ def founders(cluster: Cluster, target: Path, count: int, *options: str, first: i
 
 
 def leave_behind(target: Path, number: int, content, *, app: str = "", keys=(), **marks) -> Path:
-    """A backup of a cluster that has ended in order, and its mark."""
+    """A backup of a cluster that has ended in order, and its ownership lease."""
     head = Head(7, GONE, 1e9, "", app, **marks)
     path = target / name_of(head, number, "0f")
     with path.open("wb") as file:
         writer = BackupWriter(file, head)
         (writer.add_chunks if app else writer.add)(content)
         writer.end()
-    mark = Mark(GONE, 1, (), keys, app or "KeyValueStore", 1, number, path.name, number, released=True, ended=True)
-    (target / NAME).write_bytes(mark.encode())
+    lease = OwnershipLease(
+        GONE, 1, (), keys, app or "KeyValueStore", 1, number, path.name, number, released=True, ended=True
+    )
+    (target / NAME).write_bytes(lease.encode())
     return path
 
 
-def mark_at(target: Path) -> Mark:
-    """The mark as it is now."""
+def lease_at(target: Path) -> OwnershipLease:
+    """The ownership lease as it is now."""
     return decode((target / NAME).read_bytes(), "the target")
 
 
@@ -80,8 +82,8 @@ def wait_alarm(server: Server, text: str) -> None:
 
 
 def wait_saved(target: Path, value: bytes) -> None:
-    """Wait until the backup that the mark names has this value."""
-    wait_until(f"{value!r} is backed up", lambda: value in (target / mark_at(target).latest).read_bytes())
+    """Wait until the backup that the ownership lease names has this value."""
+    wait_until(f"{value!r} is backed up", lambda: value in (target / lease_at(target).latest).read_bytes())
 
 
 def check_serves_nobody(server: Server) -> None:
@@ -114,7 +116,7 @@ def test_a_lone_founder_restores_and_says_how_old_and_final_the_backup_was(clust
     server.wait_log(r"restored 1 key, .* days ago \(2001-09-09 .*; it was final, so no write is lost")
     server.put("other seat", "bob")
     wait_saved(target, b"bob")
-    assert mark_at(target).latest_number > 4
+    assert lease_at(target).latest_number > 4
 
 
 async def test_calls_at_every_port_wait_for_the_restore(tmp_path, target, monkeypatch):
@@ -149,7 +151,7 @@ async def test_calls_at_every_port_wait_for_the_restore(tmp_path, target, monkey
 
 @pytest.mark.slow
 def test_three_that_lose_their_disks_come_back_with_the_last_backup(cluster, target):
-    """They were killed, so the new ones wait until the mark is stale."""
+    """They were killed, so the new ones wait until the ownership lease is stale."""
     servers = founders(cluster, target, 3)
     wait_ready(*servers)
     servers[0].put("seat", "ann")
@@ -157,7 +159,7 @@ def test_three_that_lose_their_disks_come_back_with_the_last_backup(cluster, tar
     lose(*servers)
     for server in servers:
         server.start()
-    wait_alarm(servers[0], "holds the mark")
+    wait_alarm(servers[0], "holds the ownership lease")
     for server in servers:
         assert wait_until("the first answer", lambda server=server: server.get_stale("seat")).answer == b"ann"
         server.wait_log("it was not final")
@@ -200,7 +202,7 @@ def test_a_programs_state_is_restored_although_servers_are_killed_in_the_midst(c
     else:
         for server in killed:
             server.kill()
-    assert mark_at(target).restoring
+    assert lease_at(target).restoring
     for server in killed:
         server.start()
     for server in servers:
@@ -215,20 +217,20 @@ def missing_folder(target: Path):
     return "there is no folder", lambda: away.rename(target)
 
 
-def damaged_mark(target: Path):
-    """The mark is an empty file."""
+def damaged_lease(target: Path):
+    """The ownership lease is an empty file."""
     (target / NAME).write_bytes(b"")
     return f"{NAME} at {target} is damaged", (target / NAME).unlink
 
 
 def backup_gone(target: Path):
-    """The mark names a backup that was deleted."""
+    """The ownership lease names a backup that was deleted."""
     leave_behind(target, 2, [("seat", b"eve")]).unlink()
     return "has gone", (target / NAME).unlink
 
 
 def other_key(target: Path):
-    """The mark is of a cluster with a key."""
+    """The ownership lease is of a cluster with a key."""
     leave_behind(target, 2, [("seat", b"ann")], keys=("feedfacefeedface",))
     return "with key feedfacefeedface, and this server has no key", (target / NAME).unlink
 
@@ -246,7 +248,7 @@ def damaged_backup(target: Path):
     return "does not match its checksum", lambda: (path.unlink(), (target / NAME).unlink())
 
 
-_LONG = (damaged_mark, backup_gone, other_key, in_doubt, damaged_backup)
+_LONG = (damaged_lease, backup_gone, other_key, in_doubt, damaged_backup)
 
 
 @pytest.mark.parametrize(
@@ -288,13 +290,13 @@ def test_ctrl_c_ends_a_founder_that_has_not_restored_and_its_next_start_does(clu
 
 @pytest.mark.long
 def test_after_a_key_rotation_only_founders_with_the_new_key_restore(cluster, target, tmp_path):
-    """The owner keeps its mark through the rotation."""
+    """The owner keeps its ownership lease through the rotation."""
     old, new = generate(tmp_path / "old.key"), generate(tmp_path / "new.key")
     cluster.key = old
     (owner,) = founders(cluster, target, 1)
     wait_ready(owner)
     assert run("keys", "rotate", str(new), "--address", owner.address, "--key", str(old)).code == 0
-    wait_until("the mark names both keys", lambda: len(mark_at(target).keys) == 2)
+    wait_until("the ownership lease names both keys", lambda: len(lease_at(target).keys) == 2)
     owner.key = new
     assert run("keys", "rotate", "--finish", "--address", owner.address, "--key", str(new)).code == 0
     owner.put("seat", "ann")
@@ -324,22 +326,22 @@ def test_an_owner_that_was_paused_writes_nothing_over_its_successor(cluster, tar
     new.put("other seat", "bob")
     wait_saved(target, b"bob")
     new.kill()
-    before = mark_at(target), max(target.glob("*.backup"))
+    before = lease_at(target), max(target.glob("*.backup"))
     old.resume()
     old.has_no_leader_for("target", lambda client: client.propose(put("seat", b"eve")))
     wait_alarm(old, "belongs to cluster")
     old.stop()
-    assert (mark_at(target), max(target.glob("*.backup"))) == before
+    assert (lease_at(target), max(target.glob("*.backup"))) == before
 
 
 @pytest.mark.long
 def test_a_recovered_cluster_goes_on_backing_up(cluster, target):
-    """It has a new id, and inherits the mark."""
+    """It has a new id, and inherits the ownership lease."""
     survivor, *others = founders(cluster, target, 3)
     wait_ready(survivor, *others)
     survivor.put("seat", "ann")
     wait_until("its copy has the seat", lambda: survivor.get_stale("seat").answer)
-    before = mark_at(target).cluster_id
+    before = lease_at(target).cluster_id
     lose(*others)
     survivor.kill()
     outcome = run("recover", "--data-dir", str(survivor.data_dir), "--yes")
@@ -348,7 +350,7 @@ def test_a_recovered_cluster_goes_on_backing_up(cluster, target):
     wait_ready(survivor)
     survivor.put("other seat", "bob")
     wait_saved(target, b"bob")
-    assert mark_at(target).cluster_id == survivor.status()["cluster_id"] != before
+    assert lease_at(target).cluster_id == survivor.status()["cluster_id"] != before
 
 
 @pytest.mark.long
@@ -365,4 +367,4 @@ def test_a_cluster_of_0_3_0_gets_a_target_and_keeps_its_data(cluster, target, le
         wait_ready(server)
         assert server.get("seat") == b"ann"
     wait_saved(target, b"ann")
-    assert mark_at(target).latest_number > 5
+    assert lease_at(target).latest_number > 5

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from msgspec.structs import replace
 
-from actors.backups.mark import NAME, decode
+from actors.backups.lease import NAME, decode
 from quorate.hosting.manager import process_name
 from storage.backup.folder_target import _LOCK
 from tests.support.hosting import Host
@@ -49,7 +49,7 @@ def target(saved, tmp_path):
     return shutil.copytree(saved, tmp_path / "target")
 
 
-def change_mark(target, **fields):
+def change_lease(target, **fields):
     draft = target.parent / "draft"
     draft.write_bytes(replace(decode((target / NAME).read_bytes(), ""), **fields).encode())
     draft.replace(target / NAME)
@@ -68,7 +68,7 @@ def logged(host, text, times=1):
 
 
 def test_three_replicas_come_back_after_a_crash_without_a_restart_by_the_platform(target):
-    change_mark(target, released=False, ended=False)
+    change_lease(target, released=False, ended=False)
     hosts = [host_of(target, name) for name in "abc"]
     reader = READERS["start"].format(3) + "; import signal; signal.pause()"
     with ExitStack() as stack:
@@ -125,7 +125,7 @@ def test_the_application_runs_once_if_no_restore_is_to_come(target, case):
         shutil.rmtree(target)
         target.mkdir()
     else:
-        change_mark(target, cluster_name="production")
+        change_lease(target, cluster_name="production")
     host = host_of(target)
     with held_back(target), host.running(*BROKEN) as run:
         assert run.wait(DEADLINE_S) == 3
@@ -146,7 +146,7 @@ def test_a_living_owner_ends_the_wait(target):
     renewals = iter(range(1000, 10**9))
 
     def renew():
-        change_mark(target, released=False, renewals=next(renewals))
+        change_lease(target, released=False, renewals=next(renewals))
 
     renew()
     with host_of(target).running(*BROKEN) as run:

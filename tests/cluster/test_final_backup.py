@@ -97,7 +97,7 @@ def writes(servers: list[Server]) -> Iterator[list[str]]:
 
 @contextmanager
 def hanging(cluster: Cluster) -> Iterator[None]:
-    """Writes of the mark and of the log block, since the test holds their folders' locks."""
+    """Writes of the ownership lease and of the log block, since the test holds their folders' locks."""
     target, name = target_of(cluster), ".quorate-target.lock"
     wait_until("the log has begun", (target / "log").is_dir)
     with (target / name).open("ab") as top, (target / "log" / name).open("ab") as log:
@@ -175,7 +175,7 @@ def test_the_last_server_makes_a_final_backup_when_it_is_told_to_leave(cluster: 
 
 @pytest.mark.parametrize("is_recovered", [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=LONG)])
 def test_old_disks_serve_nobody_once_another_cluster_has_had_the_target(cluster: Cluster, is_recovered: bool) -> None:
-    """That holds after the other has released the mark, too.  Without --backup-to they are a cluster of their own."""
+    """That holds after the other has released the target, too.  Without --backup-to they are a cluster of their own."""
     (old,) = form(cluster, 1)
     old.put("seat", "free")
     assert old.stop() == 0
@@ -221,7 +221,7 @@ def test_no_server_confirms_a_read_while_the_target_cannot_say_who_has_served_si
 
 
 @LONG
-def test_a_survivor_of_a_sealed_cluster_takes_the_mark_before_any_write(cluster: Cluster) -> None:
+def test_a_survivor_of_a_sealed_cluster_takes_the_lease_before_any_write(cluster: Cluster) -> None:
     """Else founders would say of the final backup that no write is lost."""
     servers = form(cluster, 2)
     survivor = cluster.leader()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 from msgspec.structs import replace
 
-from actors.backups.mark import NAME, decode
+from actors.backups.lease import NAME, decode
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
@@ -113,11 +113,11 @@ def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(c
     shipped(heir)
     assert heir.stop() == 0
     # As if it had had no time for a base of its own.
-    mark = decode((target / NAME).read_bytes(), "the target")
-    for base in target.glob(f"*-{mark.cluster_id[:8]}-*.backup"):
+    lease = decode((target / NAME).read_bytes(), "the target")
+    for base in target.glob(f"*-{lease.cluster_id[:8]}-*.backup"):
         base.unlink()
-    (target / NAME).write_bytes(replace(mark, latest="", latest_number=0).encode())
-    last = target / FOLDER / part_name(mark.shipped)
+    (target / NAME).write_bytes(replace(lease, latest="", latest_number=0).encode())
+    last = target / FOLDER / part_name(lease.shipped)
     aside = last.rename(tmp_path / "aside")
 
     third = founder(cluster, target)

@@ -52,7 +52,7 @@ class Bucket:
         return set(ids_of(rows).values())
 
     def in_log(self):
-        """The ids of the bookings that were shipped.  A segment behind a break counts only with a base."""
+        """The ids of the bookings that were shipped.  A segment behind a gap counts only with a base."""
         bases = [name.split("-") for name, _ in self._files("", ".backup", True)]
         last_base = {cluster: int(number) for _, number, _, cluster, *_ in sorted(bases)}
         segments = (one for name, data in self._files("/log", "", True) for one in segments_in(name, data))

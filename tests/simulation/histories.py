@@ -57,9 +57,9 @@ PATIENCE_S = 300.0
 SMALL_LIMITS = {
     "actors.backups.shipping.SEGMENT_BYTES": 10_000,
     "actors.backups.shipping.SILENCE_S": 3.0,
-    "actors.backups.upkeep.FIRST_ROUND_S": 1.0,
-    "actors.backups.upkeep.GRACE_S": 8.0,
-    "actors.backups.upkeep.ROUND_S": 3.0,
+    "actors.backups.compaction.FIRST_ROUND_S": 1.0,
+    "actors.backups.compaction.GRACE_S": 8.0,
+    "actors.backups.compaction.ROUND_S": 3.0,
     "storage.backup.overlay.BLOCK_BYTES": 3_000,
     "storage.backup.overlay.HELD_BYTES_MAX": 10_000,
     "storage.backup.retention.DAY_S": 45,

@@ -40,7 +40,7 @@ class Service:
     virtual_address: str = ""
     records: list[tuple[str, float, float]] = Factory(list)
     cluster_id: str = ""
-    mark: str = ""
+    lease: str = ""
 
 
 class _Replica(Host):
@@ -130,12 +130,12 @@ class Neighbours(Net):
 
     def ask_gate(self, host: Host, cluster_id: str) -> tuple[float, str]:
         service = self._services[host.name]
-        service.mark = service.cluster_id or cluster_id
-        return 0.1, "" if service.mark == cluster_id else f"cluster {service.mark} holds the mark"
+        service.lease = service.cluster_id or cluster_id
+        return 0.1, "" if service.lease == cluster_id else f"cluster {service.lease} holds the ownership lease"
 
-    def read_mark(self, host: Host) -> tuple[float, list[str] | None]:
-        mark = self._services[host.name].mark
-        return self.rng.uniform(0.01, 1.0), [mark] if mark else []
+    def read_lease(self, host: Host) -> tuple[float, list[str] | None]:
+        lease = self._services[host.name].lease
+        return self.rng.uniform(0.01, 1.0), [lease] if lease else []
 
 
 class NeighboursRun:

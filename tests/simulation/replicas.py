@@ -30,7 +30,7 @@ from tests.unit.actors.gossip.simnet import Host, Net
 NAME: Final = "app.internal:7946"
 EXPECT: Final = 3
 STALE_S: Final = 30.0
-"""A mark at the backup target that nobody renews holds this long."""
+"""An ownership lease at the backup target that nobody renews holds this long."""
 PATIENCE_S: Final = 120.0
 
 
@@ -70,7 +70,7 @@ class Replicas(Net):
         self.forgets_views = False
         self.cluster_id = ""
         """The cluster that lives."""
-        self._mark = "", -inf
+        self._lease = "", -inf
         self._addresses = 0
 
     # --- replicas ---
@@ -120,20 +120,20 @@ class Replicas(Net):
             super().send(sender, self.rng.choice(given) if address == NAME else address, message)
 
     def ask_gate(self, host: Host, cluster_id: str) -> tuple[float, str]:
-        """The mark belongs to one cluster, whose running servers renew it."""
-        if self._mark[0] and any(one.disk.cluster_id == self._mark[0] for one in self.up()):
-            self._mark = self._mark[0], self.now
-        owner, renewed_at = self._mark
+        """The ownership lease belongs to one cluster, whose running servers renew it."""
+        if self._lease[0] and any(one.disk.cluster_id == self._lease[0] for one in self.up()):
+            self._lease = self._lease[0], self.now
+        owner, renewed_at = self._lease
         delay_s = self.rng.uniform(0.01, 2.0)
         if self.rng.random() < self.failing_share:
             return delay_s, "the backup target does not answer"
         if owner != cluster_id and self.now - renewed_at < STALE_S:
-            return delay_s, f"cluster {owner} holds the mark"
-        self._mark = cluster_id, self.now
+            return delay_s, f"cluster {owner} holds the ownership lease"
+        self._lease = cluster_id, self.now
         return delay_s, ""
 
-    def read_mark(self, host: Host) -> tuple[float, list[str] | None]:
-        owner = [self._mark[0]] if self._mark[0] else []
+    def read_lease(self, host: Host) -> tuple[float, list[str] | None]:
+        owner = [self._lease[0]] if self._lease[0] else []
         return self.rng.uniform(0.01, 2.0), None if self.rng.random() < self.failing_share else owner
 
     def judge_founding(self, host: Host, found: FoundCluster) -> None:

@@ -7,8 +7,8 @@ import time
 import pytest
 from attrs import evolve
 
-from actors.backups.mark import NAME
-from actors.backups.mark_messages import NewsRequest
+from actors.backups.lease import NAME
+from actors.backups.lease_messages import LeaseStatusRequest
 from actors.backups.messages import BackUp
 from storage.backup.catalog import backups_in
 from storage.backup.encrypted_target import EncryptedTarget, Keys
@@ -57,10 +57,10 @@ async def refusal(world, **settings):
     """Why a founder with these settings does not serve."""
     founder = world.add_host(f"refused{len(world.hosts)}", peers=(), **settings).start()
     await asyncio.sleep(20)
-    news = await world.ask("mark", NewsRequest(), founder)
+    ownership = await world.ask("mark", LeaseStatusRequest(), founder)
     founder.host.switch_off()
-    assert not news.restored
-    return news.trouble
+    assert not ownership.restored
+    return ownership.error
 
 
 @story
@@ -133,7 +133,7 @@ async def test_only_encrypted_segments_are_merged(world):
 
 
 @story
-async def test_a_leader_without_the_key_only_renews_the_mark(world):
+async def test_a_leader_without_the_key_only_renews_the_lease(world):
     key = new_key(world, "key")
     await world.found(1, backup_key=key)
     await world.write("for a second base")
@@ -142,10 +142,10 @@ async def test_a_leader_without_the_key_only_renews_the_mark(world):
     del world.bucket.objects[NAME]
 
     await restart(world, world.leader, backup_key=None, backup_keep=1, backup_every=1)
-    mark = world.bucket.objects[NAME]
+    lease = world.bucket.objects[NAME]
     await asyncio.sleep(10)
     assert data_of(world) == before
-    assert world.bucket.objects[NAME] != mark
+    assert world.bucket.objects[NAME] != lease
     assert "no --backup-key is given" in await warnings(world)
 
     await restart(world, world.leader, backup_key=key)

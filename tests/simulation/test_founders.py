@@ -8,8 +8,8 @@ import pytest
 from attrs import evolve
 
 from actors.backups.founding import Restorer
+from actors.backups.lease import NAME, decode
 from actors.backups.lease_io import LeaseClient
-from actors.backups.mark import NAME, decode
 from actors.backups.ownership import Ownership
 from actors.raft.core.core import RaftCore
 from tests.simulation.life.bucket import Fate
@@ -105,7 +105,7 @@ async def test_a_founder_that_loses_the_others_before_the_restore_begins_anew(wo
 
 
 @story
-async def test_founders_that_lose_the_mark_before_the_restore_join_its_returning_owner(world):
+async def test_founders_that_lose_the_lease_before_the_restore_join_its_returning_owner(world):
     owners = await serve(world)
     lose(world, owners)
     world.patch(Restorer, "run", lambda *_: asyncio.sleep(1))
@@ -134,7 +134,7 @@ async def test_a_replacement_that_got_a_log_without_a_majority_follows_the_recov
 
 
 @story
-async def test_a_cluster_that_was_recovered_twice_takes_the_mark_without_any_of_its_servers(world):
+async def test_a_cluster_that_was_recovered_twice_takes_the_lease_without_any_of_its_servers(world):
     *lost, survivor = await serve(world)
     world.bucket.outage = Fate.REFUSED
     for _ in range(2):
@@ -186,7 +186,7 @@ async def test_replicas_return_from_zero_under_a_new_dns_name(world):
 
 
 @story
-async def test_two_founders_that_name_each_other_restore_whichever_has_taken_the_mark(world):
+async def test_two_founders_that_name_each_other_restore_whichever_has_taken_the_lease(world):
     lose(world, await serve(world))
     await asyncio.sleep(1)
     restore = Restorer.run
@@ -271,7 +271,7 @@ async def test_a_copy_that_was_recovered_in_staging_leaves_the_target_to_product
 
 
 @story
-async def test_a_replaced_cluster_does_not_take_a_removed_mark_from_its_living_successor(world):
+async def test_a_replaced_cluster_does_not_take_a_removed_lease_from_its_living_successor(world):
     old = await serve(world)
     lose(world, old)
     new = start(world)

@@ -42,22 +42,22 @@ MUTANTS = {
     "frames lack large deletes": cut_with(lambda _: {"sweeps": []}),
     "frames lack the time of claims": cut_with(lambda _: {"time_ms": 0}),
     "frames are dated at their beginning": cut_with(lambda one: {"at": one.at - 1}),
-    "a restore makes no break": cut_with(lambda _: {"kind": "changes"}),
-    "a break is dated when it is put": ("actors.backups.shipping.Backlog.first_at", lambda *_: inf),
+    "a restore makes no gap": cut_with(lambda _: {"kind": "changes"}),
+    "a gap is dated when it is put": ("actors.backups.shipping.Backlog.first_at", lambda *_: inf),
     "a failed put counts as stored": (SHIPPING + "failed", take_failure_for_success),
-    "a replay passes over a break": walk_with(lambda one: {"kind": one.kind.replace("break", "changes")}),
+    "a replay passes over a gap": walk_with(lambda one: {"kind": one.kind.replace("break", "changes")}),
     "a replay stops at a takeover": walk_with(lambda one: {"parent": one.parent[::-1]}),
     "a replay begins a segment late": ("storage.backup.replay.first_number", lambda real, *given: real(*given) + 1),
     "merging drops a part": (
-        "actors.backups.upkeep.merge",
+        "actors.backups.compaction.merge",
         lambda real, objects: (real(objects)[0], real(objects[:-1])[1]),
     ),
-    "pruning takes one part more": ("actors.backups.upkeep.prune", prune_one_part_more),
+    "pruning takes one part more": ("actors.backups.compaction.prune", prune_one_part_more),
     "pruning goes by count": (
         RETENTION + "_anchor",
         lambda real, good, policy, clocks: real(good, evolve(policy, retain_s=0), clocks),
     ),
-    "thinning takes the base after a break": (RETENTION + "_follows", lambda *_: True),
+    "thinning takes the base after a gap": (RETENTION + "_follows", lambda *_: True),
 }
 """The function that each replaces, and what runs in its place.  That gets the real one first."""
 IN_CI = {"frames lack large deletes", "frames are dated at their beginning", "pruning goes by count"}

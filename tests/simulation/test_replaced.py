@@ -6,9 +6,9 @@ from math import inf
 import pytest
 from attrs import evolve
 
+from actors.backups.lease import NAME
 from actors.backups.lease_io import FILE_NAME
-from actors.backups.mark import NAME
-from actors.backups.mark_actor import MarkActor
+from actors.backups.ownership_actor import OwnershipActor
 from storage.kv.messages.protocol import list_keys, put
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, leads, until
@@ -236,7 +236,7 @@ async def test_status_shows_the_state_at_every_server(world):
 @story
 async def test_a_hung_actor_prolongs_no_verdict(world):
     (host,) = await serve(world, size=1)
-    world.patch(MarkActor, "_ask_raft", lambda _: asyncio.sleep(999))
+    world.patch(OwnershipActor, "_ask_raft", lambda _: asyncio.sleep(999))
     assert await writes(host)
     await kill_actor(host, "raft")
     assert await writes(host)
@@ -247,6 +247,6 @@ async def test_a_hung_actor_prolongs_no_verdict(world):
 @story
 async def test_a_restarted_actor_takes_its_verdict_back(world):
     (host,) = await serve(world, size=1)
-    world.patch(MarkActor, "_ask_raft", lambda _: asyncio.sleep(999))
+    world.patch(OwnershipActor, "_ask_raft", lambda _: asyncio.sleep(999))
     await kill_actor(host, "mark")
     assert not await writes(host)

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
-from actors.backups.mark import NAME
+from actors.backups.lease import NAME
 from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import Continue, TransferLeadership
@@ -191,7 +191,7 @@ async def test_an_outage_that_outgrows_the_backlog_is_repaired_by_a_base_even_if
     world.patch(Target, "upload", refuse)
     world.bucket.outage = None
     await asyncio.sleep(3)
-    await world.write("behind the break")
+    await world.write("behind the gap")
     await world.change_leader()
     assert (await world.ask("shipper", ShipTail())).needs_base
     assert (await world.status()).unshipped_s > 7

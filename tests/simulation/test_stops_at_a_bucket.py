@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from actors.backups.mark import NAME, decode
+from actors.backups.lease import NAME, decode
 from storage.backup.target import Target, TargetError
 from storage.kv.messages.protocol import decode_result, get, put
 from tests.simulation.life.bucket import Fate
@@ -22,7 +22,7 @@ class Shop(World):
         super().__init__(1, Trace(print))
 
     @property
-    def mark(self):
+    def lease(self):
         return decode(self.bucket.objects[NAME], "the bucket")
 
     @property
@@ -70,14 +70,14 @@ async def never(*_):
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=SLOW)])
-def test_a_stop_loses_nothing_and_frees_the_mark_although_no_base_fits(shop, monkeypatch, count):
+def test_a_stop_loses_nothing_and_frees_the_lease_although_no_base_fits(shop, monkeypatch, count):
     @shop.run
     async def story():
         servers = await shop.found(count)
         monkeypatch.setattr(Target, "upload", never)
         await shop.book(servers[0])
         assert await shop.stop(servers) == [0] * count
-        assert (shop.mark.released, shop.mark.ended, shop.has_final_base) == (True, True, False)
+        assert (shop.lease.released, shop.lease.ended, shop.has_final_base) == (True, True, False)
         assert await shop.successor_has_the_booking()
 
 
@@ -89,7 +89,7 @@ def test_a_store_that_is_too_large_for_the_grace_begins_no_base(shop, monkeypatc
         servers = await shop.found()
         await shop.book(servers[0])
         assert await shop.stop(servers) == [0]
-        assert (shop.mark.ended, shop.has_final_base) == (True, False)
+        assert (shop.lease.ended, shop.has_final_base) == (True, False)
 
 
 def test_a_stop_right_after_the_start_loses_nothing(shop):
@@ -113,7 +113,7 @@ def test_a_stop_gets_over_a_mishap_at_any_of_its_requests(shop, fate, nth):
         fates = iter([Fate.ANSWERED] * nth + [fate])
         shop.bucket.draw = lambda: next(fates, Fate.ANSWERED)
         assert await shop.stop(servers) == [0]
-        assert shop.mark.ended
+        assert shop.lease.ended
         assert await shop.successor_has_the_booking()
 
 
@@ -148,7 +148,7 @@ def test_a_stop_keeps_trying_a_bucket_that_refuses_for_some_seconds(shop):
 
 
 def test_a_whole_backup_saves_a_cluster_whose_log_is_refused(shop, monkeypatch):
-    async def put_only_the_mark(target, name, data, *, replaces):
+    async def put_only_the_lease(target, name, data, *, replaces):
         if name != NAME:
             raise TargetError("AccessDenied")
         return await Target.put(target, name, data, replaces=replaces)
@@ -158,7 +158,7 @@ def test_a_whole_backup_saves_a_cluster_whose_log_is_refused(shop, monkeypatch):
         servers = await shop.found()
         await shop.book(servers[0])
         with monkeypatch.context() as patch:
-            patch.setattr(MemoryTarget, "put", put_only_the_mark)
+            patch.setattr(MemoryTarget, "put", put_only_the_lease)
             assert await shop.stop(servers) == [0]
         assert await shop.successor_has_the_booking()
 
@@ -176,7 +176,7 @@ def test_a_survivor_ships_what_it_has_and_still_asks_to_keep_the_disks(shop, lea
             if server is not survivor:
                 server.host.switch_off()
         assert await shop.stop([survivor]) == [74]
-        assert not shop.mark.released
+        assert not shop.lease.released
         assert await shop.successor_has_the_booking()
 
 
@@ -194,11 +194,11 @@ def test_a_cluster_that_could_not_release_its_bucket_serves_without_it(shop, out
         assert await shop.get_ready([server.host.start() for server in servers])
 
 
-def test_a_cluster_that_is_killed_as_it_releases_the_mark_waits_for_the_bucket(shop):
+def test_a_cluster_that_is_killed_as_it_releases_the_lease_waits_for_the_bucket(shop):
     @shop.run
     async def story():
         (server,) = await shop.found()
-        shop.bucket.on_write = lambda *_: shop.mark.released and server.kill()
+        shop.bucket.on_write = lambda *_: shop.lease.released and server.kill()
         assert await shop.stop([server]) == [None]
         shop.bucket.outage = Fate.REFUSED
         again = server.host.start()
@@ -225,11 +225,11 @@ def test_an_idle_cluster_makes_one_request_for_each_heartbeat(shop):
     @shop.run
     async def story():
         (server,) = await shop.found(settle_s=10.5)
-        requests, renewals = shop.bucket.fates.total(), shop.mark.renewals
+        requests, renewals = shop.bucket.fates.total(), shop.lease.renewals
         await asyncio.sleep(40.0)
         assert shop.bucket.fates.total() - requests == pytest.approx(20, abs=1)
-        assert shop.mark.renewals - renewals == pytest.approx(20, abs=1)
-        assert shop.mark.fences
+        assert shop.lease.renewals - renewals == pytest.approx(20, abs=1)
+        assert shop.lease.fences
         assert not (await server.ask("health"))["warnings"]
 
 
@@ -251,7 +251,7 @@ def test_every_server_warns_of_a_bucket_that_ignores_a_condition_and_backups_go_
         servers = await shop.found(2, settle_s=30.0)
         for server in servers:
             assert "ignores the conditions" in str((await server.ask("health"))["warnings"])
-        assert not shop.mark.fences
+        assert not shop.lease.fences
         await shop.book(servers[0])
         assert await shop.stop(servers) == [0, 0]
         assert await shop.successor_has_the_booking()

@@ -32,7 +32,7 @@ _ACTORS = ("backups", "console", "events", "gateway", "http", "keyring", "raft",
 _IMPORTS = (
     *(f"commands.{name}" for name in ("root", "start", "kv", "status")),
     *(f"actors.{name}.actor" for name in _ACTORS),
-    "actors.backups.mark_actor",
+    "actors.backups.ownership_actor",
     "actors.server.process",
     "actors.server.survivor",
     "transport.client.one_server",

@@ -42,10 +42,10 @@ _ADVICE_BESIDE_ANOTHER: Final = (
 
 SEALED: Final = (
     "the cluster answers only stale reads, since it was sealed for a final backup or for a successor; it "
-    "serves again when a majority of its voters runs and it holds the mark at the backup target "
+    "serves again when a majority of its voters runs and it holds the ownership lease at the backup target "
     "(docs/reference/backups.md)"
 )
-NOT_CLEARED: Final = "after a start or a silence, the leader first asks the backup target whether there is a successor"
+ASKS_TARGET: Final = "after a start or a silence, the leader first asks the backup target whether there is a successor"
 
 
 class Leaderless:
@@ -87,9 +87,9 @@ class Leaderless:
             return f"the cluster is sealed: {replaced}" if raft.sealed else replaced
         if raft.quorum and not raft.serves and raft.voters:
             return f"{NOT_RESTORED}: `health` says how that stands"
-        is_cleared = not self._has_target or self.verdict.may_serve(self._context.boot_now())
-        if raft.quorum and not (is_cleared or raft.sealed):
-            return NOT_CLEARED
+        may_serve = not self._has_target or self.verdict.may_serve(self._context.boot_now())
+        if raft.quorum and not (may_serve or raft.sealed):
+            return ASKS_TARGET
         return why_no_quorum(self._identity.name, raft, view)
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from actors.backups.mark_messages import News, NewsRequest
+from actors.backups.lease_messages import LeaseStatus, LeaseStatusRequest
 from actors.backups.messages import BackupStatus, BackupStatusRequest, ShipTail, Tail
 from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.data.leaderless import why_unjoined
@@ -47,7 +47,7 @@ from actors.gateway.operations.reports import (
     version_report,
     why_report,
     with_backups,
-    with_mark,
+    with_lease,
 )
 from actors.gateway.operations.status import ServerStatus
 from actors.gossip.messages import (
@@ -300,11 +300,14 @@ class Operations:
         value: dict[str, Any] = await self._ask("gossip", GossipStatusRequest(), LOOK_TIMEOUT_S)
         return value
 
-    async def _mark(self) -> News:
+    async def _lease(self) -> LeaseStatus:
         """Empty without --backup-to, and while its actor does not answer."""
         if not self._server.config.backup_to:
-            return News()
-        return await _or_none(self._context.ref("mark").ask(NewsRequest(), timeout_s=LOOK_TIMEOUT_S)) or News()
+            return LeaseStatus()
+        return (
+            await _or_none(self._context.ref("mark").ask(LeaseStatusRequest(), timeout_s=LOOK_TIMEOUT_S))
+            or LeaseStatus()
+        )
 
     async def _backups(self) -> BackupStatus | None:
         """None without --backup-to, and while its actor does not answer."""
@@ -328,12 +331,12 @@ class Operations:
         gossip = await self._gossip_status()
         raft, view = await self._raft(), await self._gossip()
         status = status_report(self._server, raft, view, gossip, self._leaderless.verdict.why_replaced)
-        news = await self._mark()
+        ownership = await self._lease()
         return replace(
             status,
-            ownership=news.state or None,
-            mark_error=news.trouble,
-            restored=news.restored,
+            ownership=ownership.state or None,
+            mark_error=ownership.error,
+            restored=ownership.restored,
             backups=await self._backups(),
         )
 
@@ -371,9 +374,9 @@ class Operations:
         report = health_report(self._server, raft, view, why_wait, unjoined, self._leaderless.verdict.why_replaced)
         if backups := await self._backups():
             report = with_backups(report, backups, self._server.config.ship_every)
-        if (news := await self._mark()).warning:
-            report["warnings"].append(news.warning)
-        return with_mark(report, news.trouble, is_cleared=news.is_cleared)
+        if (ownership := await self._lease()).warning:
+            report["warnings"].append(ownership.warning)
+        return with_lease(report, ownership.error, may_serve=ownership.may_serve)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""
@@ -475,7 +478,7 @@ class Operations:
             "is_coming": tail.needs_base and not error,
             "target": place if is_url(place) else backups.target,
             "at": self._server.identity.time_of_day(),
-            "before_break": tail.before_break,
+            "before_break": tail.before_gap,
         }
 
     async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:

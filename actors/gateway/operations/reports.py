@@ -14,7 +14,7 @@ from attrs import asdict
 from msgspec import structs
 
 from actors.gateway.data.histogram import BOUNDS_S
-from actors.gateway.data.leaderless import NOT_CLEARED, SEALED, why_no_quorum, why_unjoined
+from actors.gateway.data.leaderless import ASKS_TARGET, SEALED, why_no_quorum, why_unjoined
 from actors.gateway.operations.status import ServerStatus, TlsStatus
 from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
@@ -289,13 +289,13 @@ def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Js
     return health | {"warnings": warnings} | ({"unshipped_s": backups.unshipped_s} if backups.ships else {})
 
 
-def with_mark(health: Json, trouble: str, *, is_cleared: bool = True) -> Json:
-    """The answer to `health` with what the mark at --backup-to keeps this cluster from, unless an alarm has that."""
-    if health["ready"] and not is_cleared:
-        check = _check("target", ok=False, detail=trouble or NOT_CLEARED)
+def with_lease(health: Json, error: str, *, may_serve: bool = True) -> Json:
+    """The answer to `health` with what the ownership lease keeps this cluster from, unless an alarm has that."""
+    if health["ready"] and not may_serve:
+        check = _check("target", ok=False, detail=error or ASKS_TARGET)
         health = health | {"ready": False, "checks": [*health["checks"], check]}
-    is_new = trouble and not any(trouble in alarm for alarm in health["alarms"])
-    return health | {"alarms": [*health["alarms"], trouble]} if is_new else health
+    is_new = error and not any(error in alarm for alarm in health["alarms"])
+    return health | {"alarms": [*health["alarms"], error]} if is_new else health
 
 
 def failure_tolerance(raft: RaftStatus, view: MembersView) -> int:

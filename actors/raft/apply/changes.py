@@ -32,7 +32,7 @@ class CutNow(Struct, frozen=True):
 class CutRequest(Struct, frozen=True):
     """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut.
 
-    frame_bytes: a frame ends once it has this size. bytes_max: a break stands for the changes beyond this size.
+    frame_bytes: a frame ends once it has this size. bytes_max: a gap stands for the changes beyond this size.
     is_recall: only the first frame is wanted, and the next cut begins where it would have.
     """
 

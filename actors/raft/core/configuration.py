@@ -25,7 +25,8 @@ HELD_FROM_LEVEL = 5
 Seal: TypeAlias = Literal["", "held", "closed", "saved"]
 """A sealed cluster takes no commands (actors/backups/final.py).
 
-held: it has not given up the mark at its target.  closed: it may have.  saved: the target also has every write.
+held: it has not given up the ownership lease at its target.  closed: it may have.  saved: the target also has every
+write.
 """
 
 

@@ -218,13 +218,13 @@ class RaftState:
     lineage: Lineage = field(factory=Lineage)
     heard_dispute: Dispute | None = None
     """The dispute in the last verdict. The configuration has it later, and below level 4 never."""
-    is_cleared: Callable[[], bool] | None = None
+    may_serve: Callable[[], bool] | None = None
     """With a backup target: whether this server may take it that its cluster has no successor."""
 
     @property
     def is_closed(self) -> bool:
         """Whether clients get only stale reads, since another cluster may serve in this one's place."""
-        return bool(self.configuration.seal) or (self.is_cleared is not None and not self.is_cleared())
+        return bool(self.configuration.seal) or (self.may_serve is not None and not self.may_serve())
 
     @property
     def dispute(self) -> Dispute | None:

@@ -15,7 +15,7 @@ from itertools import count
 
 from attrs import frozen
 
-from actors.backups import mark
+from actors.backups import lease
 from actors.origin import TERMS
 from actors.server.survivor import ASK_TIMEOUT_S
 from storage.backup.file_format import BackupError, BackupReader
@@ -94,7 +94,7 @@ class Judge:
             self._world.count("a replaced cluster that cannot ask the bucket takes a write")
 
     def _check_shipped(self, key, process, term):
-        # A recovered cluster may have to wait for the mark, and then needs a base.
+        # A recovered cluster may have to wait for the ownership lease, and then needs a base.
         is_steady = _term_led(process) == term < TERMS and self.writes[key].cluster not in self._may_lose
         if is_steady and self._world.now - process.troubled_at > NOTICE_S and key not in self._shipped:
             violated(Invariant.ONE_HISTORY, f"{process.host.name} has not shipped {key} within {SHIP_S:g} s")
@@ -119,8 +119,8 @@ class Judge:
                 violated(Invariant.ONE_CLUSTER, f"{process.host.name} founds a cluster, and {one.host.name} lives")
 
     def stored(self, name, data):
-        if name == mark.NAME:
-            found = mark.decode(data, name)
+        if name == lease.NAME:
+            found = lease.decode(data, name)
             if found.cluster_id == self.latest:
                 self._ended = self.latest if found.released else ""
             elif not found.restoring:

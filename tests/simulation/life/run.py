@@ -21,7 +21,7 @@ from tests.simulation.trace import SILENT
 SETTLE_S = 75.0
 """After the last fault one cluster serves within this time, and all replicas are ready in it."""
 SHIP_S = 40.0
-"""Then the target has all within this time.  A recovered cluster may have to wait for the mark."""
+"""Then the target has all within this time.  A recovered cluster may have to wait for the ownership lease."""
 QUIET_S = 3.0
 
 

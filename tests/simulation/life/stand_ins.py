@@ -1,7 +1,7 @@
 """What a simulated server has in place of sockets, files and threads.  All else is the product's own `Node`.
 
 Heartbeats, probes and polls are slower than in any profile, since they would take most of a run's time.  The times of
-founders, of the mark and of shipping are those of the profile `local`.
+founders, of the ownership lease and of shipping are those of the profile `local`.
 """
 
 import asyncio

@@ -8,11 +8,11 @@ from contextlib import nullcontext
 from math import inf
 from unittest.mock import patch
 
+from actors.backups.expiry import ExpiryWatch, Seen
 from actors.backups.final import FinalActor
 from actors.backups.founding import Restorer
-from actors.backups.lookout import Lookout, Seen
-from actors.backups.mark_actor import MarkActor
 from actors.backups.ownership import Ownership
+from actors.backups.ownership_actor import OwnershipActor
 from actors.gossip.bootstrap import Bootstrap
 from actors.raft.actor import RaftActor
 from actors.raft.recovery import Standing
@@ -31,7 +31,7 @@ def _fails(story, file="test_life.py"):
 
 @_fails("a_cluster_that_restarts_while_the_bucket_is_away_serves")
 def every_seal_waits_for_the_bucket() -> Patch:
-    """a seal does not say that the mark is still held"""
+    """a seal does not say that the ownership lease is still held"""
     return patch("actors.backups.ownership.HELD_FROM_LEVEL", 99)
 
 
@@ -61,8 +61,8 @@ def small_transfers_wait_for_minutes() -> Patch:
 
 @_fails("replicas_come_back_although_their_application_crashes_during_the_wait")
 def each_process_watches_anew() -> Patch:
-    """a founder forgets at a restart for how long it has watched the mark"""
-    return patch("actors.backups.mark_actor.load_seen", lambda _, target: Seen(target))
+    """a founder forgets at a restart for how long it has watched the ownership lease"""
+    return patch("actors.backups.ownership_actor.load_seen", lambda _, target: Seen(target))
 
 
 @_fails("a_founder_that_loses_the_others_before_the_restore_begins_anew", "test_founders.py")
@@ -71,7 +71,7 @@ def nobody_begins_anew() -> Patch:
     return patch.object(Survivor, "_may_begin_anew", return_value=False)
 
 
-@_fails("founders_that_lose_the_mark_before_the_restore_join_its_returning_owner", "test_founders.py")
+@_fails("founders_that_lose_the_lease_before_the_restore_join_its_returning_owner", "test_founders.py")
 def founders_with_a_leader_wait_for_ever() -> Patch:
     """only a server without a quorum asks whether its cluster is over"""
     return patch.object(Ownership, "_is_restore_stuck", return_value=False)
@@ -79,20 +79,20 @@ def founders_with_a_leader_wait_for_ever() -> Patch:
 
 @_fails("founders_pass_a_dead_address")
 def founders_wait_for_a_dead_address() -> Patch:
-    """a silent address holds founders back although the mark is free"""
+    """a silent address holds founders back although the ownership lease is free"""
     return patch.object(Bootstrap, "_is_passed", return_value=False)
 
 
 @_fails("founders_wait_while_a_hidden_survivor_lives", "test_founders.py")
 def a_survivor_shows_no_life() -> Patch:
-    """only a leader changes the mark"""
+    """only a leader changes the ownership lease"""
     return patch.object(Ownership, "_heartbeat", return_value=None)
 
 
-@_fails("a_cluster_that_was_recovered_twice_takes_the_mark_without_any_of_its_servers", "test_founders.py")
-def an_heir_needs_a_common_server() -> Patch:
-    """a recovered cluster's id does not count at the mark"""
-    return patch("actors.backups.mark.descends", return_value=False)
+@_fails("a_cluster_that_was_recovered_twice_takes_the_lease_without_any_of_its_servers", "test_founders.py")
+def a_recovered_cluster_needs_a_common_server() -> Patch:
+    """a recovered cluster's id does not count at the ownership lease"""
+    return patch("actors.backups.lease.descends", return_value=False)
 
 
 @_fails("a_replacement_that_got_a_log_without_a_majority_follows_the_recovery", "test_founders.py")
@@ -102,9 +102,9 @@ def any_log_makes_a_survivor() -> Patch:
 
 
 @_fails("staging_remembers_production_across_restarts_and_says_how_to_take_over", "test_founders.py")
-def staging_takes_a_free_mark() -> Patch:
+def staging_takes_a_free_lease() -> Patch:
     """founders take over from a cluster that they have watched under another DNS name"""
-    return patch.object(Lookout, "why_not_found", return_value="")
+    return patch.object(ExpiryWatch, "why_not_found", return_value="")
 
 
 @_fails("a_survivor_that_is_behind_the_target_is_not_recovered")
@@ -116,7 +116,7 @@ def recover_ignores_the_target() -> Patch:
 @_fails("a_leader_that_thaws_answers_no_call_that_has_waited_for_it", "test_replaced.py")
 def a_cluster_serves_before_it_asks() -> Patch:
     """a leader takes writes at once after a silence"""
-    return patch.object(RaftActor, "_is_cleared", return_value=True)
+    return patch.object(RaftActor, "_may_serve", return_value=True)
 
 
 @_fails("old_disks_count_what_is_lacking_and_stay_stopped_without_the_bucket", "test_replaced.py")
@@ -189,4 +189,4 @@ def a_verdict_has_no_deadline() -> Patch:
 @_fails("status_shows_the_state_at_every_server", "test_replaced.py")
 def a_verdict_is_sent_once() -> Patch:
     """a restarted actor waits for the next verdict"""
-    return patch.object(MarkActor, "_on_died", return_value=None)
+    return patch.object(OwnershipActor, "_on_died", return_value=None)

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from actors.backups.actor import BackupsActor
 from actors.backups.final import WANTED_S, FinalActor, FinalWanted
-from actors.backups.mark import NAME, decode
-from actors.backups.mark_actor import MarkActor
+from actors.backups.lease import NAME, decode
 from actors.backups.messages import ShipTail, Tail
+from actors.backups.ownership_actor import OwnershipActor
 from actors.config import NodeConfig
 from actors.gateway.data.messages import LocalRequest
 from actors.identity import Identity
@@ -182,7 +182,7 @@ async def serving(path: Path) -> AsyncIterator[Server]:
                 (name, partial(Played, server=server))
                 for name in ("raft", "gossip", "gateway", "reconciler", "shipper")
             ),
-            ("mark", partial(MarkActor, keyring=Keyring(None), target=FolderTarget(path), **own)),
+            ("mark", partial(OwnershipActor, keyring=Keyring(None), target=FolderTarget(path), **own)),
             ("backups", partial(BackupsActor, target=server.target, **own)),
             ("final", FinalActor),
         )
@@ -197,10 +197,10 @@ async def test_an_owner_that_is_paused_after_it_got_its_number_stays_below_its_s
 
     def take_over() -> None:
         server.target.before_listing = None
-        mark = decode((tmp_path / NAME).read_bytes(), "there")
-        name = name_of(Head(1, THEIRS, 0.0, ""), mark.number + 1, "0f")
+        lease = decode((tmp_path / NAME).read_bytes(), "there")
+        name = name_of(Head(1, THEIRS, 0.0, ""), lease.number + 1, "0f")
         (tmp_path / name).touch()
-        taken = replace(mark, cluster_id=THEIRS, servers=("other",), number=mark.number + 1)
+        taken = replace(lease, cluster_id=THEIRS, servers=("other",), number=lease.number + 1)
         (tmp_path / NAME).write_bytes(replace(taken, latest=name, latest_number=taken.number).encode())
 
     async with serving(tmp_path) as server:

@@ -6,17 +6,17 @@ import pytest
 from attrs import evolve
 from msgspec.structs import replace
 
-from actors.backups.lookout import Lookout, Seen
-from actors.backups.mark import Claimant, Mark
-from actors.backups.mark_messages import News
+from actors.backups.expiry import ExpiryWatch, Seen
+from actors.backups.lease import Claimant, OwnershipLease
+from actors.backups.lease_messages import LeaseStatus
 from actors.backups.ownership import Ownership, Reading, State, Time
 from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.project.sources import ROOT
 
 ME = Claimant("a" * 32, 2, ("me",), (), "App", peers=("shop",))
-OWN = Mark(ME.cluster_id, 2, ("me",), (), "App")
-OTHER = Mark("b" * 32, 1, ("other",), (), "App")
-SUCCESSOR = replace(OTHER, formers={ME.cluster_id: 7})
+OWN = OwnershipLease(ME.cluster_id, 2, ("me",), (), "App")
+OTHER = OwnershipLease("b" * 32, 1, ("other",), (), "App")
+SUCCESSOR = replace(OTHER, previous_owners={ME.cluster_id: 7})
 STAGING = replace(SUCCESSOR, peers=("staging",))
 LEADS = RaftStatus(established=True, quorum=True, peers=[PeerStatus(id="me")])
 
@@ -26,7 +26,7 @@ def at(seconds):
 
 
 def started(raft=LEADS):
-    core = Ownership("me", "there", 30, Lookout(30, Seen("there")))
+    core = Ownership("me", "there", 30, ExpiryWatch(30, Seen("there")))
     core.raft_answered(raft)
     return core
 
@@ -97,5 +97,5 @@ def test_an_outage_begins_the_wait_of_new_servers_anew():
 def test_a_follower_serves_under_a_leader_that_names_no_known_state(name):
     core = started(replace(LEADS, established=False))
     core.leader_changed("leader:1")
-    core.leader_answered("leader:1", News(state=name), at(0), at(0))
+    core.leader_answered("leader:1", LeaseStatus(state=name), at(0), at(0))
     assert core.state(at(1)) is State.OWNER

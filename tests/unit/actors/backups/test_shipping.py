@@ -66,9 +66,9 @@ def test_a_long_outage_takes_bounded_memory_and_keeps_the_age_of_its_first_write
     assert core.tail(1001).unshipped_s == 1000
 
 
-def test_a_sealed_cluster_asks_for_a_base_and_leaves_the_mark_alone():
+def test_a_sealed_cluster_asks_for_a_base_and_leaves_the_lease_alone():
     core = leader()
-    core.mistrust("the mark was missing")
+    core.mistrust("the ownership lease was missing")
     write(core, 1, is_sealed=True)
     assert core.step(1) is None
     assert core.tail(1, 2).needs_base
@@ -82,7 +82,7 @@ def test_a_log_that_was_ahead_is_not_continued_once_the_store_has_caught_up_by_o
     assert isinstance(core.step(2), Confirm)
 
 
-def test_a_follower_that_has_shipped_ahead_of_its_leader_causes_no_break():
+def test_a_follower_that_has_shipped_ahead_of_its_leader_causes_no_gap():
     core, ahead = leader(), End(8, "ours", 1, 2)
     core.found(1, ahead)
     assert isinstance(core.step(1), Confirm)

@@ -28,7 +28,7 @@ from actors.gossip.messages import (
     MayFound,
     MemberChanged,
     Note,
-    ReadMark,
+    ReadLease,
     ReserveIncarnations,
     Send,
     StoreClock,
@@ -236,9 +236,9 @@ class Host:
         match effect:
             case StoreTags(tags):
                 self.tags = tags
-            case ReadMark():
-                delay_s, owner = self.net.read_mark(self)
-                self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.mark_read, owner)
+            case ReadLease():
+                delay_s, owner = self.net.read_lease(self)
+                self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.lease_read, owner)
             case LookUp(name):
                 delay_s, addresses = self.net.look_up(self, name)
                 self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.resolved, name, addresses)
@@ -417,8 +417,8 @@ class Net:
         """How long the backup target takes, and why a cluster may not be founded."""
         return 0.0, ""
 
-    def read_mark(self, host: Host) -> tuple[float, list[str] | None]:
-        """How long the backup target takes, and the ids in its mark; None for a failure."""
+    def read_lease(self, host: Host) -> tuple[float, list[str] | None]:
+        """How long the backup target takes, and the ids in its ownership lease; None for a failure."""
         return 0.0, []
 
     def moved(self) -> None:

@@ -95,15 +95,15 @@ def test_a_later_replica_joins_before_the_members_find_it_in_the_name() -> None:
 
 
 def test_founders_say_why_the_backup_target_holds_them_back() -> None:
-    """They go on once the mark is stale."""
+    """They go on once the ownership lease is stale."""
     net = Replicas(5)
     net.is_gated = True
     net.ask_gate(net.launch(), "0ld")
     first, _ = launch(net, 2)
     net.run(20)
 
-    assert waits(net, first) == ["cluster 0ld holds the mark"]
-    assert "starting no cluster yet: cluster 0ld holds the mark" in first.notes()
+    assert waits(net, first) == ["cluster 0ld holds the ownership lease"]
+    assert "starting no cluster yet: cluster 0ld holds the ownership lease" in first.notes()
     assert_founded(net)
 
 

@@ -73,19 +73,19 @@ def test_a_copied_target_alone_does_not_make_a_founder_join():
     net, production = Neighbours(3), Service("production")
     net.is_gated = True
     freed = net.remove(serve(net, production)[0])
-    host = net.launch(Service("staging", "staging.internal:7946", mark=production.mark), freed)
+    host = net.launch(Service("staging", "staging.internal:7946", lease=production.lease), freed)
     production.records.append((freed, net.now, net.now + 10))
     net.run(15)
 
     assert "is not followed" in host.notes()
 
 
-def test_a_replacement_joins_a_cluster_that_lacks_its_mark_after_a_while():
+def test_a_replacement_joins_a_cluster_that_lacks_its_lease_after_a_while():
     """By then DNS is not stale."""
     net, production = Neighbours(4), Service("production")
     net.is_gated = True
     serve(net, production)
-    production.mark = "another"
+    production.lease = "another"
     host = net.launch(production)
     net.run(10)
 

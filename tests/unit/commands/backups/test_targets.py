@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from actors.backups.mark import NAME, Mark
+from actors.backups.lease import NAME, OwnershipLease
 from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
 from commands.check import check
@@ -79,7 +79,7 @@ def log(tmp_path):
         if number % 3 == 0:
             log.base()
         log.write(a=str(number))
-    (tmp_path / NAME).write_bytes(Mark("first", 1, (), (), "", shipped=6).encode())
+    (tmp_path / NAME).write_bytes(OwnershipLease("first", 1, (), (), "", shipped=6).encode())
     return log
 
 
@@ -100,7 +100,7 @@ def test_check_shows_one_span_across_bases_merges_and_takeovers(log):
     assert checked(log) == ([(0, 8)], [])
 
 
-def test_check_shows_the_hole_between_a_break_and_its_base(log):
+def test_check_shows_the_hole_between_a_gap_and_its_base(log):
     log.frame({}, kind="break")
     assert "no backup leads on" in CliRunner().invoke(check, [str(log.folder)]).stdout
     log.write(a="x")

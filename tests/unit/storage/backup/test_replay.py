@@ -99,7 +99,7 @@ def test_leases_keep_their_ttl_and_claims_the_time_that_they_had_left(log):
     assert (backup.ttls_ms, backup.deadlines) == ({"lock": 30_000}, {"claim": 5000, "row": 10**12})
 
 
-def test_nothing_after_a_break_is_taken_until_its_base_is_there(log):
+def test_nothing_after_a_gap_is_taken_until_its_base_is_there(log):
     log.rows = {"other": "state"}
     log.frame({}, kind="break")
     log.write(b="1")
@@ -119,7 +119,7 @@ def test_disks_that_were_put_back_do_not_mix_two_histories(log):
     assert log.found.lacks
 
 
-def test_a_successor_goes_on_from_before_a_break_without_a_base(log):
+def test_a_successor_goes_on_from_before_a_gap_without_a_base(log):
     log.frame({}, kind="break")
     log.write(b="lost")
     log.take_over("heir")

@@ -10,7 +10,7 @@ from storage.backup.segments import Part, cover, part_name
 from storage.backup.target import Entry
 
 WEEK_S, YEAR_S = 7 * DAY_S, 365 * DAY_S
-PLAIN, BREAK = Content(is_plain=True), Content(is_plain=False)
+PLAIN, GAP = Content(is_plain=True), Content(is_plain=False)
 
 
 class Shelf:
@@ -83,7 +83,7 @@ def numbers(parts):
 
 @pytest.mark.parametrize("seed", range(24))
 def test_no_retained_moment_is_lost(seed):
-    """With breaks, takeovers, late and doubtful bases, lost segments, idleness, a wrong clock and failing requests."""
+    """With gaps, takeovers, late and doubtful bases, lost segments, idleness, a wrong clock and failing requests."""
     rng = Random(seed)
     shelf, wrong = Shelf(keep=rng.randint(1, 3)), rng.choice(["leader_off_s", "target_off_s"])
     shelf.ship()
@@ -93,7 +93,7 @@ def test_no_retained_moment_is_lost(seed):
         shelf.ship(rng.choice([0, 1, 3, 30]), size=rng.choice([100, 100, 9000, SMALL_BYTES]))
         match rng.randrange(10):
             case 0:
-                shelf.ship(content=BREAK, size=rng.choice([100, SMALL_BYTES]))
+                shelf.ship(content=GAP, size=rng.choice([100, SMALL_BYTES]))
                 shelf.back_up()
             case 1:
                 restored = [one for one in shelf.bases if one.is_good][-1]

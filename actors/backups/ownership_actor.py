@@ -12,16 +12,16 @@ from attrs import evolve
 from msgspec.structs import replace
 
 from actors.app import STORE
+from actors.backups.expiry import ExpiryWatch
 from actors.backups.founding import Restorer
+from actors.backups.lease import Claimant, LeaseRefusedError, OwnershipLease, dns_names, numbered, recorded, released
 from actors.backups.lease_io import Change, LeaseClient, load_seen, save_seen, time_of
-from actors.backups.lookout import Lookout
-from actors.backups.mark import Claimant, Mark, MarkRefusedError, dns_names, numbered, recorded, released
-from actors.backups.mark_messages import (
+from actors.backups.lease_messages import (
+    DryRun,
+    DryRunRequest,
     Hold,
-    News,
-    NewsRequest,
-    Outlook,
-    OutlookRequest,
+    LeaseStatus,
+    LeaseStatusRequest,
     Permit,
     Record,
     Release,
@@ -29,7 +29,7 @@ from actors.backups.mark_messages import (
 )
 from actors.backups.messages import Tail
 from actors.backups.ownership import STALE_S, TICK_S, Ownership, Request
-from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
+from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLease
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict, VerdictRequest
@@ -49,7 +49,7 @@ LISTENERS: Final = ("raft", "gossip", "gateway")
 """The actors that get the verdict."""
 
 
-class MarkActor(Actor):
+class OwnershipActor(Actor):
     """Drives one `Ownership`.  After a restart it takes the last verdict back, and asks as a new process would."""
 
     def __init__(
@@ -62,7 +62,7 @@ class MarkActor(Actor):
         self._saved = load_seen(config.data_dir, str(target))
         self._sent: OwnershipVerdict | None = None
         stale_s = STALE_S[config.timing_profile]
-        self._core = Ownership(identity.id, str(target), stale_s, Lookout(stale_s, self._saved))
+        self._core = Ownership(identity.id, str(target), stale_s, ExpiryWatch(stale_s, self._saved))
         self._lease = LeaseClient(context, target, self._core, self._flush)
         self._restorer = Restorer(context.ref("raft"), target, self._lease, self._core, config.data_dir)
         self._tick_due, self._round_due = asyncio.Event(), asyncio.Event()
@@ -94,36 +94,36 @@ class MarkActor(Actor):
     async def _on_may_found(self, msg: MayFound, sender: Sender) -> FoundingAnswer:
         if self._lease.writing.locked():
             # The question is repeated, and must not pile up behind a target that hangs.
-            return FoundingAnswer(self._core.report.latest.trouble or f"{self._target} has not answered yet")
+            return FoundingAnswer(self._core.report.latest.error or f"{self._target} has not answered yet")
         why_not = ""
         try:
             await self._lease.claim(self._as_founder(msg.cluster_id))
-        except (MarkRefusedError, BackupError) as error:
+        except (LeaseRefusedError, BackupError) as error:
             why_not = str(error)
         self._core.founder_claimed(why_not, self._now())
         self._flush()
         return FoundingAnswer(why_not)
 
-    @handles(ReadMark)
-    async def _on_read(self, msg: ReadMark, sender: Sender) -> MarkOwner:
-        owner = MarkOwner()
+    @handles(ReadLease)
+    async def _on_read(self, msg: ReadLease, sender: Sender) -> LeaseOwner:
+        owner = LeaseOwner()
         if not self._lease.reading.locked():  # else the target hangs
-            with suppress(MarkRefusedError, BackupError):
+            with suppress(LeaseRefusedError, BackupError):
                 owner = self._core.read_for_founder(self._as_founder(), await self._lease.read())
             self._flush()
         return owner
 
-    @handles(OutlookRequest)
-    async def _on_dry_run(self, msg: OutlookRequest, sender: Sender) -> Outlook:
+    @handles(DryRunRequest)
+    async def _on_dry_run(self, msg: DryRunRequest, sender: Sender) -> DryRun:
         try:
             reading, backups = await self._lease.peek(), backups_in(await self._target.entries())
             self._target.check_key()
             await self._ask_raft()
             return self._core.dry_run(self._as_founder(), self._identity.cluster_id, reading, backups)
         except (TargetError, AskError):
-            return Outlook()
-        except (MarkRefusedError, BackupError):
-            return Outlook(is_refused=True)
+            return DryRun()
+        except (LeaseRefusedError, BackupError):
+            return DryRun(is_refused=True)
 
     @handles(Hold)
     async def _on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -131,7 +131,7 @@ class MarkActor(Actor):
 
     @handles(Record)
     async def _on_record(self, msg: Record, sender: Sender) -> Permit:
-        def record(lease: Mark, backups: Sequence[Backup]) -> Mark:
+        def record(lease: OwnershipLease, backups: Sequence[Backup]) -> OwnershipLease:
             backup = next((one for one in backups if one.name == msg.name), None)
             if backup is None:
                 raise TargetError(f"{self._target} does not list {msg.name}, which was uploaded")
@@ -143,16 +143,16 @@ class MarkActor(Actor):
     async def _on_release(self, msg: Release, sender: Sender) -> Permit:
         return await self._permit(partial(released, is_shipped=msg.is_shipped))
 
-    @handles(NewsRequest)
-    def _on_status_request(self, msg: NewsRequest, sender: Sender) -> News:
+    @handles(LeaseStatusRequest)
+    def _on_status_request(self, msg: LeaseStatusRequest, sender: Sender) -> LeaseStatus:
         return self._core.status(self._now())
 
     @handles(VerdictRequest)
     def _on_verdict_request(self, msg: VerdictRequest, sender: Sender) -> OwnershipVerdict:
         return self._core.verdict
 
-    @handles(News)
-    def _on_status(self, msg: News, sender: Sender) -> None:
+    @handles(LeaseStatus)
+    def _on_status(self, msg: LeaseStatus, sender: Sender) -> None:
         self._core.leader_reported(msg, self._now())
 
     @handles(Tail)
@@ -187,7 +187,7 @@ class MarkActor(Actor):
             lease, _ = await self._lease.claim(self._as_member(raft), change)
         except (TargetError, AskError) as error:
             return Permit(str(error))
-        except (MarkRefusedError, BackupError) as error:
+        except (LeaseRefusedError, BackupError) as error:
             return self._core.refusal(str(error))
         return Permit("", lease.number)
 
@@ -249,7 +249,7 @@ class MarkActor(Actor):
             if heartbeat := self._core.observed(me, raft, reading):
                 self._flush()
                 self._core.heartbeat_written(await self._lease.put(heartbeat, reading.version), self._now())
-        except (MarkRefusedError, BackupError, LostRaceError):
+        except (LeaseRefusedError, BackupError, LostRaceError):
             self._core.observation_failed()
         self._flush()
 
@@ -266,7 +266,7 @@ class MarkActor(Actor):
         asked_at = self._now()
         try:
             lease, _ = await self._lease.claim(me, keeps_release=is_sealed)
-        except (MarkRefusedError, BackupError) as error:
+        except (LeaseRefusedError, BackupError) as error:
             self._core.renewal_failed(str(error), is_refused=not isinstance(error, TargetError))
         else:
             self._core.renewed(me, lease, asked_at)
@@ -284,7 +284,7 @@ class MarkActor(Actor):
             if is_due and (restored := await self._restorer.run(self._as_member(raft), self._identity.time_of_day)):
                 self._report(await self._ask_raft(), restored)
 
-    def _report(self, raft: RaftStatus, restored: News | None = None) -> None:
+    def _report(self, raft: RaftStatus, restored: LeaseStatus | None = None) -> None:
         core, now = self._core, self._now()
         told = core.report.publish(raft.peers, now.monotonic, fences=core.fences, restored=restored)
         for address, status in told.items():
@@ -297,8 +297,10 @@ class MarkActor(Actor):
         self._core.raft_answered(raft)
         return raft
 
-    async def _ask_server(self, address: str, timeout_s: float) -> News:
-        status: News = await self.context.ref(self.context.name, address).ask(NewsRequest(), timeout_s=timeout_s)
+    async def _ask_server(self, address: str, timeout_s: float) -> LeaseStatus:
+        status: LeaseStatus = await self.context.ref(self.context.name, address).ask(
+            LeaseStatusRequest(), timeout_s=timeout_s
+        )
         return status
 
     def _as_founder(self, cluster_id: str = "") -> Claimant:

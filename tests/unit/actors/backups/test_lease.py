@@ -1,4 +1,4 @@
-"""The mark's rules, one by one and among clusters that race, pause, lose answers, elect, recover and end."""
+"""The ownership lease's rules, one by one and among clusters that race, pause, lose answers, elect, recover and end."""
 
 import random
 from collections import Counter
@@ -9,11 +9,11 @@ import pytest
 from attrs import evolve
 from msgspec.structs import replace
 
-from actors.backups.mark import (
+from actors.backups.lease import (
     Claimant,
-    Mark,
-    MarkRefusedError,
+    LeaseRefusedError,
     MustWaitError,
+    OwnershipLease,
     Watch,
     claim,
     decode,
@@ -27,7 +27,7 @@ from storage.backup.file_format import Head
 from storage.backup.target import Entry
 
 STALE_S = 30.0
-MARK_0_4_0 = (
+LEASE_0_4_0 = (
     b'{"cluster_id":"a","term":3,"servers":["s1"],"keys":["k"],"app":"App","renewals":4,"number":5,'
     b'"latest":"x.backup","latest_number":2,"restoring":true,"released":true,"ended":true}\n5ccb2f77\n'
 )
@@ -46,28 +46,33 @@ HELD = recorded(claim(OLD, None, [], "there", is_stale=False, stale_s=STALE_S), 
 
 
 def take(me, found=HELD, backups=BOTH, *, is_stale=True):
-    """A claim, of the old cluster's stale mark unless said otherwise."""
+    """A claim, of the old cluster's stale ownership lease unless said otherwise."""
     return claim(me, found, backups, "there", is_stale=is_stale, stale_s=STALE_S)
 
 
-def test_only_the_cluster_that_served_last_takes_the_mark_back_although_it_has_no_backup_of_its_own():
-    heir = evolve(FOUNDERS, term=1, ships=True)
-    serving = take(evolve(heir, restored=SECOND.name), take(heir))
+def test_only_the_cluster_that_served_last_takes_the_lease_back_although_it_has_no_backup_of_its_own():
+    successor = evolve(FOUNDERS, term=1, ships=True)
+    serving = take(evolve(successor, restored=SECOND.name), take(successor))
     abandoned = decode(take(evolve(FOUNDERS, cluster_id="cccccccc"), serving).encode(), "there")
-    assert take(evolve(heir, is_empty=False), abandoned).cluster_id == heir.cluster_id
-    with pytest.raises(MarkRefusedError):
+    assert take(evolve(successor, is_empty=False), abandoned).cluster_id == successor.cluster_id
+    with pytest.raises(LeaseRefusedError):
         take(OLD, abandoned)
 
 
-def test_founders_wait_until_the_mark_is_released_or_stale():
-    """The mark that they write keeps naming the latest backup."""
+def test_founders_wait_until_the_lease_is_released_or_stale():
+    """The ownership lease that they write keeps naming the latest backup."""
     with pytest.raises(MustWaitError, match="stopped renewing that for 30 s;"):
         take(FOUNDERS, is_stale=False)
-    for mark in take(FOUNDERS), take(FOUNDERS, replace(HELD, released=True), is_stale=False):
-        assert (mark.cluster_id, mark.restoring, mark.released, mark.latest) == ("bbbbbbbb", True, False, SECOND.name)
+    for lease in take(FOUNDERS), take(FOUNDERS, replace(HELD, released=True), is_stale=False):
+        assert (lease.cluster_id, lease.restoring, lease.released, lease.latest) == (
+            "bbbbbbbb",
+            True,
+            False,
+            SECOND.name,
+        )
 
 
-def test_founders_wait_for_a_missing_mark_only_beside_backups():
+def test_founders_wait_for_a_missing_lease_only_beside_backups():
     """A living cluster would write it again."""
     assert take(FOUNDERS, None, [], is_stale=False).restoring
     with pytest.raises(MustWaitError, match="waiting 30 s to see"):
@@ -87,18 +92,18 @@ def test_founders_wait_for_a_missing_mark_only_beside_backups():
         (("key1",), ("key2",), ("key1",), True),
     ],
 )
-def test_founders_take_only_the_mark_of_their_key(theirs, ours, retired, is_taken):
+def test_founders_take_only_the_lease_of_their_key(theirs, ours, retired, is_taken):
     """During a rotation either key will do."""
     me, found = evolve(FOUNDERS, keys=ours, retired_keys=retired), replace(HELD, keys=theirs)
     if is_taken:
         assert take(me, found).keys == ours
     else:
-        with pytest.raises(MarkRefusedError, match="are of a cluster with"):
+        with pytest.raises(LeaseRefusedError, match="are of a cluster with"):
             take(me, found)
 
 
-def test_the_owner_writes_its_new_key_into_the_mark():
-    """A rotation does not cost it the mark."""
+def test_the_owner_writes_its_new_key_into_the_lease():
+    """A rotation does not cost it the ownership lease."""
     assert take(evolve(OLD, keys=("key2",)), is_stale=False).keys == ("key2",)
 
 
@@ -113,33 +118,33 @@ def test_the_owner_writes_its_new_key_into_the_mark():
         (evolve(OLD, cluster_id="cccccccc", term=9, servers=("s4",)), BOTH, "belongs to cluster aaaaaaaa"),
     ],
 )
-def test_an_unfit_claimant_is_refused_even_a_stale_mark(me, backups, why):
+def test_an_unfit_claimant_is_refused_even_a_stale_lease(me, backups, why):
     """Waiting longer would not help."""
-    with pytest.raises(MarkRefusedError, match=why) as refusal:
+    with pytest.raises(LeaseRefusedError, match=why) as refusal:
         take(me, backups=backups)
     assert not isinstance(refusal.value, MustWaitError)
 
 
-def test_a_recovered_cluster_inherits_the_mark_for_good():
+def test_a_recovered_cluster_inherits_the_lease_for_good():
     """The cluster from before the recovery cannot take it back."""
-    heir = evolve(OLD, cluster_id="cccccccc", term=1_000_003, servers=("s2",))
+    successor = evolve(OLD, cluster_id="cccccccc", term=1_000_003, servers=("s2",))
     with pytest.raises(MustWaitError):
-        take(heir, is_stale=False)
-    with pytest.raises(MarkRefusedError, match="belongs to cluster cccccccc"):
-        take(OLD, take(heir))
+        take(successor, is_stale=False)
+    with pytest.raises(LeaseRefusedError, match="belongs to cluster cccccccc"):
+        take(OLD, take(successor))
 
 
-def test_a_cluster_takes_its_mark_back_only_from_founders_that_never_served():
+def test_a_cluster_takes_its_lease_back_only_from_founders_that_never_served():
     """Once they have served, its state is the older one."""
     claimed = take(FOUNDERS)
     assert not take(OLD, claimed).restoring
-    with pytest.raises(MarkRefusedError, match="belongs to cluster bbbbbbbb"):
+    with pytest.raises(LeaseRefusedError, match="belongs to cluster bbbbbbbb"):
         take(OLD, take(evolve(FOUNDERS, restored=SECOND.name), claimed))
 
 
 def test_a_cluster_that_began_without_the_backup_writes_none():
     """Its empty store would become the latest backup."""
-    with pytest.raises(MarkRefusedError, match="began without the latest backup"):
+    with pytest.raises(LeaseRefusedError, match="began without the latest backup"):
         take(evolve(FOUNDERS, term=1, is_empty=False), take(FOUNDERS))
 
 
@@ -166,22 +171,24 @@ def test_a_release_vouches_only_for_the_clusters_own_final_backup(backups):
     assert released(HELD, backups) == replace(HELD, released=True)
 
 
-def test_a_mark_of_release_0_4_0_is_read():
+def test_a_lease_of_release_0_4_0_is_read():
     """These bytes stay as they are."""
-    assert decode(MARK_0_4_0, "there") == Mark("a", 3, ("s1",), ("k",), "App", 4, 5, "x.backup", 2, True, True, True)
+    assert decode(LEASE_0_4_0, "there") == OwnershipLease(
+        "a", 3, ("s1",), ("k",), "App", 4, 5, "x.backup", 2, True, True, True
+    )
 
 
-def test_any_damage_to_the_mark_is_noticed():
+def test_any_damage_to_the_lease_is_noticed():
     """It is cut off, or has a bit flipped, at each byte."""
     data = HELD.encode()
     assert decode(data, "there") == HELD
     for at in range(len(data)):
         for damaged in data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]:
-            with pytest.raises(MarkRefusedError, match="is damaged"):
+            with pytest.raises(LeaseRefusedError, match="is damaged"):
                 decode(damaged, "there")
 
 
-def test_time_in_which_the_target_did_not_answer_makes_no_mark_stale():
+def test_time_in_which_the_target_did_not_answer_makes_no_lease_stale():
     """Nor does time in which the watcher did not look."""
 
     def stale_from(looks, failure_at=None):
@@ -214,7 +221,7 @@ class World:
         """Rises with each new owner or term."""
         self.last_recorded = 0
         self.superseded = set()
-        """Clusters whose mark has gone to one that has served since."""
+        """Clusters whose ownership lease has gone to one that has served since."""
         self.owners, self.processes, self.ids = [], {}, count(1)
         self.seen = Counter()
 
@@ -225,7 +232,7 @@ class World:
         return not self.is_calm and self.random.random() < 0.02
 
     def write(self, me, watch, change=None):
-        """One round of the actor.  Returns the mark and the listing."""
+        """One round of the actor.  Returns the ownership lease and the listing."""
         offset = int(me.cluster_id, 16) * 1000  # no two clocks agree
         asked_at = self.now
         yield
@@ -234,44 +241,46 @@ class World:
         is_stale = watch.is_stale(data and data.decode(), asked_at + offset, self.now + offset)
         found = decode(data, "there") if data else None
         backups = self.listing() if change or needs_listing(me, found) else []
-        mark = claim(me, found, backups, "there", is_stale=is_stale, stale_s=STALE_S)
-        mark = change(mark, backups) if change else mark
+        lease = claim(me, found, backups, "there", is_stale=is_stale, stale_s=STALE_S)
+        lease = change(lease, backups) if change else lease
         yield
         if self.data != data:
             self.seen["lost races"] += 1
             raise NoAnswerError
         if not self.fails():
-            self.put(me, found, mark)
+            self.put(me, found, lease)
             if not self.fails():
-                return mark, backups
+                return lease, backups
             self.seen["lost answers"] += 1
         watch.failed()
         raise NoAnswerError
 
-    def put(self, me, found, mark):
-        assert mark.encode() != self.data
-        assert me.is_empty or me.cluster_id not in self.superseded, "an older state has the mark again"
+    def put(self, me, found, lease):
+        assert lease.encode() != self.data
+        assert me.is_empty or me.cluster_id not in self.superseded, "an older state has the ownership lease again"
         if me.restored is not None:
             self.superseded.discard(me.cluster_id)
-        if found and found.cluster_id != mark.cluster_id:
-            assert found.released or self.now - self.written_at >= STALE_S, "a living cluster has lost its mark"
-            self.seen["taken by founders" if mark.restoring else "taken with data"] += 1
+        if found and found.cluster_id != lease.cluster_id:
+            assert found.released or self.now - self.written_at >= STALE_S, (
+                "a living cluster has lost its ownership lease"
+            )
+            self.seen["taken by founders" if lease.restoring else "taken with data"] += 1
         elif found:
-            assert mark.term >= found.term
-        if not found or (found.cluster_id, found.term) != (mark.cluster_id, mark.term):
+            assert lease.term >= found.term
+        if not found or (found.cluster_id, found.term) != (lease.cluster_id, lease.term):
             self.reign += 1
-        self.owners.append(mark.cluster_id)
-        if not mark.restoring:
-            self.superseded |= {*self.owners} - {mark.cluster_id}
-            self.owners = [mark.cluster_id]
-        assert mark.latest_number >= self.last_recorded
-        self.data, self.written_at, self.last_recorded = mark.encode(), self.now, mark.latest_number
+        self.owners.append(lease.cluster_id)
+        if not lease.restoring:
+            self.superseded |= {*self.owners} - {lease.cluster_id}
+            self.owners = [lease.cluster_id]
+        assert lease.latest_number >= self.last_recorded
+        self.data, self.written_at, self.last_recorded = lease.encode(), self.now, lease.latest_number
 
     def lead(self, cluster):
         """A leader of one term, which never learns that it was deposed."""
         me, watch = cluster["as"], Watch(STALE_S)
         while True:
-            with suppress(MarkRefusedError, NoAnswerError):
+            with suppress(LeaseRefusedError, NoAnswerError):
                 if me.is_empty:
                     me = yield from self.restore(cluster, me, watch)
                 elif self.random.random() < 0.7:
@@ -279,7 +288,7 @@ class World:
                 else:
                     yield from self.back_up(me, watch)
                     if self.random.random() < 0.1:
-                        yield from self.write(me, watch, lambda mark, _: replace(mark, released=True))
+                        yield from self.write(me, watch, lambda lease, _: replace(lease, released=True))
                         return
             yield
 
@@ -296,15 +305,15 @@ class World:
         return evolve(me, is_empty=False)
 
     def back_up(self, me, watch):
-        mark, _ = yield from self.write(me, watch, numbered)
-        reign, new = self.reign, backup(mark.number, me.cluster_id)
+        lease, _ = yield from self.write(me, watch, numbered)
+        reign, new = self.reign, backup(lease.number, me.cluster_id)
         yield
         assert all(one.number != new.number for one in self.files)
         self.seen["late uploads"] += reign < max(self.files.values(), default=0)
         self.files[new] = reign
         reigns = [self.files[one] for one in self.listing()]
         assert reigns == sorted(reigns), "an earlier owner's backup is on top of its successor's"
-        yield from self.write(me, watch, lambda mark, _: recorded(mark, new))
+        yield from self.write(me, watch, lambda lease, _: recorded(lease, new))
         yield
         for old in surplus([one for one in self.listing() if one.number <= new.number], 1, me.cluster_id):
             yield
@@ -336,9 +345,9 @@ class World:
                 cluster["as"] = evolve(me, term=me.term + 1)
                 self.processes[self.lead(cluster)] = [cluster, self.now]
             case "recover":
-                heir = f"{next(self.ids):08x}"
+                successor = f"{next(self.ids):08x}"
                 del self.processes[process]
-                self.start(evolve(me, cluster_id=heir, term=me.term + 1_000_000, servers=me.servers[:1]))
+                self.start(evolve(me, cluster_id=successor, term=me.term + 1_000_000, servers=me.servers[:1]))
             case "plan anew" if me.is_empty:
                 del self.processes[process]
                 self.found((*me.servers[:2], f"{next(self.ids)}d"))
@@ -374,13 +383,13 @@ def test_no_history_puts_an_older_backup_on_top_or_keeps_founders_out(seeds):
     assert wanted <= seen.keys(), seen
 
 
-@pytest.mark.parametrize("heir", [FOUNDERS, evolve(OLD, cluster_id="recovered", term=4)])
-def test_a_named_mark_passes_only_to_that_name(heir):
-    """A leader without the name keeps it.  An heir without it would pass the backups on to any other."""
+@pytest.mark.parametrize("successor", [FOUNDERS, evolve(OLD, cluster_id="recovered", term=4)])
+def test_a_named_lease_passes_only_to_that_name(successor):
+    """A leader without the name keeps it.  A successor without it would pass the backups on to any other."""
     named = take(OLD, take(evolve(OLD, cluster_name="production")))
     for other in ("staging", "", "staging:test"):
-        with pytest.raises(MarkRefusedError, match="--cluster-name production to adopt"):
-            take(evolve(heir, cluster_name=other), named)
-    assert take(evolve(heir, cluster_name="production"), named).cluster_name == "production"
-    assert take(evolve(heir, cluster_name="production:shop"), named).cluster_name == "shop"
-    assert take(evolve(heir, cluster_name="shop")).cluster_name == "shop"
+        with pytest.raises(LeaseRefusedError, match="--cluster-name production to adopt"):
+            take(evolve(successor, cluster_name=other), named)
+    assert take(evolve(successor, cluster_name="production"), named).cluster_name == "production"
+    assert take(evolve(successor, cluster_name="production:shop"), named).cluster_name == "shop"
+    assert take(evolve(successor, cluster_name="shop")).cluster_name == "shop"

@@ -1,16 +1,16 @@
-"""What one server has seen of the mark, kept across its restarts.
+"""What one server has seen of the ownership lease, kept across its restarts.
 
-An application that crashes for want of its data ends its server before the mark is free.  So the times that several
-processes have watched one version add up.  The time between them does not count: the target may have been away.
+An application that crashes for want of its data ends its server before the ownership lease is free.  So the times that
+several processes have watched one version add up.  The time between them does not count: the target may have been away.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from actors.backups.mark import NAME, Claimant, Mark, Watch, are_apart
+from actors.backups.lease import NAME, Claimant, OwnershipLease, Watch, are_apart
 from transport.util.text import escaped
 
 KEPT_SHARE: Final = 0.9
@@ -18,27 +18,29 @@ KEPT_SHARE: Final = 0.9
 
 
 class Seen(Struct, frozen=True):
-    """living: the DNS names of another deployment, which has written the mark while this server watched."""
+    """living: the DNS names of another deployment, which has written the ownership lease while this server watched."""
 
-    place: str
+    location: str = field(name="place")
     version: str | None = None
     unchanged_s: float = 0.0
     living: tuple[str, ...] = ()
     is_replaced: bool = False
 
 
-class Lookout(Watch):
+class ExpiryWatch(Watch):
     """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes."""
 
     def __init__(self, stale_s: float, kept: Seen) -> None:
         super().__init__(stale_s)
-        self.kept, self._place = kept, kept.place
+        self.kept, self._location = kept, kept.location
         self._living = self.kept.living
         self.is_replaced = self.kept.is_replaced
         self._is_first = True
 
-    def see(self, me: Claimant, found: Mark | None, version: str | None, asked_at: float, answered_at: float) -> bool:
-        """Record a read; returns whether the mark is stale."""
+    def see(
+        self, me: Claimant, found: OwnershipLease | None, version: str | None, asked_at: float, answered_at: float
+    ) -> bool:
+        """Record a read; returns whether the ownership lease is stale."""
         if found is None or me.cluster_id in filter(None, (found.cluster_id, found.served)) or not are_apart(me, found):
             self._living = ()
         elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
@@ -51,13 +53,13 @@ class Lookout(Watch):
             self._keep()
         return self.unchanged_s >= self._stale_s
 
-    def why_not_found(self, me: Claimant, found: Mark | None) -> str:
-        """Why founders, or a recovered copy of the owner, must leave even a free mark alone, or ""."""
+    def why_not_found(self, me: Claimant, found: OwnershipLease | None) -> str:
+        """Why founders, or a recovered copy of the owner, must leave even a free ownership lease alone, or ""."""
         if found is None or found.cluster_name or {*self._living}.isdisjoint(found.peers):
             return ""
         return (
-            f"the backups at {self._place} are of a cluster that has run under {escaped(found.peers[0][:253])} while "
-            f"this server ran under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
+            f"the backups at {self._location} are of a cluster that has run under {escaped(found.peers[0][:253])} "
+            f"while this server ran under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
             f"cluster for good and remove {NAME} there"
         )
 
@@ -76,4 +78,4 @@ class Lookout(Watch):
     def _keep(self) -> None:
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self._stale_s) if self._version else 0.0
         version = self._version if unchanged_s else None
-        self.kept = Seen(self._place, version, unchanged_s, self._living, self.is_replaced)
+        self.kept = Seen(self._location, version, unchanged_s, self._living, self.is_replaced)

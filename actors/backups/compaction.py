@@ -1,4 +1,4 @@
-"""The leader's merging and pruning at the target, by the rules of storage/backup/retention.py.
+"""Compaction and retention: the leader merges and prunes the target's files, by storage/backup/retention.py.
 
 Each round begins with a listing, so any leader can take over at any step. Nothing here fails a backup or holds up
 shipping: a failure is only a warning.
@@ -15,8 +15,8 @@ from typing import Final, Protocol
 
 from attrs import evolve
 
-from actors.backups.mark import NAME as MARK
-from actors.backups.mark import MarkRefusedError, decode
+from actors.backups.lease import NAME as LEASE_NAME
+from actors.backups.lease import LeaseRefusedError, decode
 from actors.config import BACKUP_KEEP_DEFAULT, BACKUP_RETAIN_DEFAULT_S, NodeConfig
 from actors.runtime.actor import AskError
 from storage.backup.catalog import Backup, backups_in, surplus
@@ -38,7 +38,7 @@ _log = logger("quorate.backups")
 
 
 class Leader(Protocol):
-    """What the upkeep needs of its server."""
+    """What the compaction needs of its server."""
 
     async def is_in_doubt(self) -> bool:
         """Whether its copy of the state may be damaged."""
@@ -50,7 +50,7 @@ class Leader(Protocol):
         """Have a base made that needs no segment below this number."""
 
     def warn(self, warning: str) -> None:
-        """Take the trouble of the last round, or ""."""
+        """Take the warning of the last round, or ""."""
 
 
 def policy_of(config: NodeConfig) -> Policy:
@@ -61,7 +61,7 @@ def policy_of(config: NodeConfig) -> Policy:
     return Policy(config.backup_keep, retain_s, config.backup_every)
 
 
-class Upkeep:
+class Compaction:
     """The work of one leader, for as long as it leads."""
 
     def __init__(
@@ -100,7 +100,7 @@ class Upkeep:
                 self._leader.warn(await self._round())
                 retry_s, due_at = ROUND_S, self._now() + (0.0 if self._needless_since else DAY_S)
                 continue
-            except (QuorateError, MarkRefusedError, AskError) as error:
+            except (QuorateError, LeaseRefusedError, AskError) as error:
                 self._leader.warn(f"old backups are not pruned: {error}")
             except Exception as error:
                 # Crashes would add up and end the server.
@@ -112,13 +112,13 @@ class Upkeep:
         """Merge, then prune. Returns what is wrong with the log, or ""."""
         entries = await self._target.entries()
         await self._list_log()
-        # The mark is read last: if it is still this cluster's, the listings have nothing of a successor.
-        stored = await self._target.read(MARK)
-        mark = decode(stored.data, str(self._target)) if stored else None
-        if mark is None or mark.cluster_id != self._cluster_id or mark.released or mark.restoring:
+        # The ownership lease is read last: if it is still this cluster's, the listings have nothing of a successor.
+        stored = await self._target.read(LEASE_NAME)
+        lease = decode(stored.data, str(self._target)) if stored else None
+        if lease is None or lease.cluster_id != self._cluster_id or lease.released or lease.restoring:
             self._needless_since = {}
             return ""
-        backups = [one for one in backups_in(entries) if 0 < one.number <= mark.latest_number]
+        backups = [one for one in backups_in(entries) if 0 < one.number <= lease.latest_number]
         if await self._leader.is_in_doubt():
             beyond_count = surplus(backups, self._policy.keep, self._cluster_id)
             await self._target.delete(*(one.name for one in beyond_count if one.is_in_doubt))
@@ -127,15 +127,15 @@ class Upkeep:
         while runs := await in_thread(lambda: merges(self._view())):
             for run in runs:
                 await self._merge(run)
-        # The mark is renewed all the time, so its date is the target's clock.
-        clocks = Clocks(time.time(), next((one.modified_at for one in entries if one.name == MARK), 0.0))
+        # The ownership lease is renewed all the time, so its date is the target's clock.
+        clocks = Clocks(time.time(), next((one.modified_at for one in entries if one.name == LEASE_NAME), 0.0))
         log = await in_thread(self._view)
         while (plan := await in_thread(partial(prune, backups, log, self._cluster_id, self._policy, clocks))).to_read:
             for part in plan.to_read:
                 await self._read(part)
-        trouble = self._mend(log, backups)
+        warning = self._repair(log, backups)
         await self._delete(plan.bases, plan.parts)
-        return trouble
+        return warning
 
     def _view(self) -> Log:
         return Log(self._parts, self._contents)
@@ -182,15 +182,15 @@ class Upkeep:
                 await self._folder.put(name, data, replaces=None)
             self._parts.append(Part(Entry(name, len(data), 0.0), run[0].first, run[-1].last))
 
-    def _mend(self, log: Log, backups: Iterable[Backup]) -> str:
+    def _repair(self, log: Log, backups: Iterable[Backup]) -> str:
         """Ask for a base if the log after the latest has a hole. Returns what is wrong with the log, or ""."""
         first = max((one.log_from for one in backups if one.is_good), default=0)
         hole = log.hole(first or 1, log.last + 1)
         if hole:
             self._leader.need_base(hole + 1)
         damage = next((one.damage for one in self._contents.values() if one.damage), "")
-        trouble = damage or (str(missing(hole, hole)) if hole else "")
-        return trouble and f"at {self._target}, {trouble}; `quorate check` shows what can be restored"
+        warning = damage or (str(missing(hole, hole)) if hole else "")
+        return warning and f"at {self._target}, {warning}; `quorate check` shows what can be restored"
 
     async def _delete(self, bases: Iterable[Backup], parts: Iterable[Part]) -> None:
         now = self._now()

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from actors.backups.mark import NAME, Mark
-from actors.backups.upkeep import ROUND_S, Upkeep, policy_of
+from actors.backups.compaction import ROUND_S, Compaction, policy_of
+from actors.backups.lease import NAME, OwnershipLease
 from actors.config import NodeConfig
 from quorate.settings.server_options import SERVER, config_of
 from storage.backup.catalog import name_of
@@ -31,7 +31,7 @@ def simulated(story):
 
 
 class Leader:
-    """Writes segments and bases straight into a bucket, so that all requests are those of its upkeep."""
+    """Writes segments and bases straight into a bucket, so that all requests are those of its compaction."""
 
     def __init__(self, seed=0, retain_s=DAY_S):
         self.bucket, self.policy = Bucket(Random(seed)), Policy(1, retain_s, 300)
@@ -45,8 +45,8 @@ class Leader:
         target = self._counted(self.bucket.target())
         folder = self._counted(target.below("log"))
         target.below = lambda _: folder
-        self.upkeep = Upkeep(self, target, "ours", self.policy, time.monotonic)
-        self.task = asyncio.create_task(self.upkeep.run())
+        self.compaction = Compaction(self, target, "ours", self.policy, time.monotonic)
+        self.task = asyncio.create_task(self.compaction.run())
 
     def _counted(self, target):
         run = target._run
@@ -54,7 +54,7 @@ class Leader:
         async def count(what, *more):
             verb = what.split()[0]
             self.requests[verb] += 1
-            self._write(NAME, Mark(self.owner, 1, (), (), "", latest_number=len(self.bases)).encode())
+            self._write(NAME, OwnershipLease(self.owner, 1, (), (), "", latest_number=len(self.bases)).encode())
             if verb == self.refused:
                 raise TargetError("403 Forbidden")
             result = await run(what, *more)
@@ -83,7 +83,7 @@ class Leader:
         head = Head(len(self.segments), "ours", time.time(), "", doubt=self.doubt)
         self.bases.append(name_of(head, len(self.bases) + 1, "d1", len(self.segments) + 1))
         self._write(self.bases[-1], b"")
-        self.upkeep.note_base(self.bases[-1])
+        self.compaction.note_base(self.bases[-1])
 
     async def ship(self, count, kind="changes", pause_s=1):
         for _ in range(count):

@@ -1,8 +1,8 @@
-"""What the actors of a server ask of its `mark` actor (mark_actor.py).  A `Permit` answers the first three."""
+"""What the actors of a server ask of its `mark` actor (ownership_actor.py).  A `Permit` answers the first three."""
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from transport.wire import message
 
@@ -12,12 +12,12 @@ ASK_TIMEOUT_S: Final = 60.0
 
 @message("mark.hold", retry=False)
 class Hold(Struct, frozen=True):
-    """Renew the mark now, or claim it if this cluster may.  That ends a release.  Only the leader gets a yes."""
+    """Renew or claim the ownership lease now.  That ends a release.  Only the leader gets a yes."""
 
 
 @message("mark.record", retry=False)
 class Record(Struct, frozen=True):
-    """Name a backup that was uploaded in the mark.  After a yes, those before it may be pruned."""
+    """Name a backup that was uploaded in the ownership lease.  After a yes, those before it may be pruned."""
 
     name: str
 
@@ -34,11 +34,12 @@ class Release(Struct, frozen=True):
 
 @message("mark.permit", retry=False)
 class Permit(Struct, frozen=True):
-    """Whether this cluster holds the mark.
+    """Whether this cluster holds the ownership lease.
 
     why_not: one line for people; "" for a yes.
-    number: for a backup whose state is read from now on.  It is above all that the mark has given to any cluster.
-    is_refused: the target has answered, and the mark there is what stands against it.
+    number: for a backup whose state is read from now on.  It is above all that the ownership lease has given to any
+        cluster.
+    is_refused: the target has answered, and the ownership lease there is what stands against it.
     """
 
     why_not: str = ""
@@ -47,17 +48,17 @@ class Permit(Struct, frozen=True):
 
 
 @message("mark.outlook_request", retry=False)
-class OutlookRequest(Struct, frozen=True):
-    """Will this server get its data from the target without a person?  Answered with `Outlook`."""
+class DryRunRequest(Struct, frozen=True):
+    """Will this server get its data from the target without a person?  Answered with `DryRun`."""
 
 
 @message("mark.outlook", retry=False)
-class Outlook(Struct, frozen=True):
+class DryRun(Struct, frozen=True):
     """Neither flag is set at a first start, after the restore, or if the target fails.
 
-    is_returning: the server waits for the mark, for other founders or for the restore.
+    is_returning: the server waits for the ownership lease, for other founders or for the restore.
     is_refused: the target needs a person.
-    owner_version: the mark's, if it is of another cluster that has served.  It changes while that one lives.
+    owner_version: the ownership lease's, if it is of another cluster that has served.  It changes while that one lives.
     """
 
     is_returning: bool = False
@@ -66,31 +67,31 @@ class Outlook(Struct, frozen=True):
 
 
 @message("mark.news_request", retry=False)
-class NewsRequest(Struct, frozen=True):
-    """For `status` and `health`, and from a follower that may not serve.  Answered with `News`."""
+class LeaseStatusRequest(Struct, frozen=True):
+    """For `status` and `health`, and from a follower that may not serve.  Answered with `LeaseStatus`."""
 
 
 @message("mark.news", retry=False)
-class News(Struct, frozen=True):
-    """How the mark and the founders' restore stand, in lines for people.  The leader also tells it to other servers.
+class LeaseStatus(Struct, frozen=True):
+    """How the ownership lease and the restore stand, in lines for people.  The leader also tells other servers.
 
-    trouble: why the cluster does not hold the mark, or does not serve yet.
+    error: why the cluster does not hold the ownership lease, or does not serve yet.
     restored: which backup the founders have restored, if this process has seen that.
     is_whole: whether that restore is known to have lost nothing.
     warning: what does not hold at this target, although backups go on.
     had_backup: whether that restore has found any.
     cannot_restore: the restore has failed for a reason that needs a person.
-    is_cleared: the server's verdict is valid.  has_paused: it has run out since the target last answered.
-    yields: the trouble is a successor.  state: a `State` of ownership.py; "" from release 0.5.0.
+    may_serve: the server's verdict is valid.  has_paused: it has run out since the target last answered.
+    yields: the error is a successor.  state: a `State` of ownership.py; "" from release 0.5.0.
     """
 
-    trouble: str = ""
+    error: str = field(default="", name="trouble")
     restored: str = ""
     is_whole: bool = False
     warning: str = ""
     cannot_restore: bool = False
     had_backup: bool = False
-    is_cleared: bool = True
+    may_serve: bool = field(default=True, name="is_cleared")
     has_paused: bool = False
     yields: bool = False
     state: str = ""
@@ -98,4 +99,4 @@ class News(Struct, frozen=True):
 
 @message("mark.sealed", retry=False)
 class Sealed(Struct, frozen=True):
-    """To the actor `final`: the cluster was sealed since it has a successor.  Lift that once it has the mark again."""
+    """To the actor `final`: the cluster was sealed since it has a successor.  Lift that once it is the owner again."""

@@ -1,0 +1,446 @@
+"""The ownership lease: a small object that says whose a target's backups are, and whether that cluster lives.
+
+This is a pure core.  A server reads the ownership lease, asks `claim` for the next one, and writes that with a
+conditional put.  So of two that race one reads again, and a put whose answer was lost is found by the next read.
+Rules:
+
+1. A cluster's leader renews the ownership lease.  A leader of an earlier term does not.
+2. The ownership lease is *free* when its owner has released it, or when a watcher has seen it unchanged for a while by
+   its own clock.  No two clocks are compared.
+3. A cluster without data takes a free ownership lease of its key and app, if it can restore the latest backup.  The
+   ownership lease says `restoring` until it has.
+4. A cluster with data takes no other cluster's ownership lease: its state may be older than that one's backups.  It
+   does take a free ownership lease of the cluster that it was recovered from, or of founders that never got to restore
+   its own backup.
+5. A backup gets its number from the ownership lease before the state is read.  So what a paused owner uploads late
+   sorts below all that its successor writes.
+6. An ownership lease with a cluster's name passes only to a cluster that has this name, or renames it.
+7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the ownership lease of a cluster that
+   ships.
+8. A server with data writes heartbeats into an ownership lease that no leader renews.  That holds founders back, but no
+   recovered cluster.
+9. Founders and recovered clusters that have watched the owner live in another deployment leave its ownership lease
+   alone (expiry.py).
+10. The ownership lease names its previous owners, so that one which returns knows that it was replaced (ownership.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+from zlib import crc32
+
+import msgspec
+from attrs import frozen
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
+
+from actors.app import STORE
+from actors.gossip.cluster_name import covers, present, ways_out
+from actors.gossip.member import NAME_CHARS_MAX
+from actors.origin import descends, have_one_origin
+from storage.backup.catalog import Backup, next_number
+from transport.address import parse_address
+from transport.util.text import counted, escaped, shortened
+
+NAME: Final = "quorate.mark"
+PREVIOUS_OWNERS_MAX: Final = 100
+COUNTED_MAX: Final = 1_000_000
+"""Revisions that are further apart may be of two epochs, so their difference is no number of writes."""
+
+_SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
+"""Founders of 0.4.0 refuse the ownership lease of another app, and show this name."""
+_RESTORING_LOG: Final = b"restoring a log\n"
+"""Behind the checksum, it also stops a server of 0.4.0 that is one of the ownership lease's own founders."""
+
+
+class OwnershipLease(Struct, frozen=True):
+    """The content of the ownership lease's file.  A later release may add fields.
+
+    term, servers: of the owner's Raft; founders write term 0.
+    keys: the fingerprints of its keys: none, one, or two during a rotation.
+    renewals: rises with every write, so that each has a new version.
+    number: the highest that was given to a backup.
+    latest, latest_number: the backup that was recorded last.  They show when it has gone.
+    ended: no cluster has served since the ownership lease was released, so the target lacks no write.
+    cluster_name: the owner's; absent if it has none.  A leader of 0.4.0 drops it.
+    fences: the owner is at level 5 or above, and has seen the target refuse puts whose conditions do not hold.
+    ships: the latest writes are in the log.  shipped: a segment that it has reached.  It shows when the end has gone.
+    served: the cluster that has served last, while founders restore.  It may have a log, but no backup of its own.
+    served_term: that cluster's term.
+    peers: the DNS names by which the owner's servers find each other.
+    leaderless_s: for how long survivors have seen no leader renew it.  Each heartbeat adds to it.
+    previous_owners: the ids of the latest owners before, each with the revision of it that was restored, if that is
+        known.
+    """
+
+    cluster_id: str
+    term: int
+    servers: tuple[str, ...]
+    keys: tuple[str, ...]
+    app: str
+    renewals: int = 0
+    number: int = 0
+    latest: str = ""
+    latest_number: int = 0
+    restoring: bool = False
+    released: bool = False
+    ended: bool = False
+    cluster_name: str | UnsetType = UNSET
+    fences: bool = False
+    ships: bool = False
+    shipped: int = 0
+    served: str = ""
+    served_term: int = 0
+    peers: tuple[str, ...] = ()
+    leaderless_s: float = 0.0
+    previous_owners: dict[str, int | None] = msgspec.field(default_factory=dict, name="formers")
+
+    def encode(self) -> bytes:
+        """A line of JSON, and a line with its CRC-32."""
+        line = msgspec.json.encode(replace(self, app=_SHIPPING_APP) if self.ships else self)
+        return b"%s\n%08x\n%s" % (line, crc32(line), _RESTORING_LOG if self.ships and self.restoring else b"")
+
+
+@frozen
+class Claimant:
+    """A cluster that wants the ownership lease, or founders with the cluster that they plan.
+
+    retired_keys: those that its present keys have replaced.
+    is_empty: it has not restored yet, and so serves nobody.
+    restored: the backup that it has committed, while it is still empty for its clients; "" if it found none.
+    cluster_name: NAME, OLD:NEW or "".
+    """
+
+    cluster_id: str
+    term: int
+    servers: tuple[str, ...]
+    keys: tuple[str, ...]
+    app: str
+    retired_keys: tuple[str, ...] = ()
+    is_empty: bool = False
+    restored: str | None = None
+    cluster_name: str = ""
+    ships: bool = False
+    peers: tuple[str, ...] = ()
+
+
+class LeaseRefusedError(Exception):
+    """The ownership lease cannot be had.  The text says why, and what to do."""
+
+
+class MustWaitError(LeaseRefusedError):
+    """The ownership lease cannot be had until it is free."""
+
+
+class Watch:
+    """For how long one server has seen the ownership lease unchanged.
+
+    Only time in which the target has answered counts: during an outage a living owner cannot renew either.
+    """
+
+    def __init__(self, stale_s: float) -> None:
+        self._stale_s = stale_s
+        self._version: str | None = None
+        self._since = self._seen_at = self._asked_at = -inf
+
+    @property
+    def unchanged_s(self) -> float:
+        """The time up to the latest read."""
+        return 0.0 if self._seen_at == -inf else max(0.0, self._asked_at - self._since)
+
+    def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
+        """Record a read; returns whether the ownership lease has expired.  version: None if there is none."""
+        if version != self._version or answered_at - self._seen_at > self._stale_s / 2:
+            self._version, self._since = version, answered_at
+        self._asked_at, self._seen_at = asked_at, answered_at
+        return self.unchanged_s >= self._stale_s
+
+    def failed(self) -> None:
+        """Begin the count anew, since the target has failed."""
+        self._seen_at = -inf
+
+
+def decode(data: bytes, location: str) -> OwnershipLease:
+    """The ownership lease in these bytes.  Raises LeaseRefusedError."""
+    line, _, checksum = data.partition(b"\n")
+    try:
+        if checksum.removesuffix(_RESTORING_LOG) == b"%08x\n" % crc32(line):
+            lease = msgspec.json.decode(line, type=OwnershipLease)
+            return replace(lease, app=STORE) if lease.ships else lease
+    except ValueError:
+        pass
+    raise LeaseRefusedError(
+        f"{NAME} at {location} is damaged: make sure that no other cluster backs up there, and remove it"
+    )
+
+
+def dns_names(peers: Sequence[str], own: str) -> tuple[str, ...]:
+    """The DNS names among a server's peers.  Its own follows them, since the others' lists have that."""
+    addresses = [*map(parse_address, peers)]
+    if any(one.is_name for one in addresses):
+        addresses.append(parse_address(own))
+    return tuple(dict.fromkeys(one.host.lower().rstrip(".") for one in addresses if one.is_name))
+
+
+def are_apart(me: Claimant, found: OwnershipLease) -> bool:
+    """Whether the owner is of another deployment: by its cluster's name, or without one by the DNS names of peers."""
+    if found.cluster_name:
+        return not covers(me.cluster_name, found.cluster_name)
+    return bool(me.peers and found.peers) and {*me.peers}.isdisjoint(found.peers)
+
+
+def recovers_owner(me: Claimant, found: OwnershipLease) -> bool:
+    """Whether a cluster with data was recovered from the owner, or has the data that the owner has yet to restore."""
+    if found.restoring:
+        return found.served == me.cluster_id or descends(me.cluster_id, me.term, found.served, found.served_term)
+    # Below level 5 the ids tell nothing.  Only a recovery takes servers into another cluster, and it raises their term.
+    has_its_server = me.term > found.term and not {*me.servers}.isdisjoint(found.servers)
+    return has_its_server or descends(me.cluster_id, me.term, found.cluster_id, found.term)
+
+
+def succeeds(lease: OwnershipLease, me: Claimant) -> bool:
+    """Whether the ownership lease's owner goes on from this cluster's data, directly or through others."""
+    if me.is_empty or lease.cluster_id == me.cluster_id:
+        return False
+    if recovers_owner(me, lease):
+        return lease.restoring
+    is_former = any(have_one_origin(former, me.cluster_id) for former in lease.previous_owners)
+    return is_former or descends(lease.cluster_id, lease.term, me.cluster_id, me.term)
+
+
+def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, location: str) -> str:
+    """What an operator has to know of a successor.  revision: this cluster's last, if that is known."""
+    owner = f"the ownership lease at {location} belongs to cluster {escaped(lease.cluster_id[:120])}"
+    if recovers_owner(me, lease):
+        return f"{owner}, which restores this one's data: this one takes no writes; to keep it, stop the new servers"
+    restored = lease.previous_owners.get(me.cluster_id)
+    if restored is None:
+        lacks = "may lack its last writes"
+    elif revision is None or revision - restored > COUNTED_MAX:
+        lacks = f"lacks any writes after revision {restored}"
+    else:
+        lacks = f"lacks {counted(max(0, revision - restored), 'write')} of it"
+    return (
+        f"{owner}, which has replaced this one and {lacks}: save this one's data with `backup FILE --consistency "
+        f"stale`, then empty its data directories; or to take the target back and give up that cluster's writes, stop "
+        f"it and remove {NAME} there"
+    )
+
+
+def is_elsewhere(lease: OwnershipLease, me: Claimant) -> bool:
+    """Whether the ownership lease's owner has another DNS name of peers, and no common cluster name."""
+    if lease.cluster_name and covers(me.cluster_name, lease.cluster_name):
+        return False
+    return bool(me.peers and lease.peers) and {*me.peers}.isdisjoint(lease.peers)
+
+
+def needs_put(me: Claimant, found: OwnershipLease, *, keeps_release: bool) -> bool:
+    """False if another founder of this cluster was first, or if the cluster's release is to stand."""
+    return found.cluster_id != me.cluster_id or bool(me.term and not (found.released and keeps_release))
+
+
+def needs_listing(me: Claimant, found: OwnershipLease | None) -> bool:
+    """Whether `claim` looks at the backups.  A plain renewal does not."""
+    return found is None or found.cluster_id != me.cluster_id or found.restoring or me.is_empty
+
+
+def claim(
+    me: Claimant,
+    found: OwnershipLease | None,
+    backups: Sequence[Backup],
+    location: str,
+    *,
+    is_stale: bool,
+    stale_s: float,
+) -> OwnershipLease:
+    """The ownership lease to write in place of the one that was found.  Raises LeaseRefusedError.
+
+    backups: listed after the ownership lease was read.  location: the target, for people.
+    stale_s: after how long an unchanged ownership lease is stale.  Messages do not count down, since each new text is
+        logged.
+    """
+    if me.restored is not None:
+        _check_restored(me, found, backups, location)
+    if found is None:
+        if me.is_empty and backups and not is_stale:
+            raise MustWaitError(
+                f"{location} has backups but no {NAME}: waiting {stale_s:g} s to see if a living cluster writes it"
+            )
+    elif found.cluster_id == me.cluster_id:
+        _check_own(me, found, backups, location)
+    elif me.is_empty:
+        _check_vacated(me, found, location, is_stale=is_stale, stale_s=stale_s)
+    else:
+        _check_inherited(me, found, backups, location, is_stale=is_stale)
+    if me.is_empty:
+        _check_latest(found, backups, location)
+    is_own = found is not None and found.cluster_id == me.cluster_id
+    return _renewed(me, found if found and is_own else _taken_over(found, backups))
+
+
+def _taken_over(found: OwnershipLease | None, backups: Sequence[Backup]) -> OwnershipLease:
+    """What a new owner keeps of another's ownership lease, or begins with."""
+    lease = found or OwnershipLease("", 0, (), (), "")
+    if backups:
+        lease = recorded(lease, backups[-1])
+    if found and not found.restoring:
+        lease = with_previous_owners(lease, {found.cluster_id: None})
+        lease = replace(lease, served=found.cluster_id, served_term=found.term)
+    return replace(lease, restoring=True, peers=())
+
+
+def _renewed(me: Claimant, lease: OwnershipLease) -> OwnershipLease:
+    lease = replace(
+        lease,
+        cluster_id=me.cluster_id,
+        term=me.term,
+        servers=me.servers,
+        keys=me.keys,
+        app=me.app,
+        cluster_name=present(me.cluster_name) or lease.cluster_name,
+        renewals=lease.renewals + 1,
+        released=False,
+        ships=lease.ships and me.app == STORE,
+        peers=me.peers or lease.peers,
+        leaderless_s=0.0,
+    )
+    if me.is_empty and me.restored is None:
+        return lease  # its restore is still to come
+    return replace(lease, restoring=False, ended=False, ships=lease.ships or me.ships, served="", served_term=0)
+
+
+def with_previous_owners(lease: OwnershipLease, previous_owners: dict[str, int | None]) -> OwnershipLease:
+    """The ownership lease with more previous owners."""
+    return replace(
+        lease, previous_owners=dict([*(lease.previous_owners | previous_owners).items()][-PREVIOUS_OWNERS_MAX:])
+    )
+
+
+def numbered(lease: OwnershipLease, backups: Sequence[Backup]) -> OwnershipLease:
+    """The ownership lease with the number of one more backup."""
+    return replace(lease, number=max(lease.number + 1, next_number(backups)))
+
+
+def recorded(lease: OwnershipLease, backup: Backup) -> OwnershipLease:
+    """The ownership lease with a backup that is at the target, unless it names a later one."""
+    if backup.number < lease.latest_number:
+        return lease
+    return replace(lease, latest=backup.name, latest_number=backup.number)
+
+
+def released(lease: OwnershipLease, backups: Sequence[Backup], *, is_shipped: bool = False) -> OwnershipLease:
+    """Free a sealed cluster's ownership lease.  It vouches for a shipped tail, or for its own final backup."""
+    ended = bool(backups) and backups[-1].is_final and backups[-1].is_of(lease.cluster_id)
+    return replace(lease, released=True, ended=is_shipped or ended)
+
+
+def _check_restored(me: Claimant, found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:
+    """Another cluster may have been the owner during the restore, or a paused owner may have ended its upload."""
+    if found is None or found.cluster_id != me.cluster_id or me.restored != (backups[-1].name if backups else ""):
+        raise MustWaitError(f"{location} has changed during the restore, which begins again")
+
+
+def _check_latest(found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:
+    """Raise LeaseRefusedError unless founders may restore the last of these backups, or begin empty without any."""
+    if (
+        found
+        and found.latest
+        and all(one.name != found.latest and one.number <= found.latest_number for one in backups)
+    ):
+        instead = f"restore {backups[-1].name}" if backups else "begin with an empty store"
+        raise LeaseRefusedError(
+            f"the latest backup, {_shown(found.latest)}, has gone from {location}: put it back, or remove {NAME} there "
+            f"to {instead}"
+        )
+    if backups and not backups[-1].is_good:
+        flaw = "of a copy in doubt" if backups[-1].is_in_doubt else "stale"
+        raise LeaseRefusedError(
+            f"the latest backup at {location}, {backups[-1].name}, is {flaw}: {how_to_skip(backups)}; to use it, start "
+            "without --backup-to and run `restore`"
+        )
+
+
+def how_to_skip(backups: Sequence[Backup]) -> str:
+    """The way out when the latest backup is of no use."""
+    instead = "restore the one before" if len(backups) > 1 else "begin with an empty store"
+    return f"move it away and remove {NAME} there to {instead}"
+
+
+def _check_own(me: Claimant, found: OwnershipLease, backups: Sequence[Backup], location: str) -> None:
+    if found.term > me.term:
+        raise LeaseRefusedError(
+            f"a leader of term {found.term} has written {NAME} at {location}, and this one leads in term {me.term}: if "
+            f"the data directories were put back to an earlier state on purpose, remove {NAME} there"
+        )
+    if found.restoring and (backups or found.ships) and not me.is_empty:
+        raise LeaseRefusedError(
+            f"this cluster began without the latest backup at {location}, since a founder had no --backup-to, and "
+            f"writes none: start all with it on empty data directories, or remove {NAME} there to back up this state"
+        )
+
+
+def _check_name(me: Claimant, found: OwnershipLease, location: str) -> None:
+    if found.cluster_name and not covers(me.cluster_name, found.cluster_name):
+        stored = escaped(found.cluster_name[:NAME_CHARS_MAX])
+        own = f"is named {present(me.cluster_name)}" if me.cluster_name else "has no name"
+        raise LeaseRefusedError(
+            f"the backups at {location} are of the cluster named {stored}, and this one {own}: use another "
+            f"--backup-to, or {ways_out(stored, me.cluster_name)}"
+        )
+
+
+def _check_vacated(me: Claimant, found: OwnershipLease, location: str, *, is_stale: bool, stale_s: float) -> None:
+    _check_name(me, found, location)
+    if (found.keys or me.keys) and not {*found.keys} & {*me.keys, *me.retired_keys}:
+        raise LeaseRefusedError(
+            f"the backups at {location} are of a cluster with {_key(found.keys)}, and this server has {_key(me.keys)}: "
+            f"use the same, or another --backup-to, or remove {NAME} there to restore them here"
+        )
+    if found.app != me.app:
+        raise LeaseRefusedError(
+            f"the backups at {location} are of the app {shortened(found.app)}, and this server runs {me.app}: use the "
+            "same, or another --backup-to"
+        )
+    if not (found.released or is_stale):
+        if found.leaderless_s:
+            raise MustWaitError(
+                f"cluster {_shown(found.cluster_id)} holds the ownership lease at {location}, and a server with its "
+                f"data has shown life without a leader: if this lasts, see `health` there, which says when to run "
+                f"`recover`"
+            )
+        joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
+        raise MustWaitError(
+            f"cluster {_shown(found.cluster_id)} holds the ownership lease at {location}: waiting until it has stopped "
+            f"renewing that for {stale_s:g} s; if it is gone, just wait; if it lives, {joining}, or use another "
+            f"--backup-to"
+        )
+
+
+def _check_inherited(
+    me: Claimant, found: OwnershipLease, backups: Sequence[Backup], location: str, *, is_stale: bool
+) -> None:
+    _check_name(me, found, location)
+    if found.restoring and not found.ships:
+        may_take = not backups or backups[-1].is_of(me.cluster_id)
+    else:
+        may_take = recovers_owner(me, found)
+    owner = _shown(found.cluster_id)
+    if not may_take:
+        raise LeaseRefusedError(
+            f"the ownership lease at {location} belongs to cluster {owner}, so this cluster makes no backups: use "
+            f"another --backup-to, or if this cluster has the right data, stop that one and remove {NAME} there"
+        )
+    if not (found.released or is_stale):
+        raise MustWaitError(
+            f"no backups are made until cluster {owner} has stopped renewing the ownership lease at {location}"
+        )
+
+
+def _key(fingerprints: Sequence[str]) -> str:
+    return f"key {' or '.join(map(_shown, fingerprints[:2]))}" if fingerprints else "no key"
+
+
+def _shown(text: str) -> str:
+    return escaped(text[:120])

@@ -44,7 +44,7 @@ NEW_AT: Final = {
         "a history that outlasts restarts",
     ),
     4: (
-        "repairs that count a copy and its descendants as one witness",
+        "repairs that count a copy and its descendants as one",
         "queues that append after restored items",
         "final backups",
         "consumers of queues",

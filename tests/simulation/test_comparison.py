@@ -356,7 +356,7 @@ def as_of_0_3_0(process: GuardedProcess) -> AbstractContextManager[Any]:
 
     def old(peer: str, message: object) -> None:
         if isinstance(message, Compare):
-            message = replace(message, counts_witnesses=False)
+            message = replace(message, counts_copies=False)
         elif isinstance(message, Verdict):
             message = replace(message, equals=None, dispute=None)
         send(peer, message)

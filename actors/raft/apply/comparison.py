@@ -4,15 +4,15 @@
    applied beyond it. Nothing is written to the log.
 2. Each round compares the results of the entries since the last one. Some also compare the state, a chunk a step, and
    so seldom that this takes ``STATE_SHARE`` of the time.
-3. A store that a majority with enough witnesses (actors/raft/core/witnesses.py) outvotes goes into quarantine
+3. A store that a majority with enough independent copies (actors/raft/core/witnesses.py) outvotes goes into quarantine
    (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt refills no
    server.
-4. Otherwise stores are in dispute, and none is replaced until witnesses or an operator decide. For a program's own
-   state machine a difference is only reported.
+4. Otherwise stores are in dispute, and none is replaced until independent copies or an operator decide. For a program's
+   own state machine a difference is only reported.
 5. A difference stands until the server's state is found equal to the majority's.
 6. Nothing is compared below level 3: earlier releases do not know the messages.
-7. A leader of 0.3.0 takes every server for a witness. So its verdict puts no store into quarantine here, and a store
-   that came as a snapshot tells it nothing until the others have been found equal.
+7. A leader of 0.3.0 takes every server for an independent copy. So its verdict puts no store into quarantine here, and
+   a store that came as a snapshot tells it nothing until the others have been found equal.
 """
 
 from collections.abc import Callable
@@ -340,7 +340,7 @@ class Comparison:
 
     def _would_count_twice(self, question: Compare) -> bool:
         """Whether a leader of 0.3.0 could outvote a store with this copy and its ancestor (rule 7)."""
-        if question.counts_witnesses or not self._heals or len(self._state.configuration.servers) <= 2:
+        if question.counts_copies or not self._heals or len(self._state.configuration.servers) <= 2:
             return False
         return bool(self._state.lineage.origin) and not 0 < self._restored_index <= self.agreed_index
 
@@ -447,7 +447,7 @@ class Comparison:
         if not (peers or leadership.reports or self.differences) or (after == index and not with_state):
             return
         leadership.rounds += 1
-        question = Compare(leadership.term, leadership.rounds, after, index, with_state, counts_witnesses=True)
+        question = Compare(leadership.term, leadership.rounds, after, index, with_state, counts_copies=True)
         leadership.round = _Round(question, self._now(), leadership.reports, {*peers}, leadership.is_decision_due)
         leadership.reports, leadership.is_state_urgent, leadership.is_decision_due = [], False, False
         for peer in peers:

@@ -14,7 +14,7 @@ from transport.wire import message
 class Compare(Struct, frozen=True, array_like=True):
     """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there.
 
-    counts_witnesses: a leader of 0.3.0 counts servers instead.
+    counts_copies: a leader of 0.3.0 counts servers instead.
     """
 
     term: int
@@ -22,7 +22,7 @@ class Compare(Struct, frozen=True, array_like=True):
     after: int
     index: int
     with_state: bool
-    counts_witnesses: bool = False
+    counts_copies: bool = False
 
 
 @message("raft.digests")
@@ -108,7 +108,7 @@ def holders_of(values: Mapping[str, bytes]) -> dict[bytes, list[str]]:
 def right_value(
     values: Mapping[str, bytes], lineages: Mapping[str, Lineage], configuration: Configuration
 ) -> bytes | None:
-    """The majority's value, if its witnesses refute every other."""
+    """The majority's value, if its independent copies refute every other."""
     right, holders = majority_of(values, configuration), holders_of(values)
     if right is None:
         return None

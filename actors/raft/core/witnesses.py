@@ -1,15 +1,15 @@
-"""Which copies of the state count as witnesses against another, and what follows when too few do. No I/O.
+"""Which copies of the state are independent of another, and what follows when too few are. No I/O.
 
 A snapshot passes on the damage of the copy that it was made of, noticed or not. So servers that agree may be one
-witness only. Rules:
+independent copy only. Rules:
 
-1. A copy that was built from the log alone has inherited nothing, and is a witness against any other.
-2. A copy that came as a snapshot is a witness only against a copy that it has been found equal to since. Had it
+1. A copy that was built from the log alone has inherited nothing, and is independent of any other.
+2. A copy that came as a snapshot is independent only of a copy that it has been found equal to since. Had it
    inherited damage, that other copy would have had it too.
 3. So each copy remembers the copies that it has been equal to. That is part of its snapshots from level 4 on, and so
-   passes to the state after a restart, and to a descendant. What is forgotten only makes fewer witnesses.
-4. A difference that the witnesses do not settle is a dispute. It has sides, and ends when they are equal or outvoted,
-   or when an operator decides. It does not end because a side has gone: that may have been the right one.
+   passes to the state after a restart, and to a descendant. What is forgotten only makes fewer copies independent.
+4. A difference that the independent copies do not settle is a dispute. It has sides, and ends when they are equal or
+   outvoted, or when an operator decides. It does not end because a side has gone: that may have been the right one.
 """
 
 from collections.abc import Collection, Mapping
@@ -74,9 +74,9 @@ def _lineage_in(described: bytes) -> Lineage | None:
 
 
 def is_refuted(holders: Collection[str], majority: Collection[str], lineages: Mapping[str, Lineage]) -> bool:
-    """Whether the majority has more witnesses against a value than it has holders.
+    """Whether the majority has more independent copies against a value than it has holders.
 
-    lineages: by server. One of release 0.3.0 tells none, and so is no witness.
+    lineages: by server. One of release 0.3.0 tells none, and so does not count as independent.
     """
     origins = {server: lineages[server].origin for server in majority if server in lineages}
     for holder in holders:

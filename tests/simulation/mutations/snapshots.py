@@ -132,6 +132,6 @@ def a_restart_discards_the_log_behind_a_snapshot() -> Patch:
 
 
 @MUTATIONS.row(16, scenario="platform", seed=2)
-def a_copy_and_its_descendant_are_two_witnesses() -> Patch:
+def a_copy_and_its_descendant_count_as_two() -> Patch:
     """a damaged store and the one that was filled from its snapshot outvote the only good one"""
     return patch.object(differences, "is_refuted", lambda holders, majority, lineages: True)

@@ -26,12 +26,12 @@ def test_copies_built_from_the_log_outvote_another() -> None:
     assert right_value(B_DIFFERS, {"a": Lineage(), "c": Lineage()}, THREE) == b"many"
 
 
-def test_a_server_of_0_3_0_is_no_witness() -> None:
+def test_a_server_of_0_3_0_is_not_independent() -> None:
     """Its copy may have come from anywhere."""
     assert right_value(B_DIFFERS, {"a": Lineage(), "b": Lineage()}, THREE) is None
 
 
-def test_a_chain_of_snapshots_is_one_witness_when_its_source_has_gone() -> None:
+def test_a_chain_of_snapshots_counts_as_one_copy_when_its_source_has_gone() -> None:
     """That its copies have been equal to each other adds nothing."""
     first = heir_of("gone", Lineage(), 10)
     second = heir_of("a", first, 20)
@@ -40,7 +40,7 @@ def test_a_chain_of_snapshots_is_one_witness_when_its_source_has_gone() -> None:
     assert right_value(B_DIFFERS, lineages, THREE) is None
 
 
-def test_a_copy_is_a_witness_against_one_that_it_was_equal_to_until_it_is_replaced() -> None:
+def test_a_copy_is_independent_of_one_that_it_was_equal_to_until_it_is_replaced() -> None:
     """And against that one's descendants."""
     heir = heir_of("a", Lineage(), 10)
     met = Lineage().met({"a": "", "b": "", "c": heir.origin}, THREE)

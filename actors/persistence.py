@@ -191,7 +191,7 @@ class PersistenceActor(Actor):
         loaded = self._raft.load()
         self._raft.hold(())
         self._raft_incarnation, self._written, self._refused = msg.incarnation, 0, None
-        # A raft actor that loads a quarantine asks for a refill at once, so the evidence comes first.
+        # A raft actor that loads a quarantine asks for a resync at once, so the evidence comes first.
         if self._is_evidence_due:
             raise StartAnew(_FOR_EVIDENCE)
         loaded = replace(loaded, quarantine=self._data_dir.quarantine(), evidence=self._data_dir.evidence())

@@ -83,15 +83,15 @@ def diff(remote: Remote, prefix: str, limit: int) -> None:
 def keep(remote: Remote, name: str) -> None:
     """Decide that the store of the server NAME is right, when the servers cannot.
 
-    NAME becomes the leader.  Every server with another store keeps its files as evidence, and is refilled from NAME.
+    NAME becomes the leader.  Every server with another store keeps its files as evidence, and is resynced from NAME.
     """
     grant = _grant(remote)
     # A key that may not decide goes straight to the server's refusal, which is audited.
     if grant is None or not missing_right(grant.role, grant.prefixes, "operate", [EVERY_KEY]):
         _prepare(remote, name)
     report = remote.ask("replicas.keep", {"name": name})
-    refilled = [server["name"] for server in report["servers"] if server["result"] == "differs"]
-    remote.show({"kept": name, "refilled": refilled}, _keep_view)
+    resynced = [server["name"] for server in report["servers"] if server["result"] == "differs"]
+    remote.show({"kept": name, "refilled": resynced}, _keep_view)
 
 
 def _grant(remote: Remote) -> KeyGrant | None:
@@ -224,5 +224,5 @@ def _diff_view(report: dict[str, Any]) -> str:
 
 
 def _keep_view(answer: dict[str, Any]) -> str:
-    refilled = f"; refilling {', '.join(answer['refilled'])}" if answer["refilled"] else ""
-    return f"the store of {answer['kept']} is kept{refilled}"
+    resynced = f"; resyncing {', '.join(answer['refilled'])}" if answer["refilled"] else ""
+    return f"the store of {answer['kept']} is kept{resynced}"

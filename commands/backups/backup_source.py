@@ -146,7 +146,7 @@ class BackupSource:
         if self._of_state and app == STORE:
             raise BackupError("--state needs a program's own state machine, on a server of release 0.3 or later")
         stale = _staleness(client, status) if self.is_stale else None
-        # A server of 0.3.0 tells only of differences that no refill will end.
+        # A server of 0.3.0 tells only of differences that no resync will end.
         doubt = status.get("doubt", "; ".join(status.get("differences", ())))
         if self._of_state or (self._of_state is None and not status.get("has_keys", True)):
             first = state_page(client, view, "", is_stale=self.is_stale)

@@ -97,7 +97,7 @@ groups:
         annotations:
           summary: "The replicas of {{ $labels.job }} differ"
           description: >-
-            No refill will end it. `quorate replicas diff` shows the keys.
+            No resync will end it. `quorate replicas diff` shows the keys.
             See docs/how-to/choose-a-store.md.
 
       - alert: QuorateStoreInQuarantine
@@ -106,8 +106,8 @@ groups:
         annotations:
           summary: "The store of {{ $labels.instance }} differs from the majority's"
           description: >-
-            It serves nothing until a leader has refilled it.
-            See docs/reference/recovery.md#quarantine-and-refill.
+            It serves nothing until a leader has resynced it.
+            See docs/reference/recovery.md#quarantine-and-resync.
 
       - alert: QuorateStoreDiffered
         expr: quorate_replica_evidence > 0
@@ -116,7 +116,7 @@ groups:
           summary: "{{ $labels.instance }} has kept a store that differed"
           description: >-
             Test the machine's memory, then remove the evidence.
-            See docs/reference/recovery.md#quarantine-and-refill.
+            See docs/reference/recovery.md#quarantine-and-resync.
 
       - alert: QuorateFrequentElections
         expr: max by (job) (changes(quorate_raft_term[15m])) > 5

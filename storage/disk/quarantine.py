@@ -48,7 +48,7 @@ def read_quarantine(data_dir: Path) -> str:
 
 
 def end_quarantine(data_dir: Path) -> None:
-    """Remove the mark. If that fails, the store is only refilled once more."""
+    """Remove the mark. If that fails, the store is only resynced once more."""
     try:
         (data_dir / QUARANTINE_FILE).unlink(missing_ok=True)
         sync(data_dir)
@@ -62,7 +62,7 @@ def evidence_in(data_dir: Path) -> list[Path]:
 
 
 def keep_evidence(data_dir: Path) -> None:
-    """Copy the closed databases, once for each quarantine. A failure is logged: the refill matters more."""
+    """Copy the closed databases, once for each quarantine. A failure is logged: the resync matters more."""
     mark = data_dir / QUARANTINE_FILE
     try:
         folder = data_dir / f"{_PREFIX}{datetime.fromtimestamp(mark.stat().st_mtime, UTC):%Y%m%dT%H%M%S.%fZ}"
@@ -73,7 +73,7 @@ def keep_evidence(data_dir: Path) -> None:
         # The leader's snapshot needs as much room again.
         files = [*data_dir.glob("*.db*")]
         if shutil.disk_usage(data_dir).free < 2 * sum(file.stat().st_size for file in files):
-            _log.error("no evidence is kept: %s has no room for both a copy and the refill", data_dir)
+            _log.error("no evidence is kept: %s has no room for both a copy and the resync", data_dir)
             return
         _copy([mark, *files], folder)
     except OSError as error:

@@ -47,5 +47,5 @@ class Writer(Writing):
         assert [revision for _, revision in self._acknowledged.values()] == list(range(1, self.writes + 1))
         for server in self._group.servers:
             wait_until(f"{server} has every write", lambda server=server: server.state() == self._acknowledged)
-        # A refill would hide a difference from the check above.
+        # A resync would hide a difference from the check above.
         assert [log for log in self._group.folder.glob("*.log") if "replicas differ in" in log.read_text()] == []

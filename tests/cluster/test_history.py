@@ -1,4 +1,4 @@
-"""A server keeps its history over restarts and refills, as far as its own options allow."""
+"""A server keeps its history over restarts and resyncs, as far as its own options allow."""
 
 import pytest
 
@@ -19,13 +19,13 @@ def value_at(server, revision):
 
 
 @pytest.mark.slow
-def test_a_restarted_and_a_refilled_server_serve_the_past(cluster):
+def test_a_restarted_and_a_resynced_server_serve_the_past(cluster):
     """40 updates are more than a history holds at any age, and more than the log keeps behind a snapshot."""
-    first, refilled, sparing = cluster.add(), cluster.add(), cluster.add("--history-size", "8MiB")
+    first, resynced, sparing = cluster.add(), cluster.add(), cluster.add("--history-size", "8MiB")
     for server in cluster.servers:
         server.start()
     cluster.agree()
-    refilled.stop()
+    resynced.stop()
     revisions = [first.put("busy", bytes([number]) * VALUE_BYTES) for number in range(40)]
     cluster.same_state([first, sparing])
     assert [value_at(sparing, revisions[number]) for number in (0, 35)] == ["compacted", 35]
@@ -34,12 +34,12 @@ def test_a_restarted_and_a_refilled_server_serve_the_past(cluster):
     sparing.stop()
     first.kill()
     first.start()
-    refilled.start()
-    refilled.wait_log("restored the snapshot")
-    cluster.same_state([first, refilled])
-    for server in (first, refilled):
+    resynced.start()
+    resynced.wait_log("restored the snapshot")
+    cluster.same_state([first, resynced])
+    for server in (first, resynced):
         assert [value_at(server, revision) for revision in revisions] == [*range(40)]
-    with SyncClient(refilled.address, timeout_s=DEADLINE_S) as client:
+    with SyncClient(resynced.address, timeout_s=DEADLINE_S) as client:
         update = next(iter(client.kv.watch("busy", after=revisions[0])))
     assert update.changes[0].value == bytes([1]) * VALUE_BYTES
 

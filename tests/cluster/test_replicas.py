@@ -1,4 +1,4 @@
-"""Real servers whose stores differ: `verify`, the quarantine, the evidence, the refill, and an operator's decision."""
+"""Real servers whose stores differ: `verify`, the quarantine, the evidence, the resync, and an operator's decision."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ def add_from_snapshot(cluster: Cluster, source: Server, *options: str) -> Server
     return heir
 
 
-def test_a_store_that_differs_is_kept_as_evidence_and_refilled(cluster: Cluster) -> None:
+def test_a_store_that_differs_is_kept_as_evidence_and_resynced(cluster: Cluster) -> None:
     """No operator does anything, and the server keeps its identity."""
     bad = with_bad_memory(cluster, 3)
-    status = bad.wait_status("it is refilled", lambda said: bool(said["evidence"]) and not said["quarantine"])
+    status = bad.wait_status("it is resynced", lambda said: bool(said["evidence"]) and not said["quarantine"])
     assert bad.get_stale("k").answer == FRAGILE
     (evidence,) = map(Path, status["evidence"])
     assert "differs from the majority's in the state" in (evidence / "quarantine").read_text()
@@ -109,7 +109,7 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
         "quorate replicas keep s1",
     ]
     assert "k    s1      1         fragile" in heir.refuses(5, "replicas", "diff").out
-    assert "refilling s0, s2" in heir.cli("replicas", "keep", "s1").out
+    assert "resyncing s0, s2" in heir.cli("replicas", "keep", "s1").out
     heir.wait_log("action=replicas.keep outcome=ok")
     wait_until("all agree", lambda: good.cli("verify").code == 0)
     assert [server.get_stale("k").answer for server in cluster.servers] == [FRAGILE] * 3
@@ -133,7 +133,7 @@ def test_the_good_store_can_be_kept_after_its_server_has_lost_its_vote(cluster: 
     bad.wait_status("the standby votes", lambda said: sorted(said["voters"]) == ["s0", "s2", "s3"])
     good.start()
     bad.wait_status("its side has a vote", lambda said: good.name in said["voters"] and len(said["voters"]) == 3)
-    wait_until("it is kept", lambda: "refilling s0, s2, s3" in good.cli("replicas", "keep", good.name).out)
+    wait_until("it is kept", lambda: "resyncing s0, s2, s3" in good.cli("replicas", "keep", good.name).out)
     wait_until("all agree", lambda: good.cli("verify").code == 0)
     assert [server.get_stale("k").answer for server in cluster.servers] == [FRAGILE] * 4
 
@@ -175,13 +175,13 @@ def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Clus
     good.start()
     cluster.agree()
     good.wait_status("it knows of the dispute", lambda said: bool(said["sides"]))
-    assert "refilling s0, s2" in heir.cli("replicas", "keep", good.name).out
+    assert "resyncing s0, s2" in heir.cli("replicas", "keep", good.name).out
     wait_until("all agree", lambda: good.cli("verify").code == 0)
     assert heir.get_stale("k").answer == FRAGILE
 
 
 @pytest.mark.long
-def test_a_quarantine_holds_until_a_leader_refills(cluster: Cluster) -> None:
+def test_a_quarantine_holds_until_a_leader_resyncs(cluster: Cluster) -> None:
     """Started alone, the server gives out nothing of its store."""
     other, third, marked = cluster.form(3).servers
     other.put("k", "v")
@@ -201,6 +201,6 @@ def test_a_quarantine_holds_until_a_leader_refills(cluster: Cluster) -> None:
         with pytest.raises(ClientError):
             marked.ask(operation, arguments)
     other.start()
-    marked.wait_status("it is refilled", lambda said: not said["quarantine"])
+    marked.wait_status("it is resynced", lambda said: not said["quarantine"])
     assert marked.get_stale("k").answer == b"v"
     assert f"{third.name} could not be compared" in marked.refuses(1, "verify").error

@@ -1,4 +1,4 @@
-"""A store that differs is found and refilled; without a majority nothing is touched."""
+"""A store that differs is found and resynced; without a majority nothing is touched."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def said(process: GuardedProcess) -> dict[str, Any]:
 
 
 def heals(simulation: Simulation, victim: GuardedProcess) -> None:
-    """The victim is refilled once, and all states are equal and known to be."""
+    """The victim is resynced once, and all states are equal and known to be."""
     index = ranked(simulation)[0].server.applied
     until(simulation, lambda: not victim.server.disk.quarantine and said(victim)["compared_index"] > index)
     simulation.is_stormy = False
@@ -84,7 +84,7 @@ def heals(simulation: Simulation, victim: GuardedProcess) -> None:
 
 
 @pytest.mark.parametrize(("rank", "part"), [(0, "key"), (1, "lease"), (2, "session")])
-def test_a_damaged_store_is_refilled(simulation: Simulation, rank: int, part: str) -> None:
+def test_a_damaged_store_is_resynced(simulation: Simulation, rank: int, part: str) -> None:
     """Under writes, be it the leader's or a follower's."""
     victim = ranked(simulation)[rank]
     DAMAGE[part](victim.server.applier.machine)
@@ -114,7 +114,7 @@ def test_a_server_in_quarantine_only_votes_and_acknowledges(simulation: Simulati
     leader, victim, third = ranked(simulation)
     server = victim.server
     DAMAGE["key"](server.applier.machine)
-    with mock.patch.object(comparison.Comparison, "_refill"):
+    with mock.patch.object(comparison.Comparison, "_resync"):
         until(simulation, lambda: server.disk.quarantine)
         victim.crash(0, is_torn=False)
         victim.start()
@@ -415,7 +415,7 @@ def test_a_costly_state_is_compared_seldom() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
-def test_a_refill_in_a_storm_keeps_the_promises_of_raft(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_resync_in_a_storm_keeps_the_promises_of_raft(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower is put into quarantine among crashes, cuts and failing disks, and the judge looks on."""
     weather = Weather.of
     monkeypatch.setattr(Weather, "of", lambda rng: evolve(weather(rng), voters=5))

@@ -150,7 +150,7 @@ class Cluster:
         return first
 
     def check_no_alarm(self) -> None:
-        """No server has ever found that replicas differ: a refill would hide it from every other check."""
+        """No server has ever found that replicas differ: a resync would hide it from every other check."""
         alarms = [line for one in self.servers for line in one.log_text().splitlines() if "replicas differ in" in line]
         assert self.may_differ or not alarms, alarms[0]
 

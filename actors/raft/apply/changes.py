@@ -77,7 +77,7 @@ class Tap:
         self.differences, self._differs = 0, False
 
     def compared(self, *, differs: bool) -> None:
-        """Count the times that copies begin to differ: a refill may be over between two cuts."""
+        """Count the times that copies begin to differ: a resync may be over between two cuts."""
         self.differences += differs and not self._differs
         self._differs = differs
 

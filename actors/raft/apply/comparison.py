@@ -5,7 +5,7 @@
 2. Each round compares the results of the entries since the last one. Some also compare the state, a chunk a step, and
    so seldom that this takes ``STATE_SHARE`` of the time.
 3. A store that a majority with enough independent copies (actors/raft/core/witnesses.py) outvotes goes into quarantine
-   (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt refills no
+   (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt resyncs no
    server.
 4. Otherwise stores are in dispute, and none is replaced until independent copies or an operator decide. For a program's
    own state machine a difference is only reported.
@@ -177,7 +177,7 @@ class _Leadership:
     """Whether to compare the state as soon as its cost allows."""
     is_state_urgent: bool = False
     """Whether to compare the state in the next round, whatever it costs."""
-    refills: dict[str, int] = field(factory=dict)
+    resyncs: dict[str, int] = field(factory=dict)
     """By server in quarantine: the lowest index of a snapshot for it."""
 
 
@@ -245,19 +245,19 @@ class Comparison:
             if isinstance(message, Digests):
                 self._on_digests(leadership, sender, message)
             elif isinstance(message, RefillWanted):
-                self._refill(leadership, sender, message.index)
+                self._resync(leadership, sender, message.index)
             else:
                 leadership.is_state_wanted = True
-                leadership.is_state_urgent |= self._end_refill(leadership, sender)
+                leadership.is_state_urgent |= self._end_resync(leadership, sender)
 
     def restored(self) -> None:
         """The state machine was replaced by that of a snapshot: no verdict on the old one counts."""
         self.digester.drop()
         self._is_compared, self._next_request_at = False, -inf
         self._restored_index = self._state.freshness.applied_index
-        if self._state.quarantine.is_refilled:
+        if self._state.quarantine.is_resynced:
             self._state.quarantine.end()
-            _log.warning("the store is refilled from the leader's snapshot, and this server serves again")
+            _log.warning("the store is resynced from the leader's snapshot, and this server serves again")
 
     def verify(self, report: Report) -> None:
         """Compare results and state now, and call ``report`` with the outcome."""
@@ -270,10 +270,10 @@ class Comparison:
             report(_NOT_LEADER)
 
     def keep(self, name: str, report: Report) -> None:
-        """End a dispute: every store that differs from that of this server, which has this name, is refilled."""
+        """End a dispute: every store that differs from that of this server, which has this name, is resynced."""
         leadership = self._lead()
         if leadership is None or name != self._state.configuration.name_of(self._state.self_id):
-            report({"ok": False, "reason": f"{name} does not lead, so it cannot refill the others: try again"})
+            report({"ok": False, "reason": f"{name} does not lead, so it cannot resync the others: try again"})
         elif leadership.dispute is None:
             report({"ok": False, "reason": "no stores are in dispute, so there is nothing to decide: see `verify`"})
         else:
@@ -310,7 +310,7 @@ class Comparison:
 
     @property
     def needs_operator(self) -> bool:
-        """Whether there is a difference that no refill will end."""
+        """Whether there is a difference that no resync will end."""
         is_disputed = self._state.dispute is not None
         return is_disputed or any(not (self._heals and one.is_outvoted) for one in self.differences.values())
 
@@ -377,7 +377,7 @@ class Comparison:
             right = "the one that an operator has kept" if verdict.is_decided else "the majority's"
             why = (
                 f"this server's store differs from {right} in {verdict.differences[me].where}: it answers no "
-                "reads and does not lead until the leader has refilled it"
+                "reads and does not lead until the leader has resynced it"
             )
             _log.critical("%s", why)
             self._core.quarantine(self._now(), why)
@@ -401,8 +401,8 @@ class Comparison:
         if state.leader is None or state.engine.is_leader or self._now() < self._next_request_at:
             return
         self._next_request_at = self._now() + ROUND_S
-        if state.quarantine.refill_from is not None:
-            self._send(state.leader, RefillWanted(state.engine.term, state.quarantine.refill_from))
+        if state.quarantine.resync_from is not None:
+            self._send(state.leader, RefillWanted(state.engine.term, state.quarantine.resync_from))
         elif state.configuration.level >= FROM_LEVEL and not (self._is_compared or state.why_no_reads):
             self._send(state.leader, CompareWanted(state.engine.term))
 
@@ -464,7 +464,7 @@ class Comparison:
         if server == self._state.self_id:
             round_.deadline = self._now() + PATIENCE_S + 2 * (self._now() - round_.began)
         elif digests.state:
-            self._end_refill(leadership, server)
+            self._end_resync(leadership, server)
         self._end_round(leadership)
 
     def _end_round(self, leadership: _Leadership) -> None:
@@ -532,7 +532,7 @@ class Comparison:
             for server in self._state.peers
             if (states[server] != states[me] if server in states else dispute.opposes(server, me))
         ]
-        _log.warning("an operator keeps this server's store: those that differ from it are refilled")
+        _log.warning("an operator keeps this server's store: those that differ from it are resynced")
         differences = dict.fromkeys(losers, Difference(dispute.where, is_outvoted=True))
         return replace(verdict, differences=differences, outvoted=losers, dispute=None, is_decided=True)
 
@@ -544,23 +544,23 @@ class Comparison:
             servers.append({"name": server.name, "id": server.id, "digest": digest or None, "result": result})
         return {"index": round_.question.index, "servers": servers, "differences": self.lines()}
 
-    def _refill(self, leadership: _Leadership, peer: str, index: int) -> None:
+    def _resync(self, leadership: _Leadership, peer: str, index: int) -> None:
         state = self._state
         self._core.leader.progress[peer].is_in_quarantine = True
         if not leadership.state_index:
             leadership.is_state_urgent |= leadership.round is None
         elif not (state.self_id in self.differences or leadership.dispute):
             # An older snapshot is not of the state that was compared.
-            index = max(index, leadership.refills.setdefault(peer, leadership.state_index))
+            index = max(index, leadership.resyncs.setdefault(peer, leadership.state_index))
             if state.snapshot is None or state.snapshot.index < index:
                 self._make_snapshot()
             else:
-                self._core.sender.refill(peer)
+                self._core.sender.resync(peer)
 
-    def _end_refill(self, leadership: _Leadership, peer: str) -> bool:
-        """A peer is not in quarantine; returns whether it was being refilled."""
+    def _end_resync(self, leadership: _Leadership, peer: str) -> bool:
+        """A peer is not in quarantine; returns whether it was being resynced."""
         self._core.leader.progress[peer].is_in_quarantine = False
-        return leadership.refills.pop(peer, None) is not None
+        return leadership.resyncs.pop(peer, None) is not None
 
 
 _UNDECIDED: Final = {"ok": False, "reason": "the leader could not read its own store: see its log"}

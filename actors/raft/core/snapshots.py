@@ -133,7 +133,7 @@ class SnapshotSender:
         is_opposed = dispute is not None and dispute.opposes(peer, self._state.self_id)
         return is_opposed and peer not in self.overruled and self._is_behind_log(peer)
 
-    def refill(self, peer: str) -> None:
+    def resync(self, peer: str) -> None:
         """Send the snapshot to a peer in quarantine. It gets entries meanwhile, since a majority may need it."""
         if peer not in self.outgoing and self._state.snapshot is not None:
             self.outgoing[peer] = _Outgoing(self._state.snapshot, self._state.now)

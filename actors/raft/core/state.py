@@ -56,27 +56,27 @@ class Quarantine:
 
     why: str = ""
     """A line for people; "" while the store is served."""
-    refill_from: int | None = None
-    """The lowest index of a snapshot that can refill it. None until the files are kept as evidence, and afterwards."""
-    is_refilled: bool = False
+    resync_from: int | None = None
+    """The lowest index of a snapshot that can resync it. None until the files are kept as evidence, and afterwards."""
+    is_resynced: bool = False
     """A leader's snapshot is installed, but not restored yet."""
 
     @property
     def is_evidence_due(self) -> bool:
         """Whether the driver has yet to mark the store and keep its files."""
-        return bool(self.why) and self.refill_from is None and not self.is_refilled
+        return bool(self.why) and self.resync_from is None and not self.is_resynced
 
     def wants(self, index: int) -> bool:
-        """Whether a snapshot at this index refills the store."""
-        return self.refill_from is not None and index >= self.refill_from
+        """Whether a snapshot at this index resyncs the store."""
+        return self.resync_from is not None and index >= self.resync_from
 
     def installed(self) -> None:
         """A leader's snapshot has replaced this server's."""
-        self.refill_from, self.is_refilled = None, bool(self.why)
+        self.resync_from, self.is_resynced = None, bool(self.why)
 
     def end(self) -> None:
         """End the quarantine once that snapshot is restored."""
-        self.why, self.is_refilled = "", False
+        self.why, self.is_resynced = "", False
 
 
 @define

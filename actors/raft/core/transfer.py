@@ -52,7 +52,7 @@ class Transfer:
         if target and target not in state.configuration.voters:
             return "the target is not another voter"
         if self._leader.progress[target or successor].is_in_quarantine:
-            return f"{state.configuration.name_of(target or successor)} cannot lead until its store is refilled"
+            return f"{state.configuration.name_of(target or successor)} cannot lead until its store is resynced"
         if not target and not self._is_heard(successor):
             return "no other voter answers"
         if self._leader.progress[target or successor].lag.is_stalled:

@@ -42,7 +42,7 @@ setup: $(READY) ## Create .venv and install the dependencies
 demo: $(or $(wildcard $(READY)),$(SERVERS_READY)) ## Three servers, a killed leader, nothing lost: the main job, in under a minute
 	@$(RUN) scripts/demo.py
 
-# Stories of real servers wait as much as they work: one worker more than there are processors leaves none of these idle.
+# Tests of real servers wait as much as they work: one worker more than there are processors leaves none of these idle.
 test: $(READY)  ## Run the tests, but the slow and long ones, on every processor
 	@$(RUN) -m pytest -n $$(($$(nproc) + 1)) --dist worksteal
 
@@ -80,7 +80,7 @@ clean:          ## Remove the virtual environment and what the tools left
 ##@ Suites that CI runs too
 .PHONY: slow recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
 
-slow: $(READY) ## The stories that take too long for make test (15 minutes)
+slow: $(READY) ## The tests that take too long for make test (15 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes (Debian: postgresql)
@@ -132,14 +132,14 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 ##@ Longer suites
 .PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs large-store neighbours soak fuzz page beat patroni deployments
 
-long: $(READY) ## The stories that take too long for CI (an hour)
+long: $(READY) ## The tests that take too long for CI (an hour)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
 
-long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long stories that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)
+long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long tests that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl
 	@$(RUN) -m pytest tests/etcd tests/operating tests/recipes $(addprefix --ignore=,$(DEPLOYMENTS)) -m long -n 2 --dist loadfile
 
-live: $(READY)  ## All stories of real servers, also the slow and long ones, with new seeds (over an hour)
+live: $(READY)  ## All tests of real servers, also the slow and long ones, with new seeds (over an hour)
 	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "cluster or chaos"
 
 simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999 PLATFORM_SEEDS=0-99
@@ -159,7 +159,7 @@ linearizable: ROUNDS = 30
 linearizable: $(READY) ## Chaos on real servers under the linearizability checker: ROUNDS=30 of SECONDS=60
 	@$(RUN) -m tests.chaos --rounds $(ROUNDS) --seconds $(SECONDS)
 
-chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each story (over two hours)
+chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each test (over two hours)
 	@QUORATE_SEED=random QUORATE_CHAOS_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/chaos -m chaos -rP
 
 platform: $(READY) ## Replace all servers ROUNDS=20 times by probe and signal, then scale; HOSTS=1: on hosts of their own (root)

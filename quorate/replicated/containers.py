@@ -127,13 +127,13 @@ def check_limit(limit: int | None) -> None:
         raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
 
 
-def continued(span_of: Callable[..., Range], place_of: Callable[..., str], *, reverse: bool) -> Callable[..., Range]:
-    """`span_of` with `after` as a further argument. place_of: makes the row's place of the range and `after`."""
+def continued(span_of: Callable[..., Range], sort_key_of: Callable[..., str], *, reverse: bool) -> Callable[..., Range]:
+    """`span_of` with `after` as a further argument. sort_key_of: makes the row's sort key of the range and `after`."""
 
     def rest(*bounds: Any) -> Range:
         low, high = span = span_of(*bounds[:-1])
-        place = place_of(span, bounds[-1])
-        return (low, min(high, place)) if reverse else (max(low, place + "\0"), high)
+        sort_key = sort_key_of(span, bounds[-1])
+        return (low, min(high, sort_key)) if reverse else (max(low, sort_key + "\0"), high)
 
     return rest
 
@@ -312,7 +312,7 @@ class Table(Container, MutableMapping[K, V]):
         bounds: Bounds = start, stop, prefix
         span_of: Callable[..., Range] = self._span
         if after is not None:
-            bounds, span_of = (*bounds, after), continued(span_of, self._place, reverse=reverse)
+            bounds, span_of = (*bounds, after), continued(span_of, self._sort_key, reverse=reverse)
         rows, caller, (low, high) = self._rows, sys._getframe(1), span_of(*bounds)
         if low >= high:
             return results(())
@@ -352,7 +352,7 @@ class Table(Container, MutableMapping[K, V]):
     def _span(self, start: Any, stop: Any, prefix: Any) -> Range:
         return stored_range(self, start, stop, prefix)[1:]
 
-    def _place(self, _: Range, after: object) -> str:
+    def _sort_key(self, _: Range, after: object) -> str:
         return self._key + self._keys.encode_cursor(after)
 
     def _checked(self, key: object) -> str:

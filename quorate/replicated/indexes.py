@@ -142,19 +142,19 @@ class RunIndex:
         if rows.is_command:
             self._follow_changes()
         ranks, held, run = self._ranks, len(self._ranks), rows.reader()
-        own = [(place, key, b"") for place, key in self._own.between(*span, reverse=reverse)]
+        own = [(sort_key, key, b"") for sort_key, key in self._own.between(*span, reverse=reverse)]
         stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
         others = (row for row in stored if ranks.get(row[1], held) >= held) if held else stored
         is_computed, skip = self.layout.is_computed and value is not ABSENT, len(table)
-        for place, key, raw in merge(others, own, reverse=reverse) if own else others:
+        for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
             if self.layout.has_list:  # The row must still have this very item.
-                span = place, place + "\0"
+                span = sort_key, sort_key + "\0"
             is_own = rows.is_command and (rows.holds(key) or key in run.writes)
             if is_own and not self._is_in(span, key, rows.value(key)):
                 continue
             item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
             if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
-                yield place, item
+                yield sort_key, item
                 if not rows.is_open:
                     rows.reader()
 
@@ -166,7 +166,7 @@ class RunIndex:
         entries = self._entries(key, value)
         if self.layout.has_list:  # Such a range is of one entry.
             return self.stored.entry_at(span[0]) in entries
-        return any(span[0] <= self.stored.place(key, entry) < span[1] for entry in entries)
+        return any(span[0] <= self.stored.sort_key(key, entry) < span[1] for entry in entries)
 
     def duplicates(self) -> Iterator[list[Any]]:
         """The keys of each group of rows that share an entry without None."""
@@ -175,11 +175,11 @@ class RunIndex:
             if entry and len(keys := [key for _, (key, _) in group]) > 1:
                 yield keys
 
-    def _unique_entry(self, place: str, record: Any) -> str | None:
-        """The entry that the row at a place is read with, unless any number of rows may share it."""
+    def _unique_entry(self, sort_key: str, record: Any) -> str | None:
+        """The entry that the row at a sort key is read with, unless any number of rows may share it."""
         if self.layout.has_list:
-            return None if has_none(entry := self.stored.entry_at(place)) else entry
-        entries = self._entries(self.stored.row_key(place), self._value_of(record))
+            return None if has_none(entry := self.stored.entry_at(sort_key)) else entry
+        entries = self._entries(self.stored.row_key(sort_key), self._value_of(record))
         return next((entry for entry, value in entries.items() if self.layout.counts_as_unique(value)), None)
 
     def count(self, span: Range, limit: int | None, caller: FrameType) -> int:
@@ -196,14 +196,14 @@ class RunIndex:
             others = (1 for row in reads.rows(run, span, wanted=limit or 0) if row[1] not in self._values)
             count = sum(islice(others, limit))
         elif self._values:
-            count -= self._places_before(caller).count(*span)
+            count -= self._sort_keys_before(caller).count(*span)
         count += self._own.count(*span)
         return count if limit is None else min(count, limit)
 
-    def _places_before(self, caller: FrameType) -> Overlay:
+    def _sort_keys_before(self, caller: FrameType) -> Overlay:
         run = self._rows.reader()
         before = self._before = self._before or Overlay(self.stored)
-        keys = self._held_after(len(before.places))
+        keys = self._held_after(len(before.sort_keys))
         if lacking := [key for key in keys if not run.knows_before(key)]:
             self._rows.prefetch().before_count(lacking, self.origin, caller)
         before.add_writes(run.all_before(keys))
@@ -279,7 +279,7 @@ class RunIndex:
             return False
         rows, run, span = self._rows, self._rows.reader(), self.stored.span(entry)
         is_alone = True
-        own = [(place, other, b"") for place, other in self._own.between(*span)]
+        own = [(sort_key, other, b"") for sort_key, other in self._own.between(*span)]
         for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
             is_alone, self._reuses = False, True
             is_own = rows.holds(other) or other in run.writes
@@ -336,7 +336,7 @@ class RunIndex:
             return
         written = [key for key in self._values if key not in settled and key in run.writes]
         for key in written:
-            if not self._own.places[key] and self._values[key] is not ABSENT:
+            if not self._own.sort_keys[key] and self._values[key] is not ABSENT:
                 before = run.before(key)
                 if not isinstance(before, bytes) or self.layout.definition.entries(before) is not None:
                     self.layout.entries(self._values[key])  # It raises why no lookup would find the row.
@@ -406,7 +406,7 @@ class RunIndex:
         self.layout.warn(f"{problem}; index a plain field that holds a copy")
 
     def _note(self, key: str) -> None:
-        """Move one of the run's rows to the place in the index that its present value has."""
+        """Move one of the run's rows to the sort key of its present value."""
         value = self._values[key] = self._value(key)
         self._own.set(key, self._entries(key, value))
         self._settled.discard(key)
@@ -541,8 +541,8 @@ class Index(Container, Generic[K, V]):
         check_limit(limit)
         asked = bounds
         if after is not None:
-            place_of = self._place_of_key if span_of == self._span_of_value else self._place_of_pair
-            asked, span_of = (*bounds, after), continued(span_of, place_of, reverse=reverse)
+            sort_key_of = self._sort_key_of_key if span_of == self._span_of_value else self._sort_key_of_pair
+            asked, span_of = (*bounds, after), continued(span_of, sort_key_of, reverse=reverse)
         index, span, caller = self._index, span_of(*asked), sys._getframe(2)
         loop = self._rows.loop_at(caller, index.stored.key, asked)
         if loop and not index.layout.is_scanned and not loop.turns_page(bounds):
@@ -550,10 +550,10 @@ class Index(Container, Generic[K, V]):
             self._rows.prefetch().before_range(loop, span, reading, caller)
         return span
 
-    def _place_of_key(self, span: Range, key: object) -> str:
+    def _sort_key_of_key(self, span: Range, key: object) -> str:
         return span[0] + self._index.origin.keys.encode_cursor(key)
 
-    def _place_of_pair(self, _: Range, after: object) -> str:
+    def _sort_key_of_pair(self, _: Range, after: object) -> str:
         layout, names = self._index.layout, self._index.layout.names
         if isinstance(after, tuple | list) and len(after) == 2:
             value = layout.from_json(after[0])
@@ -562,7 +562,7 @@ class Index(Container, Generic[K, V]):
                     span = self._span_of_value(value)
                 except TypeError as error:
                     raise TypeError(f"{error}; after= needs the value of the last row, and then its key") from None
-                return self._place_of_key(span, after[1])
+                return self._sort_key_of_key(span, after[1])
         form = names[0] if len(names) == 1 else f"({', '.join(names)})"
         raise TypeError(f"{layout.label}.range takes after=({form}, key) of the last row, not {after!r:.80}")
 

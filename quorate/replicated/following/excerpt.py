@@ -42,7 +42,7 @@ class Excerpt:
         self._edges: list[bytes] = []
         """Start, end, start, end, ... of the spans in which every row is known, in order."""
         self._counts: dict[Span, int] = {}
-        self._places: dict[str, list[tuple[str, bytes]]] = {}
+        self._sort_keys: dict[str, list[tuple[str, bytes]]] = {}
         """The indexes that queries have made of tables which it knows whole, by their keys."""
         self._hand = b""
         """Eviction goes round the keys, and goes on here."""
@@ -52,7 +52,7 @@ class Excerpt:
         made = copy(self)
         made._rows, made._absent = self._rows.copy(), self._absent.copy()
         made._edges, made._counts = self._edges.copy(), self._counts.copy()
-        made._places = {}
+        made._sort_keys = {}
         return made
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -88,27 +88,29 @@ class Excerpt:
         return self._rows.count(*span)
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
-        """A page of an index's places, if it knows the whole table."""
-        places, (start, end, reverse, limit) = self._places_of(index), page
-        low, high = bisect_left(places, (start,)), bisect_left(places, (end,))
-        found = places[max(low, high - limit) : high][::-1] if reverse else places[low : min(high, low + limit)]
+        """A page of an index's sort keys, if it knows the whole table."""
+        sort_keys, (start, end, reverse, limit) = self._sort_keys_of(index), page
+        low, high = bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,))
+        found = sort_keys[max(low, high - limit) : high][::-1] if reverse else sort_keys[low : min(high, low + limit)]
         return found, high - low > limit
 
-    def count_places(self, index: StoredIndex, span: Range, /) -> int:
-        """How many places a range of an index has, if it knows the whole table."""
-        places = self._places_of(index)
-        return bisect_left(places, span[1:]) - bisect_left(places, span[:1])
+    def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int:
+        """How many sort keys a range of an index has, if it knows the whole table."""
+        sort_keys = self._sort_keys_of(index)
+        return bisect_left(sort_keys, span[1:]) - bisect_left(sort_keys, span[:1])
 
-    def _places_of(self, index: StoredIndex) -> list[tuple[str, bytes]]:
-        if (places := self._places.get(index.key)) is None:
+    def _sort_keys_of(self, index: StoredIndex) -> list[tuple[str, bytes]]:
+        if (sort_keys := self._sort_keys.get(index.key)) is None:
             span = key_bytes(index.table), key_bytes(prefix_end(index.table))
             if self._known_part(span) != span:
                 raise Miss
             rows = (
-                (place, value) for key, value in self._rows.pairs(*span) for place in index.places(key_text(key), value)
+                (sort_key, value)
+                for key, value in self._rows.pairs(*span)
+                for sort_key in index.sort_keys(key_text(key), value)
             )
-            places = self._places[index.key] = sorted(rows)
-        return places
+            sort_keys = self._sort_keys[index.key] = sorted(rows)
+        return sort_keys
 
     def _is_in_span(self, key: bytes) -> bool:
         return bisect_right(self._edges, key) % 2 == 1
@@ -121,10 +123,10 @@ class Excerpt:
         start, end = span
         if start >= end:
             return span
-        place = bisect_left(self._edges, end) if reverse else bisect_right(self._edges, start)
-        if place % 2 == 0:
+        sort_key = bisect_left(self._edges, end) if reverse else bisect_right(self._edges, start)
+        if sort_key % 2 == 0:
             raise Miss
-        return max(start, self._edges[place - 1]), min(end, self._edges[place])
+        return max(start, self._edges[sort_key - 1]), min(end, self._edges[sort_key])
 
     # --- learning -----------------------------------------------------------------------------------------------------
 
@@ -142,7 +144,7 @@ class Excerpt:
         """Note whether all rows of a span are here."""
         start, end = span
         first, last = bisect_left(self._edges, start), bisect_right(self._edges, end)
-        self._edges[first:last] = [edge for edge, place in ((start, first), (end, last)) if place % 2 != is_known]
+        self._edges[first:last] = [edge for edge, sort_key in ((start, first), (end, last)) if sort_key % 2 != is_known]
 
     def set_count(self, span: Span, count: int) -> None:
         """Note the number of rows in a span."""

@@ -145,11 +145,11 @@ class _FetchingSource:
         rows: Rows | None = self._answer(page, partial(self._ask, index))
         return rows
 
-    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
+    def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
         """The same for a count."""
         with suppress(Miss):
-            return self._excerpt.count_places(index, span)
-        if not self._ahead.may_count_places:
+            return self._excerpt.count_sort_keys(index, span)
+        if not self._ahead.may_count_sort_keys:
             return None
         count: int | None = self._answer(span, partial(self._ask, index))
         if count is None:

@@ -1,6 +1,6 @@
 """`IndexReads`: the lookups of one transaction in one index.
 
-An index is a range of virtual keys, here called *places*, each with the value of its row
+An index is a range of virtual keys, here called *sort keys*, each with the value of its row
 (storage/kv/messages/index_entries.py). So a lookup is fetched in pages and validated as a scan is. Without such an
 index, the run scans the table.
 """
@@ -38,17 +38,17 @@ class StoredIndex:
     layout: IndexLayout | None = None
     """What a class has declared. The command line knows no class."""
     _marks: int = field(init=False)
-    """How many "#" a place has before its row's name."""
+    """How many "#" a sort key has before its row's name."""
 
     def __post_init__(self) -> None:
         self._marks = self.key.count("#") + len(self.definition.parts)
 
     def span(self, text: str = "") -> Range:
-        """The places whose entries begin with the text of whole parts."""
+        """The sort keys whose entries begin with the text of whole parts."""
         start = f"{self.key}/{text}"
         return start, start[:-1] + ("$" if text else "0")  # These follow "#" and "/".
 
-    def place(self, key: str, entry: str) -> str:
+    def sort_key(self, key: str, entry: str) -> str:
         """Where a row with this entry is."""
         return f"{self.key}/{entry}{key[len(self.table) :]}"
 
@@ -56,25 +56,25 @@ class StoredIndex:
         """The entries of a row's JSON."""
         return (self.definition.entries(write) if isinstance(write, bytes) else None) or ()
 
-    def places(self, key: str, write: Write) -> list[str]:
+    def sort_keys(self, key: str, write: Write) -> list[str]:
         """Where a row with this JSON is."""
-        return [self.place(key, entry) for entry in self.entries(write)]
+        return [self.sort_key(key, entry) for entry in self.entries(write)]
 
-    def entry_at(self, place: str) -> str:
-        """The entry in a place."""
-        return place[len(self.key) + 1 :].removesuffix(place.split("#", self._marks)[-1])
+    def entry_at(self, sort_key: str) -> str:
+        """The entry in a sort key."""
+        return sort_key[len(self.key) + 1 :].removesuffix(sort_key.split("#", self._marks)[-1])
 
-    def row_key(self, place: str) -> str:
-        """The key of the row at a place."""
-        return self.table + place.split("#", self._marks)[-1]
+    def row_key(self, sort_key: str) -> str:
+        """The key of the row at a sort key."""
+        return self.table + sort_key.split("#", self._marks)[-1]
 
     def report_duplicates(self, rows: Iterable[tuple[str, str, bytes]]) -> None:
         """Warn if it is unique, and neighbours among these stored rows share an entry."""
         if self.layout is None or not self.layout.is_unique:
             return
         skip, previous, other = len(self.table), "", b""
-        for place, key, raw in rows:
-            stem = place[: skip - len(key) or None]
+        for sort_key, key, raw in rows:
+            stem = sort_key[: skip - len(key) or None]
             if stem == previous and not has_none(stem[len(self.key) + 1 :]):
                 self.layout.check_rows([other, raw])
                 return
@@ -93,37 +93,37 @@ def definition_put(index: StoredIndex) -> ForStore:
 
 
 class Overlay:
-    """The places of uncommitted rows in an index."""
+    """The sort keys of uncommitted rows in an index."""
 
-    __slots__ = ("_index", "_sorted", "places")
+    __slots__ = ("_index", "_sorted", "sort_keys")
 
     def __init__(self, index: StoredIndex) -> None:
         self._index = index
-        self.places: dict[str, list[str]] = {}
+        self.sort_keys: dict[str, list[str]] = {}
         """By the rows' keys. A deleted row has none."""
         self._sorted: list[tuple[str, str]] = []
 
     def set(self, key: str, entries: Iterable[str]) -> None:
-        """Give a row the places of these entries, and no others."""
-        for old in self.places.get(key, ()):
+        """Give a row the sort keys of these entries, and no others."""
+        for old in self.sort_keys.get(key, ()):
             del self._sorted[bisect_left(self._sorted, (old, key))]
-        places = self.places[key] = []
+        sort_keys = self.sort_keys[key] = []
         for entry in entries:
-            places.append(place := self._index.place(key, entry))
-            insort(self._sorted, (place, key))
+            sort_keys.append(sort_key := self._index.sort_key(key, entry))
+            insort(self._sorted, (sort_key, key))
 
     def add_writes(self, writes: dict[str, Write]) -> None:
-        """Update the places of the table's rows that these writes change."""
+        """Update the sort keys of the table's rows that these writes change."""
         for key, write in writes.items():
             if key.startswith(self._index.table):
                 self.set(key, self._index.entries(write))
 
     def count(self, start: str, end: str) -> int:
-        """How many places a range has."""
+        """How many sort keys a range has."""
         return bisect_left(self._sorted, (end,)) - bisect_left(self._sorted, (start,))
 
     def between(self, start: str, end: str, *, reverse: bool = False) -> list[tuple[str, str]]:
-        """The places in a range, each with its row's key."""
+        """The sort keys in a range, each with its row's key."""
         first = bisect_left(self._sorted, (start,))
         if first == len(self._sorted) or self._sorted[first][0] >= end:
             return []
@@ -142,11 +142,11 @@ class IndexReads:
     def __init__(self, index: StoredIndex) -> None:
         self.index = index
         self.spans: list[tuple[str, str, int]] = []
-        """The ranges of places that it has read, each with the number of stored rows."""
+        """The ranges of sort keys that it has read, each with the number of stored rows."""
         self.counts: list[tuple[str, str, int]] = []
         """The same for those that it has only counted."""
         self._replaced: Overlay | None = None
-        """The stored places of the rows that earlier calls have written."""
+        """The stored sort keys of the rows that earlier calls have written."""
         self._guessed: set[Range] = set()
         """The ranges that it has taken to be empty."""
         self._whole: list[tuple[str, str, bytes]] | None = None
@@ -158,12 +158,12 @@ class IndexReads:
     def rows(
         self, run: Transaction, span: Range, *, reverse: bool = False, wanted: int = 0
     ) -> Iterator[tuple[str, str, bytes]]:
-        """The place, key and value of each row in a range. Only the part that is consumed counts as read."""
+        """The sort key, key and value of each row in a range. Only the part that is consumed counts as read."""
         return self._with_pending(run, self._stored(run, span, wanted, reverse=reverse), span, reverse=reverse)
 
     def count(self, run: Transaction, span: Range) -> int | None:
         """How many rows a range has; None if they must be read for that."""
-        if self._scans or (count := run.count_places(self.index, span)) is None:
+        if self._scans or (count := run.count_sort_keys(self.index, span)) is None:
             return None
         # To count no row is to have read all, and a watch then knows which changes it can pass over.
         (self.counts if count else self.spans).append((*span, count))
@@ -173,13 +173,15 @@ class IndexReads:
             replaced = Overlay(self.index)
             replaced.add_writes(run.under_pending(self.index.table))
             self._replaced = replaced
-        return count - self._replaced.count(*span) + self._pending_places(run).count(*span)
+        return count - self._replaced.count(*span) + self._pending_sort_keys(run).count(*span)
 
     def few(self, run: Transaction, span: Range, page: Rows) -> list[tuple[str, bytes]]:
         """Count a whole range as read, of which this page has all; returns the keys and values of its rows."""
-        rows = [(self.index.row_key(place), value) for place, value in page[0]]
+        rows = [(self.index.row_key(sort_key), value) for sort_key, value in page[0]]
         if len(rows) > 1 and (layout := self.index.layout) and layout.is_unique:
-            self.index.report_duplicates((place, self.index.row_key(place), value) for place, value in page[0][:2])
+            self.index.report_duplicates(
+                (sort_key, self.index.row_key(sort_key), value) for sort_key, value in page[0][:2]
+            )
         self.spans.append((*span, len(rows)))
         run.scanned.update(dict(rows))
         run.note_found(rows)
@@ -221,9 +223,11 @@ class IndexReads:
             return False
         if self.counts:
             return True
-        return any(start <= place < end for place in self.index.places(key, value) for start, end, _ in self.spans)
+        return any(
+            start <= sort_key < end for sort_key in self.index.sort_keys(key, value) for start, end, _ in self.spans
+        )
 
-    def _pending_places(self, run: Transaction) -> Overlay:
+    def _pending_sort_keys(self, run: Transaction) -> Overlay:
         pending = run.pending
         if (overlay := pending.overlays.get(self.index.key)) is None:
             overlay = Overlay(self.index)
@@ -237,11 +241,11 @@ class IndexReads:
         pending = run.pending
         if not pending.writes:
             return iter(stored)
-        moved = self._pending_places(run).between(*span, reverse=reverse)
+        moved = self._pending_sort_keys(run).between(*span, reverse=reverse)
         if not moved:
             return self._not_written(run, stored) if stored else iter(())
         run.saw_pending = True
-        written = [(place, key, value) for place, key in moved if isinstance(value := pending.writes[key], bytes)]
+        written = [(sort_key, key, value) for sort_key, key in moved if isinstance(value := pending.writes[key], bytes)]
         return iter(merge(self._not_written(run, stored), written, reverse=reverse))
 
     def _not_written(
@@ -281,9 +285,9 @@ class IndexReads:
             rows, is_whole, self._scanned_rows = [], True, 0
             for key, value in run.stored_rows(index.table):
                 self._scanned_rows += 1
-                places = index.places(key, value)
-                rows += [(place, key, value) for place in places if is_whole or start <= place < end]
-                if not places and index.layout:
+                sort_keys = index.sort_keys(key, value)
+                rows += [(sort_key, key, value) for sort_key in sort_keys if is_whole or start <= sort_key < end]
+                if not sort_keys and index.layout:
                     index.layout.check_rows([value])
                 is_whole &= len(rows) <= ROWS_READ_MAX
             rows.sort()

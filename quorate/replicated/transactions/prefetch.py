@@ -180,7 +180,7 @@ class Prefetch:
     def before_range(self, loop: Loop, span: Range, reading: RangeReading, caller: FrameType) -> None:
         """Have the fetch of a range's first page, or of its count, bring those of the loop's next passes."""
         snapshot, index = self._guesses.snapshot, reading.origin.by
-        is_count = reading.is_count and (index is None or snapshot.may_count_places)
+        is_count = reading.is_count and (index is None or snapshot.may_count_sort_keys)
 
         def lacking(spans: Iterable[Range]) -> Iterator[Question]:
             for one in spans:

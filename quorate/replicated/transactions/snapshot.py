@@ -95,7 +95,7 @@ class Snapshot:
         return True
 
     @property
-    def may_count_places(self) -> bool:
+    def may_count_sort_keys(self) -> bool:
         """Whether runs ask the servers to count in an index."""
         return monotonic() >= self.uncounted_until
 
@@ -124,7 +124,7 @@ class Snapshot:
         return rows
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
-        """A page of an index's places; None if the store has no such index."""
+        """A page of an index's sort keys; None if the store has no such index."""
         if not self.may_ask(index):
             return None
         rows = self.page(*page)
@@ -136,9 +136,9 @@ class Snapshot:
         count: int = self._answer((start, end))
         return count
 
-    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
-        """How many places a range of an index has; None if the store cannot count them."""
-        if not (self.may_count_places and self.may_ask(index)):
+    def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
+        """How many sort keys a range of an index has; None if the store cannot count them."""
+        if not (self.may_count_sort_keys and self.may_ask(index)):
             return None
         count = self.count(*span)
         self.unready.pop(index.key, None)

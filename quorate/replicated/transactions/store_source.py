@@ -51,7 +51,7 @@ class StoreSource:
         answer = self._ask(index, encode(IndexFetch([], [page], [])))
         return answer.pages[0] if answer else None
 
-    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
+    def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
         """How many places a range of an index has; None if the store cannot have this index."""
         answer = self._ask(index, encode(CountFetch([], [], [span])))
         return answer.counts[0] if answer else None

@@ -85,10 +85,10 @@ class RowSource(Protocol):
         """How many rows a range has."""
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
-        """A page of an index's places; None if the store has no such index."""
+        """A page of an index's sort keys; None if the store has no such index."""
 
-    def count_places(self, index: StoredIndex, span: Range, /) -> int | None:
-        """How many places a range of an index has; None if the store cannot count them."""
+    def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
+        """How many sort keys a range of an index has; None if the store cannot count them."""
 
 
 def first_page(span: Range, wanted: int, *, reverse: bool) -> PageRequest:
@@ -278,10 +278,10 @@ class Transaction:
         return is_here or key in self.pending.writes or self._has_stored(key)
 
     def lookup_pages(self, index: StoredIndex, span: Range, wanted: int, *, reverse: bool) -> Iterator[_Found | None]:
-        """The pages of a range of stored places, with each row's key. They end with None if there is no such index."""
+        """Pages of a range of stored sort keys, with each row's key. They end with None if there is no such index."""
         request = first_page(span, wanted, reverse=reverse)
         while page := self._source.lookup(index, request):
-            rows = [(place, index.row_key(place), value) for place, value in page[0]]
+            rows = [(sort_key, index.row_key(sort_key), value) for sort_key, value in page[0]]
             self.note_found([row[1:] for row in rows])
             yield rows
             if not page[1]:
@@ -289,9 +289,9 @@ class Transaction:
             request = next_page(request, rows[-1][0])
         yield None
 
-    def count_places(self, index: StoredIndex, span: Range) -> int | None:
-        """How many stored places a range has, if the source can count them. The caller notes the read."""
-        return self._source.count_places(index, span)
+    def count_sort_keys(self, index: StoredIndex, span: Range) -> int | None:
+        """How many stored sort keys a range has, if the source can count them. The caller notes the read."""
+        return self._source.count_sort_keys(index, span)
 
     def under_pending(self, prefix: str) -> dict[str, Write]:
         """The source's values of the keys with a prefix that earlier transactions have written."""

@@ -85,19 +85,19 @@ class TableIndex:
         """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
         self.size = 0
 
-    def places_of(self, key: bytes, tree: object) -> list[bytes]:
+    def sort_keys_of(self, key: bytes, tree: object) -> list[bytes]:
         """Where a decoded row is in `entries`, in order."""
         name = key[len(self.table) :]
         if self.definition.has_list:
             return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
         return [only.encode() + name] if (only := self.definition.entry_of_tree(tree)) else []
 
-    def places(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
-        """Each place of these rows, with the row's record."""
+    def sort_keys(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
+        """Each sort key of these rows, with the row's record."""
         for key, record in rows:
             if record:
-                for place in self.places_of(key, tree_of(value_of(record))):
-                    yield place, record
+                for sort_key in self.sort_keys_of(key, tree_of(value_of(record))):
+                    yield sort_key, record
 
     def items_in(self, value: bytes) -> int:
         """How many items of a list it has to index for a row's JSON."""
@@ -108,17 +108,17 @@ class TableIndex:
         items = self.items_in(value_of(record)) if record and self.definition.has_list else 0
         return (items or 1) + len(record or b"") // _ROW_BYTES
 
-    def row_key(self, place: bytes) -> bytes:
-        """The key of the row at a place."""
-        return self.table + place.split(b"#", len(self.definition.parts))[-1]
+    def row_key(self, sort_key: bytes) -> bytes:
+        """The key of the row at a sort key."""
+        return self.table + sort_key.split(b"#", len(self.definition.parts))[-1]
 
-    def set(self, place: bytes, stub: bytes | None) -> None:
+    def set(self, sort_key: bytes, stub: bytes | None) -> None:
         """Put or remove one entry."""
-        if self.sorter and place >= self.sorter.next_key:
-            self.sorter.change(place, stub)
+        if self.sorter and sort_key >= self.sorter.next_key:
+            self.sorter.change(sort_key, stub)
         else:
-            before = self.entries.put(place, stub) if stub else self.entries.delete(place)
-            self.size += (bool(stub) - bool(before)) * (_ENTRY_BYTES + len(place))
+            before = self.entries.put(sort_key, stub) if stub else self.entries.delete(sort_key)
+            self.size += (bool(stub) - bool(before)) * (_ENTRY_BYTES + len(sort_key))
 
     def read(self, rows: Iterable[tuple[bytes, object, bytes]], unread: bytes | None) -> None:
         """Give the sorter the next rows: the name, the decoded value and the stub of each."""
@@ -133,9 +133,9 @@ class TableIndex:
         """Move about so many entries out of the sorter; returns the work done."""
         assert self.sorter, "a whole index has nothing to merge"
         if pairs := self.sorter.take(count):
-            places = [place for place, _ in pairs]
-            self.entries.update(places, [stub for _, stub in pairs])
-            self.size += _ENTRY_BYTES * len(places) + sum(map(len, places))
+            sort_keys = [sort_key for sort_key, _ in pairs]
+            self.entries.update(sort_keys, [stub for _, stub in pairs])
+            self.size += _ENTRY_BYTES * len(sort_keys) + sum(map(len, sort_keys))
         if not self.sorter.is_done:
             return count
         self.sorter = None
@@ -198,17 +198,17 @@ class Indexes:
                 index.owed_rows += index.weight(before) + (index.weight(after) if index.definition.has_list else 0)
                 if index.unread is not None and key >= index.unread:
                     continue
-            left, places = index.places_of(key, old) if before else [], index.places_of(key, new)
+            left, sort_keys = index.sort_keys_of(key, old) if before else [], index.sort_keys_of(key, new)
             if left and deadline_of(before) == deadline_of(after):
-                if left == places:
+                if left == sort_keys:
                     continue
                 if index.definition.has_list:
-                    left, places = sorted({*left} - {*places}), sorted({*places} - {*left})
+                    left, sort_keys = sorted({*left} - {*sort_keys}), sorted({*sort_keys} - {*left})
             self.size -= index.size
-            for place in left if left != places else ():
-                index.set(place, None)
-            for place in places:
-                index.set(place, after and _stub_of(after))
+            for sort_key in left if left != sort_keys else ():
+                index.set(sort_key, None)
+            for sort_key in sort_keys:
+                index.set(sort_key, after and _stub_of(after))
             self.size += index.size
 
     def note_all(

@@ -36,9 +36,9 @@ class _AtRevision(NamedTuple):
     entries: View
     """Of this or a later revision."""
     changed: set[bytes]
-    """Among them, the places of the rows that have changed between the two."""
+    """Among them, the sort keys of the rows that have changed between the two."""
     before: list[tuple[bytes, bytes]]
-    """The places and records that those rows had, in order."""
+    """The sort keys and records that those rows had, in order."""
     after: list[bytes]
     """Those of `changed` that `entries` shows, in order."""
 
@@ -78,7 +78,7 @@ class Lookups:
         if not isinstance(index, _AtRevision):
             return index
         pairs = index.pairs(self._records, *_span(key, start, end), reverse=reverse)
-        return ((key + b"/" + place, record) for place, record in pairs)
+        return ((key + b"/" + sort_key, record) for sort_key, record in pairs)
 
     def count(self, start: str, end: str) -> int | Unindexed | Failed:
         """How many virtual keys a range has."""
@@ -114,10 +114,10 @@ class Lookups:
             return None
         cutoff_ms = keys.cutoffs.at(revision)
         shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cutoff_ms))
-        changed = {place for place, _ in index.places(zip(olds, news, strict=True))}
+        changed = {sort_key for sort_key, _ in index.sort_keys(zip(olds, news, strict=True))}
         view = view_of(entries, cutoff_ms)
-        after = sorted(place for place in changed if view.get(place))
-        return _AtRevision(index, view, changed, sorted(index.places(shown)), after)
+        after = sorted(sort_key for sort_key in changed if view.get(sort_key))
+        return _AtRevision(index, view, changed, sorted(index.sort_keys(shown)), after)
 
 
 def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
@@ -137,18 +137,20 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
         if indexes := keys.indexes.of_row(key := key_bytes(text)):
             record = keys.records.get(key)
             trees = [tree_of(value) for value in (record and value_of(record), write) if isinstance(value, bytes)]
-            places = ((index, place) for index in indexes for tree in trees for place in index.places_of(key, tree))
-            found += [key_text(index.key + b"/" + place) for index, place in places]
+            sort_keys = (
+                (index, sort_key) for index in indexes for tree in trees for sort_key in index.sort_keys_of(key, tree)
+            )
+            found += [key_text(index.key + b"/" + sort_key) for index, sort_key in sort_keys]
     return found
 
 
-def first_place(keys: Keyspace, start: str, end: str, *, reverse: bool) -> str | None:
+def first_sort_key(keys: Keyspace, start: str, end: str, *, reverse: bool) -> str | None:
     """The first virtual key of a range, if its index is ready and has one there."""
     index = _ready(keys, index_of(start))
     if isinstance(index, Unindexed):
         return None
     pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end), reverse=reverse)
-    return next((key_text(index.key + b"/" + place) for place, _ in pairs), None)
+    return next((key_text(index.key + b"/" + sort_key) for sort_key, _ in pairs), None)
 
 
 def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindexed | Failed:
@@ -161,14 +163,14 @@ def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindex
         return index
     pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end))
     parts, previous, found = len(index.definition.parts), b"", list[tuple[bytes, bytes]]()
-    for place, stub in islice(pairs, max(2, min(limit, ROWS_READ_MAX))):
-        entry = place.removesuffix(place.split(b"#", parts)[-1])
+    for sort_key, stub in islice(pairs, max(2, min(limit, ROWS_READ_MAX))):
+        entry = sort_key.removesuffix(sort_key.split(b"#", parts)[-1])
         if entry == previous and not has_none(entry.decode()):
-            found.append((place, stub))
+            found.append((sort_key, stub))
             break
-        previous, found = entry, [(place, stub)]
+        previous, found = entry, [(sort_key, stub)]
     rows = text_rows(
-        [(index.key + b"/" + place, record) for place, record in _with_records(index, keys.records, found)]
+        [(index.key + b"/" + sort_key, record) for sort_key, record in _with_records(index, keys.records, found)]
     )
     return Fetched([], [(rows, any(islice(pairs, 1)))], [], keys.revision)
 
@@ -176,8 +178,8 @@ def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindex
 def _with_records(
     index: TableIndex, records: View, entries: Iterable[tuple[bytes, bytes]]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The places of these entries, with the records of their rows."""
-    return ((place, record) for place, _ in entries if (record := records.get(index.row_key(place))))
+    """The sort keys of these entries, with the records of their rows."""
+    return ((sort_key, record) for sort_key, _ in entries if (record := records.get(index.row_key(sort_key))))
 
 
 def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
@@ -192,7 +194,7 @@ def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
 
 
 def _span(key: bytes, start: str, end: str) -> Span:
-    """The places of an index that lie in a range, which begins in that index."""
+    """The sort keys of an index that lie in a range, which begins in that index."""
     prefix, first, last = key + b"/", key_bytes(start), key_bytes(end)
     if last.startswith(prefix):
         return first[len(prefix) :], last[len(prefix) :]

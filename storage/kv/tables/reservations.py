@@ -28,7 +28,7 @@ from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from storage.kv.state.claims import MayTake, queues_holding_back
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import value_of
-from storage.kv.tables.lookups import first_place
+from storage.kv.tables.lookups import first_sort_key
 from transport.util.decoding import UNDECODABLE
 
 RESERVATIONS_KEY: Final = "~turns"
@@ -327,7 +327,7 @@ class FairReservations(Reservations):
 
     def _first_row(self, start: str, end: str, *, reverse: bool) -> str | None:
         if is_lookup(start):
-            return first_place(self._keys, start, end, reverse=reverse)
+            return first_sort_key(self._keys, start, end, reverse=reverse)
         pairs = self._keys.visible.pairs(key_bytes(start), key_bytes(end), reverse=reverse)
         return next((key_text(key) for key, _ in pairs), None)
 

@@ -181,7 +181,7 @@ def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_serv
         assert [*kept.building] == [LATE.key(TABLE).encode()]
         for definition in [SAVED] if mode == "replace" else [SAVED, LIVE]:
             index = kept.get(definition.key(TABLE).encode())
-            assert [*dict(index.entries.freeze())] == sorted(dict(index.places(rows.items())))
+            assert [*dict(index.entries.freeze())] == sorted(dict(index.sort_keys(rows.items())))
         assert [*server.compared_state()] == [*machine.compared_state()]
 
 
@@ -213,7 +213,7 @@ def test_pages_and_restarts_change_nothing_while_rows_expire_amid_a_build_and_a_
             yield [*machine.compared_state()]
             store = machine.inner.keyspace
             for key, (entries, _) in store.indexes.saved().items():
-                places = dict(store.indexes.get(key).places(store.pairs(prefix_span(TABLE.encode()))))
+                places = dict(store.indexes.get(key).sort_keys(store.pairs(prefix_span(TABLE.encode()))))
                 shown = overdue.view_of(entries, store.overdue_ms)
                 assert ([*dict(shown.pairs(*ALL_KEYS))], shown.count(*ALL_KEYS)) == (sorted(places), len(places))
         assert store.overdue_ms

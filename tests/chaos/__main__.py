@@ -18,7 +18,7 @@ from typing import get_args
 
 import click
 
-from tests.chaos.doors import Consistency
+from tests.chaos.api_adapters import Consistency
 from tests.chaos.run import Account, Plan, run
 from tests.linearizability.checker import Answer
 from tests.support.tool import run_tool

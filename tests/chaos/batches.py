@@ -17,7 +17,7 @@ from quorate.client import Client
 
 if TYPE_CHECKING:
     from storage.kv.messages.protocol import Found
-    from tests.chaos.doors import Consistency
+    from tests.chaos.api_adapters import Consistency
     from tests.linearizability.recorder import Recorder
 
 PREFIX = "batch/"

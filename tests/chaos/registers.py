@@ -1,7 +1,7 @@
-"""Clients of registers: many at once through every door, each operation recorded for the checker.
+"""Clients of registers: many at once through every API, each operation recorded for the checker.
 
 What lives here: what is asked, in a thread with an event loop of its own, so that a nemesis can go on meanwhile. What
-does not: the doors (doors.py), the recorder and the checker (tests/linearizability).
+does not: the adapters (adapters.py), the recorder and the checker (tests/linearizability).
 
 A few keys are everybody's, so that all operations there bear on each other. Some more are written once: what was
 acknowledged has to be there in the end, whatever came after.
@@ -19,18 +19,18 @@ from attrs import frozen
 
 from quorate.client import Client
 from quorate.sync_client import SyncClient
-from tests.chaos.batches import read_batch, write_batch
-from tests.chaos.doors import (
+from tests.chaos.api_adapters import (
     ANSWER_TIMEOUT_S,
+    ApiAdapter,
     Consistency,
-    Door,
-    EtcdDoor,
-    HttpDoor,
+    EtcdAdapter,
+    HttpAdapter,
     InDoubtError,
-    LibraryDoor,
-    LocalDoor,
+    LibraryAdapter,
+    LocalAdapter,
     NotDoneError,
 )
+from tests.chaos.batches import read_batch, write_batch
 from tests.etcd.servers import endpoint
 from tests.linearizability.recorder import Recorder
 from tests.support.server import Server
@@ -83,7 +83,7 @@ class Clients(Worker):
         """Everybody at once."""
         addresses = [server.address for server in self._servers]
         async with AsyncExitStack() as stack:
-            doors: dict[str, tuple[Door, Habit]] = {}
+            adapters: dict[str, tuple[ApiAdapter, Habit]] = {}
             clients = []
             for number in range(SESSION_CLIENTS + PLAIN_CLIENTS):
                 has_session = number < SESSION_CLIENTS
@@ -91,32 +91,32 @@ class Clients(Worker):
                 clients.append(await stack.enter_async_context(client))
                 kind, habit = ("session", EAGER) if has_session else ("plain", MIXED)
                 for worker in range(WORKERS_PER_CLIENT):
-                    doors[f"{kind}{number}.{worker}"] = LibraryDoor(client, self._reads), habit
+                    adapters[f"{kind}{number}.{worker}"] = LibraryAdapter(client, self._reads), habit
             per_server = HTTP_WORKERS + HTTP_READERS + LOCAL_WORKERS
             threads = stack.enter_context(ThreadPoolExecutor(per_server * len(self._servers)))
             for server in self._servers:
                 beside = stack.enter_context(SyncClient(server.address, timeout_s=ANSWER_TIMEOUT_S))
                 for worker in range(LOCAL_WORKERS):
-                    doors[f"local-{server}.{worker}"] = LocalDoor(beside, threads), EAGER
+                    adapters[f"local-{server}.{worker}"] = LocalAdapter(beside, threads), EAGER
                 for worker in range(HTTP_WORKERS + HTTP_READERS):
                     habit = MIXED if worker < HTTP_WORKERS else READER
                     if worker % 2 and "--etcd" in server.options:
-                        doors[f"etcd-{server}.{worker}"] = EtcdDoor(endpoint(server), threads, self._reads), habit
+                        adapters[f"etcd-{server}.{worker}"] = EtcdAdapter(endpoint(server), threads, self._reads), habit
                     else:
-                        doors[f"http-{server}.{worker}"] = HttpDoor(server.http, threads, self._reads), habit
+                        adapters[f"http-{server}.{worker}"] = HttpAdapter(server.http, threads, self._reads), habit
             async with asyncio.TaskGroup() as workers:
                 for number, client in enumerate(clients):
                     workers.create_task(self._with_batches(f"batches{number}", client))
-                for name, (door, habit) in doors.items():
-                    workers.create_task(self._at(name, door, habit))
+                for name, (adapter, habit) in adapters.items():
+                    workers.create_task(self._at(name, adapter, habit))
 
-    async def _at(self, name: str, door: Door, habit: Habit) -> None:
-        """A worker at a door, with one register at a time."""
+    async def _at(self, name: str, adapter: ApiAdapter, habit: Habit) -> None:
+        """A worker with an adapter, with one register at a time."""
         await self._worker(
             name,
             habit,
-            lambda rng: self._read(name, door, rng.choice(KEYS)),
-            lambda value, rng: self._change(name, door, value, rng),
+            lambda rng: self._read(name, adapter, rng.choice(KEYS)),
+            lambda value, rng: self._change(name, adapter, value, rng),
         )
 
     async def _with_batches(self, name: str, client: Client) -> None:
@@ -142,23 +142,23 @@ class Clients(Worker):
                 await asyncio.sleep(TROUBLE_PAUSE_S)
             await asyncio.sleep(rng.uniform(0.0, habit.pause_max_s))
 
-    async def _change(self, name: str, door: Door, value: str, rng: random.Random) -> None:
+    async def _change(self, name: str, adapter: ApiAdapter, value: str, rng: random.Random) -> None:
         key, choice = rng.choice(KEYS), rng.random()
         if choice < CAS_SHARE:
             # What was read a moment ago is mostly still there. One that was made and is tried again must not have lost.
-            await self._read(name, door, key)
-            await self._cas(name, door, key, value)
+            await self._read(name, adapter, key)
+            await self._cas(name, adapter, key, value)
         else:
-            await self._write(name, door, ONCE + value if choice > 1 - ONCE_SHARE else key, value)
+            await self._write(name, adapter, ONCE + value if choice > 1 - ONCE_SHARE else key, value)
 
-    async def _read(self, name: str, door: Door, key: str) -> None:
+    async def _read(self, name: str, adapter: ApiAdapter, key: str) -> None:
         with self._recorder.operation(name, key, "read") as operation:
-            operation.result = await door.read(key)
+            operation.result = await adapter.read(key)
 
-    async def _cas(self, name: str, door: Door, key: str, value: str) -> None:
-        with self._recorder.operation(name, key, "cas", door.seen(key), value) as operation:
-            operation.result = await door.cas(key, value)
+    async def _cas(self, name: str, adapter: ApiAdapter, key: str, value: str) -> None:
+        with self._recorder.operation(name, key, "cas", adapter.seen(key), value) as operation:
+            operation.result = await adapter.cas(key, value)
 
-    async def _write(self, name: str, door: Door, key: str, value: str) -> None:
+    async def _write(self, name: str, adapter: ApiAdapter, key: str, value: str) -> None:
         with self._recorder.operation(name, key, "write", value):
-            await door.write(key, value)
+            await adapter.write(key, value)

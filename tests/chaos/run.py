@@ -19,8 +19,8 @@ from pathlib import Path
 
 from attrs import field, frozen
 
+from tests.chaos.api_adapters import Consistency, is_not_done
 from tests.chaos.batches import BATCH
-from tests.chaos.doors import Consistency, is_not_done
 from tests.chaos.nemesis import Nemesis
 from tests.chaos.registers import KEYS, ONCE, Clients
 from tests.etcd.servers import form

@@ -22,8 +22,19 @@ from actors.gateway.admission.pacing import DecodeThrottle
 from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.messages.protocol import encode
+from tests.support.api_adapters import (
+    ADAPTERS,
+    WITH_TOKENS,
+    Grpc,
+    Http,
+    Json,
+    JsonHttp2,
+    Local,
+    Native,
+    Refusal,
+    Secured,
+)
 from tests.support.certificates import append, crl, travel
-from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Http, Json, JsonHttp2, Local, Native, Refusal, Secured
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport.system.tcp import bytes_moved
 from transport.telemetry import audit
@@ -36,12 +47,12 @@ ENDS_WITHIN_S = 12
 RULES = []
 
 
-def rule(*doors, **settings):
+def rule(*adapters, **settings):
     """Add a rule for these ports, or for all, on a server with these settings."""
 
     def add(story):
-        for door in doors or (*DOORS, Local):
-            RULES.append(pytest.param(story, door, settings, id=f"{story.__name__}-{door.__name__}"))
+        for adapter in adapters or (*ADAPTERS, Local):
+            RULES.append(pytest.param(story, adapter, settings, id=f"{story.__name__}-{adapter.__name__}"))
 
     return add
 
@@ -99,9 +110,9 @@ async def a_client_over_its_rate_leaves_the_others_theirs(server, connect):
             with pytest.raises(Exception, match="--rate-limit"):
                 await same.client.kv.get("till", timeout_s=1.0)
     else:
-        for door in WITH_TOKENS:
+        for adapter in WITH_TOKENS:
             async with refused("rate"):
-                await (await server.connect(door, "greedy")).get("till")
+                await (await server.connect(adapter, "greedy")).get("till")
     assert await other.get("till") == b"0"
 
 
@@ -575,11 +586,11 @@ async def a_watch_ends_when_its_certificate_is_revoked_or_expires(server, connec
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("story", "door", "settings"), RULES)
-async def test_every_rule_holds_at_every_port(tmp_path, caplog, story, door, settings):
+@pytest.mark.parametrize(("story", "adapter", "settings"), RULES)
+async def test_every_rule_holds_at_every_port(tmp_path, caplog, story, adapter, settings):
     """No rule is kept by way of a crash."""
     server = Secured(tmp_path)
     async with server.stack, asyncio.timeout(DEADLINE_S):
         await server.start(**settings)
-        await story(server, partial(server.connect, door))
+        await story(server, partial(server.connect, adapter))
     assert not [record for record in caplog.records if record.exc_info]

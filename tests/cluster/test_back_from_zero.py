@@ -15,9 +15,9 @@ from storage.backup.file_format import BackupWriter, Head
 from storage.backup.folder_target import _LOCK, FolderTarget
 from storage.kv.messages.protocol import get, put
 from tests.cluster.harness import generate
+from tests.support.api_adapters import ADAPTERS, Secured
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, run
-from tests.support.doors import DOORS, Secured
 from tests.support.guests import APP
 from tests.support.server import Server
 from tests.support.waiting import wait_until
@@ -137,16 +137,19 @@ async def test_calls_at_every_port_wait_for_the_restore(tmp_path, target, monkey
         server.stack.callback(may_end.set)
         await server.start_unused(backup_to=str(target))
         await asyncio.to_thread(has_begun.wait)
-        doors = [await server.connect(door, door.__name__) for door in DOORS]
-        calls = [*(door.get("seat") for door in doors), *(door.put(door.name, b"mine") for door in doors)]
-        answers = asyncio.gather(*calls, doors[0].lock("stage"))
+        adapters = [await server.connect(adapter, adapter.__name__) for adapter in ADAPTERS]
+        calls = [
+            *(adapter.get("seat") for adapter in adapters),
+            *(adapter.put(adapter.name, b"mine") for adapter in adapters),
+        ]
+        answers = asyncio.gather(*calls, adapters[0].lock("stage"))
         while (await server.node._ask("requests"))["retried"] < 2 * len(calls):
             assert not answers.done(), answers.result()
             await asyncio.sleep(0.01)
         assert not (await server.node.health())["ready"]
         may_end.set()
-        assert (await answers)[: len(doors)] == [b"ann"] * len(doors)
-        assert [await door.get(door.name) for door in doors] == [b"mine"] * len(doors)
+        assert (await answers)[: len(adapters)] == [b"ann"] * len(adapters)
+        assert [await adapter.get(adapter.name) for adapter in adapters] == [b"mine"] * len(adapters)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from quorate import Node
 from quorate.settings.server_options import SERVER, closed_by_default, config_of
 from tests.ports import free_ports
 from tests.support import certificates
-from tests.support.doors import Grpc, Secured
+from tests.support.api_adapters import Grpc, Secured
 from tests.support.page_link import fetch, page_link
 from tests.support.pages import commands
 from tests.support.terminal import Terminal
@@ -67,9 +67,9 @@ async def test_grpc_serves_only_its_health_check_and_a_login_without_a_token(tmp
     server = Secured(tmp_path)
     async with server.stack:
         await server.start(closed=True)
-        door = await server.connect(Grpc, "ann")
-        await door.put("seat", b"ann")
-        assert await door.get("seat") == b"ann"
+        adapter = await server.connect(Grpc, "ann")
+        await adapter.put("seat", b"ann")
+        assert await adapter.get("seat") == b"ann"
 
         async def ask(channel, route, request, answered):
             async with StreamStreamMethod(channel, route, type(request), answered).open() as call:
@@ -77,7 +77,7 @@ async def test_grpc_serves_only_its_health_check_and_a_login_without_a_token(tmp
                 return await call.recv_message()
 
         async with Channel("127.0.0.1", server.port + 2) as fresh:
-            for channel in (fresh, door.channel):
+            for channel in (fresh, adapter.channel):
                 outcomes = {}
                 for method in (one for one in METHODS if one.handler and not one.name.startswith("Quorate/")):
                     asked, answered = messages_of(method.route)

@@ -14,7 +14,7 @@ from actors.etcd.backend import Backend
 from actors.raft.apply.backups import VIEWS_MAX
 from quorate import Client
 from storage.backup.file_format import BackupError, BackupReader
-from tests.support.doors import Grpc, Json, Refusal, Secured
+from tests.support.api_adapters import Grpc, Json, Refusal, Secured
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster

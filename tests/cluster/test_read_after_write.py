@@ -11,7 +11,7 @@ import pytest
 
 from storage.backup.segments import FOLDER, segments_in
 from storage.kv.messages.protocol import decode_result, get
-from tests.support.doors import Grpc, Json
+from tests.support.api_adapters import Grpc, Json
 from tests.support.late_acks import LATE_ACKS
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S, wait_until

@@ -98,15 +98,15 @@ class Secured:
         self.write_tokens()
         await self.node.reload()
 
-    async def connect(self, door, name, role="write", *prefixes):
+    async def connect(self, adapter, name, role="write", *prefixes):
         """A client of one API, with a token or key file that has these rights."""
         await self.allow(name, role, *prefixes)
-        client = door(self, name)
+        client = adapter(self, name)
         await client.open()
         return client
 
 
-class Door:
+class ApiAdapter:
     """A client.  `watch` yields None once it is open, and then each new value."""
 
     def __init__(self, server, name):
@@ -140,7 +140,7 @@ class Door:
         return await self.server.stack.enter_async_context(session)
 
 
-class Native(Door):
+class Native(ApiAdapter):
     """Quorate's own port."""
 
     async def open(self):
@@ -222,7 +222,7 @@ class Local(Native):
                 await asyncio.to_thread(pool.ask, b"", monotonic() + DEADLINE_S)
 
 
-class Http(Door):
+class Http(ApiAdapter):
     """The HTTP API."""
 
     async def open(self):
@@ -267,7 +267,7 @@ class Http(Door):
             pass
 
 
-class Etcd(Door):
+class Etcd(ApiAdapter):
     """etcd's API.  Requests and answers are dictionaries, spelled as in its JSON."""
 
     async def call(self, path, **request):
@@ -413,4 +413,4 @@ class JsonHttp2(Etcd):
 
 
 WITH_TOKENS = (Http, Json, JsonHttp2, Grpc)
-DOORS = (Native, *WITH_TOKENS)
+ADAPTERS = (Native, *WITH_TOKENS)

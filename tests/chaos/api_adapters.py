@@ -3,7 +3,7 @@
 What lives here: reading, writing and comparing through each, and which errors mean "certainly not done". What does not:
 what is asked and when, and noting it (registers.py).
 
-A key of the store is a register of text. A door remembers what it last saw of a key, since that is what one compares
+A key of the store is a register of text. A adapter remembers what it last saw of a key, since that is what one compares
 with: by value in the library, by revision elsewhere. Every value is written once, so the two mean the same.
 """
 
@@ -45,11 +45,11 @@ class InDoubtError(Exception):
 
 
 def is_not_done(error: BaseException) -> bool:
-    """Whether an error of a door says that nothing was done, nor will be."""
+    """Whether an error of an adapter says that nothing was done, nor will be."""
     return isinstance(error, NotDoneError) or (isinstance(error, ClientError) and error.certainly_not_applied)
 
 
-class Door(ABC):
+class ApiAdapter(ABC):
     """One way in. Raises NotDoneError, InDoubtError or a ClientError."""
 
     @abstractmethod
@@ -69,7 +69,7 @@ class Door(ABC):
         """What was last seen of it, None if that is nothing."""
 
 
-class LibraryDoor(Door):
+class LibraryAdapter(ApiAdapter):
     """The client library, which goes wherever the leader is."""
 
     def __init__(self, client: Client, consistency: Consistency) -> None:
@@ -97,7 +97,7 @@ class LibraryDoor(Door):
         return self._seen.get(key)
 
 
-class LocalDoor(Door):
+class LocalAdapter(ApiAdapter):
     """A thread beside one server, which asks as a replicated call does. A follower then commits by itself."""
 
     def __init__(self, client: SyncClient, threads: Executor) -> None:
@@ -131,7 +131,7 @@ class LocalDoor(Door):
         return done
 
 
-class HttpDoor(Door):
+class HttpAdapter(ApiAdapter):
     """One server's HTTP, leader or not. Nothing is ever sent twice, as aiohttp's client would with a PUT."""
 
     def __init__(self, address: str, threads: Executor, consistency: Consistency) -> None:
@@ -190,7 +190,7 @@ class HttpDoor(Door):
             self._connection.close()
 
 
-class EtcdDoor(Door):
+class EtcdAdapter(ApiAdapter):
     """One server's etcd API, as JSON."""
 
     def __init__(self, address: str, threads: Executor, consistency: Consistency) -> None:

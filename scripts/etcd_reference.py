@@ -10,7 +10,7 @@ from msgspec.structs import fields
 
 from actors.etcd.auth import Auth
 from actors.etcd.cluster import Cluster
-from actors.etcd.keys import KvService, Leases
+from actors.etcd.keys import Keys, Leases
 from actors.etcd.locks import Locks
 from actors.etcd.methods import METHODS, Method, MethodKind
 from actors.etcd.snapshot import Snapshots
@@ -40,9 +40,7 @@ with `/v3beta` or `/v3alpha`. Bytes are base64. A stream takes several requests 
 | `GET /health` | no token | 200 if the server is ready, else 503; `?serializable=true` needs no leader |
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
 
-_SERVICES: Final = {
-    kind.__name__.lower(): kind for kind in (Auth, Cluster, KvService, Leases, Locks, Snapshots, Watches)
-}
+_SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys, Leases, Locks, Snapshots, Watches)}
 
 
 def etcd_reference() -> str:

@@ -39,7 +39,7 @@ _PART_S: Final = 30e-6
 """What each further one is charged to its client.  Decoding, which is measured, is only a tenth of the work for it."""
 
 
-class KvService:
+class Keys:
     """The service KV."""
 
     def __init__(self, backend: Backend) -> None:

@@ -12,7 +12,7 @@ from actors.etcd import errors
 from actors.etcd.auth import Auth, Caller
 from actors.etcd.cluster import Cluster
 from actors.etcd.errors import EtcdError
-from actors.etcd.keys import KvService, Leases
+from actors.etcd.keys import Keys, Leases
 from actors.etcd.locks import Locks
 from actors.etcd.messages import AlarmRequest, MoveLeaderRequest
 from actors.etcd.methods import CHANGES, METHODS, Method
@@ -50,7 +50,7 @@ class Services:
     def __init__(self, backend: Backend, admission: Admission) -> None:
         self.admission = admission
         self.backend = backend
-        self.keys = KvService(backend)
+        self.keys = Keys(backend)
         self.leases = Leases(backend)
         self.watches = Watches(backend, admission.etcd_watchers)
         self.locks = Locks(backend, self.leases)

@@ -134,9 +134,11 @@ class RunIndex:
 
     def items(self, span: Range, *, reverse: bool, wanted: int, value: Any = ABSENT) -> Iterator[tuple[Any, Any]]:
         """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
-        return (item for _, item in self._placed(span, reverse=reverse, wanted=wanted, value=value))
+        return (item for _, item in self._with_sort_keys(span, reverse=reverse, wanted=wanted, value=value))
 
-    def _placed(self, span: Range, *, reverse: bool, wanted: int, value: Any) -> Iterator[tuple[str, tuple[Any, Any]]]:
+    def _with_sort_keys(
+        self, span: Range, *, reverse: bool, wanted: int, value: Any
+    ) -> Iterator[tuple[str, tuple[Any, Any]]]:
         rows, table = self._rows, self.stored.table
         rows.note_scan(table, self._keys, self._codec)
         if rows.is_command:
@@ -170,7 +172,7 @@ class RunIndex:
 
     def duplicates(self) -> Iterator[list[Any]]:
         """The keys of each group of rows that share an entry without None."""
-        placed = self._placed(self.stored.span(), reverse=False, wanted=0, value=ABSENT)
+        placed = self._with_sort_keys(self.stored.span(), reverse=False, wanted=0, value=ABSENT)
         for entry, group in groupby(placed, lambda one: self._unique_entry(one[0], one[1][1])):
             if entry and len(keys := [key for _, (key, _) in group]) > 1:
                 yield keys

@@ -1,7 +1,7 @@
 """Clients of registers: many at once through every API, each operation recorded for the checker.
 
 What lives here: what is asked, in a thread with an event loop of its own, so that a nemesis can go on meanwhile. What
-does not: the adapters (adapters.py), the recorder and the checker (tests/linearizability).
+does not: the adapters (api_adapters.py), the recorder and the checker (tests/linearizability).
 
 A few keys are everybody's, so that all operations there bear on each other. Some more are written once: what was
 acknowledged has to be there in the end, whatever came after.

@@ -203,7 +203,7 @@ async def _settle_long(owner: runner.Runner, call: calls.MethodCall, cache: Cach
 
 async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> None:
     """A task's call goes as that of a thread with a local socket does."""
-    if call.followers or not client._own_reads.address or client.rng.random() < 0.2:
+    if call.chained or not client._own_reads.address or client.rng.random() < 0.2:
         await _join(batcher, client, call)
         return
     call._clock, call._limit = calls.Clock(), call.deadline

@@ -280,7 +280,9 @@ class RaftActor(Actor):
         return self._verdict.may_serve(self.context.boot_now()) or self._core.state.configuration.restoring
 
     async def on_stop(self) -> None:
-        """Close the mark's file."""
+        """Take this incarnation out of the shared clock, so that its state can be freed.  Close the mark's file."""
+        error_s = time.time() - self._identity.time_of_day()
+        self._identity.time_of_day = lambda: time.time() - error_s
         if self._mark is not None:
             self._mark.close()
 

@@ -20,7 +20,7 @@ from actors.backups import lease_messages
 from actors.backups.lease_messages import Hold, Permit, Release, Sealed
 from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail
 from actors.backups.ownership import FinalStep, final_steps, first_seal, needs_target, seal_after_claim
-from actors.gossip.member import Member, Status
+from actors.gossip.member import GossipMember, Status
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
 from actors.raft.core.messages import (
     LeaderChanged,
@@ -95,7 +95,7 @@ async def call_roll(ref: Callable[[str, str], Ref], own: RaftView, timeout_s: fl
 
     async def ask(voter: ServerView) -> None:
         # A server has its own notice from the first moment of its stop, whatever gossip says of it.
-        itself = Member(voter.id, voter.name, voter.address, Status.ALIVE, {}, 0, 0)
+        itself = GossipMember(voter.id, voter.name, voter.address, Status.ALIVE, {}, 0, 0)
         with suppress(AskError):
             view: RaftView = await ref("raft", voter.address).ask(ViewRequest(), timeout_s=timeout_s)
             stopping = await ref("reconciler", voter.address).ask(WhoStops([itself]), timeout_s=timeout_s)

@@ -31,7 +31,7 @@ from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, part_name
-from storage.backup.staging import BUILD_LEVEL, Begin, Build, Commit, Part, Step, StorePlan
+from storage.backup.staging import BUILD_LEVEL, Begin, Build, Commit, Step, StorePlan, UploadPart
 from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
 from transport.protocol import encode_payload
@@ -233,7 +233,7 @@ async def _send(raft: Ref, term: int, begin: Begin, parts: Iterator[bytes], *, b
     if why := await outcome_of(begin):
         return why
     for number in range(begin.parts):
-        if why := await outcome_of(Part(begin.upload, number, await in_thread(lambda: next(parts, b"")))):
+        if why := await outcome_of(UploadPart(begin.upload, number, await in_thread(lambda: next(parts, b"")))):
             return why
     for sent in count(1) if builds else ():
         if not (outcome := await outcome_of(Build(begin.upload))).isdigit():

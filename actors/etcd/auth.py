@@ -14,8 +14,7 @@ from actors.etcd import errors
 from actors.etcd import messages as m
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
-from actors.gateway.admission.admission import Admission, Reason
-from actors.gateway.admission.admission import Caller as BaseCaller
+from actors.gateway.admission.admission import Admission, Caller, Reason
 from actors.gateway.admission.lease_rights import store_checks
 from actors.gateway.admission.permissions import EVERY_KEY, keys_in
 from storage.kv.messages.keys import key_bytes
@@ -42,7 +41,7 @@ def end_of(prefix: bytes) -> bytes:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
 
-class Caller(BaseCaller):
+class EtcdCaller(Caller):
     """The client of one call of etcd's API.  needs_leader: it wants an error from a server that knows no leader."""
 
     is_json = False
@@ -89,7 +88,7 @@ class Auth:
     def __init__(self, tokens: Tokens | None) -> None:
         self._tokens = tokens
 
-    async def authenticate(self, request: m.AuthenticateRequest, _caller: Caller) -> m.AuthenticateResponse:
+    async def authenticate(self, request: m.AuthenticateRequest, _caller: EtcdCaller) -> m.AuthenticateResponse:
         """The user is a token's name, the password is the token."""
         if self._tokens is None:
             raise EtcdError(*errors.AUTH_OFF)
@@ -98,23 +97,23 @@ class Auth:
             raise EtcdError(*errors.AUTH_FAILED)
         return m.AuthenticateResponse(token=quote(request.password, safe=""))
 
-    async def status(self, _request: m.Empty, _caller: Caller) -> m.AuthStatusResponse:
+    async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthStatusResponse:
         """Say whether this server asks for tokens."""
         return m.AuthStatusResponse(enabled=self._tokens is not None)
 
-    async def users(self, _request: m.Empty, _caller: Caller) -> m.AuthUserListResponse:
+    async def users(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthUserListResponse:
         """List the names of the tokens."""
         return m.AuthUserListResponse(users=sorted(self._grants()))
 
-    async def roles(self, _request: m.Empty, _caller: Caller) -> m.AuthRolesResponse:
+    async def roles(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthRolesResponse:
         """List the roles: each token has one of its own name."""
         return m.AuthRolesResponse(roles=sorted(self._grants()))
 
-    async def user(self, request: m.AuthUserGetRequest, caller: Caller) -> m.AuthRolesResponse:
+    async def user(self, request: m.AuthUserGetRequest, caller: EtcdCaller) -> m.AuthRolesResponse:
         """Name a token's role.  That of another token needs `write` for all keys."""
         return m.AuthRolesResponse(roles=[self._named(request.name, caller, errors.NO_SUCH_USER).name])
 
-    async def role(self, request: m.AuthRoleGetRequest, caller: Caller) -> m.AuthRoleGetResponse:
+    async def role(self, request: m.AuthRoleGetRequest, caller: EtcdCaller) -> m.AuthRoleGetResponse:
         """Show a token's prefixes.  Those of another token need `write` for all keys."""
         grant = self._named(request.role, caller, errors.NO_SUCH_ROLE)
         kind = m.PermissionType.READWRITE if grant.role == "write" else m.PermissionType.READ
@@ -124,7 +123,7 @@ class Auth:
     def _grants(self) -> dict[str, TokenGrant]:
         return {grant.name: grant for grant in self._tokens.grants} if self._tokens else {}
 
-    def _named(self, name: str, caller: Caller, missing: tuple[int, str]) -> TokenGrant:
+    def _named(self, name: str, caller: EtcdCaller, missing: tuple[int, str]) -> TokenGrant:
         grant = caller.grant()
         if grant is None or grant.name != name:
             caller.admit(Needs.WRITE_ALL)

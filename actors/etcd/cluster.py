@@ -21,7 +21,7 @@ from storage.kv.messages.etcd_protocol import RangeRequest, ResponseHeader, Revi
 from transport.protocol import encode_payload
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
+    from actors.etcd.auth import EtcdCaller
 
 API_VERSION: Final = "3.5.24"
 """The release of etcd whose API this is.  Clients choose paths and features by it: Kubernetes asks for progress
@@ -35,7 +35,7 @@ class Cluster:
         self._backend = backend
         self._store = backend.store
 
-    async def members(self, request: m.MemberListRequest, caller: Caller) -> m.MemberListResponse:
+    async def members(self, request: m.MemberListRequest, caller: EtcdCaller) -> m.MemberListResponse:
         """List the servers.  Without a token it shows ids and client URLs alone, which Patroni asks for first."""
         caller.require_if_closed()
         if request.linearizable:
@@ -47,7 +47,7 @@ class Cluster:
             members = [m.Member(one.ID, clientURLs=one.clientURLs) for one in members]
         return m.MemberListResponse(members=members)
 
-    async def status(self, _request: m.Empty, _caller: Caller) -> m.StatusResponse:
+    async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.StatusResponse:
         """Show this server's state, also without a leader.  The size is that of its files."""
         header = ResponseHeader()
         with suppress(EtcdError, TimeoutError):
@@ -69,7 +69,7 @@ class Cluster:
             isLearner=status.node in status.raft.standbys,
         )
 
-    async def alarm(self, request: m.AlarmRequest, caller: Caller) -> m.AlarmResponse:
+    async def alarm(self, request: m.AlarmRequest, caller: EtcdCaller) -> m.AlarmResponse:
         """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log or store."""
         if request.action is not m.AlarmAction.GET:
             caller.admit(Needs.WRITE_ALL)
@@ -81,17 +81,17 @@ class Cluster:
             )
         return m.AlarmResponse(alarms=[m.AlarmMember(self._backend.member_id, kind) for kind in sorted(raised)])
 
-    async def defragment(self, _request: m.Empty, _caller: Caller) -> m.Reply:
+    async def defragment(self, _request: m.Empty, _caller: EtcdCaller) -> m.Reply:
         """Take a snapshot on this server, which shortens its log."""
         await self._backend.ask("raft.snapshot", {}, TIMEOUT_MAX_S)
         return m.Reply()
 
-    async def hash(self, _request: m.Empty, caller: Caller) -> m.HashResponse:
+    async def hash(self, _request: m.Empty, caller: EtcdCaller) -> m.HashResponse:
         """The same as HashKV at the present revision."""
         answer = await self.hash_kv(m.HashKVRequest(), caller)
         return m.HashResponse(answer.header, answer.hash)
 
-    async def hash_kv(self, request: m.HashKVRequest, _caller: Caller) -> m.HashKVResponse:
+    async def hash_kv(self, request: m.HashKVRequest, _caller: EtcdCaller) -> m.HashKVResponse:
         """A checksum of this server's keys at a revision, to compare with other servers of Quorate."""
         now = await self._backend.revisions()
         query = RangeRequest(b"\0", b"\0", 1_000, request.revision or now.revision, serializable=True)
@@ -103,7 +103,7 @@ class Cluster:
                 return m.HashKVResponse(ResponseHeader(revision=now.revision), checksum, now.compact_revision or -1)
             query.key = page.kvs[-1].key + b"\0"
 
-    async def move_leader(self, request: m.MoveLeaderRequest, _caller: Caller) -> m.Reply:
+    async def move_leader(self, request: m.MoveLeaderRequest, _caller: EtcdCaller) -> m.Reply:
         """Hand the lead to a voter.  Any server takes this call."""
         target = next((row for row in await self._servers() if number_of(row["id"]) == request.targetID), None)
         if target is None or target["role"] == "standby":

@@ -14,7 +14,7 @@ from actors.etcd.grpc.limits import TIMEOUT_UNITS_S
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
+    from actors.etcd.auth import EtcdCaller
 
 MARGIN_S: Final = 0.1
 """No lock is granted this close to a deadline, or in the last tenth of a shorter time-out.  The client's own deadline
@@ -29,7 +29,7 @@ def last_grant_at(deadline: float, timeout_s: float) -> float:
     return deadline - min(MARGIN_S, timeout_s / 10)
 
 
-def json_limit(timeout: str | None, caller: Caller) -> AbstractContextManager[None]:
+def json_limit(timeout: str | None, caller: EtcdCaller) -> AbstractContextManager[None]:
     """Ends its block with an EtcdError after a request's `Grpc-Timeout`.  As in etcd's gateway, 0 is no limit."""
     if not timeout:
         return _NO_LIMIT
@@ -40,7 +40,7 @@ def json_limit(timeout: str | None, caller: Caller) -> AbstractContextManager[No
 
 
 @contextmanager
-def _limit(timeout_s: float, caller: Caller) -> Iterator[None]:
+def _limit(timeout_s: float, caller: EtcdCaller) -> Iterator[None]:
     """`asyncio.timeout` for a plain `with`, which costs the calls without a deadline less."""
     task, is_over = asyncio.current_task(), False
     assert task is not None, "a request has a task"

@@ -13,7 +13,7 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from actors.etcd import errors, grpc_health
-from actors.etcd.auth import Caller
+from actors.etcd.auth import EtcdCaller
 from actors.etcd.deadlines import last_grant_at
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
@@ -117,10 +117,10 @@ class GrpcApi:
             caller.release()
         return False
 
-    async def _repeat(self, call: GrpcCall, caller: Caller) -> None:
+    async def _repeat(self, call: GrpcCall, caller: EtcdCaller) -> None:
         await self._unary(call, self._methods[call.headers[b":path"]], caller, is_counted=True)
 
-    def _admit(self, call: GrpcCall, method: Method) -> Caller:
+    def _admit(self, call: GrpcCall, method: Method) -> EtcdCaller:
         get = call.headers.get
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
         return self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
@@ -128,7 +128,7 @@ class GrpcApi:
     async def _serve_json(self, call: GrpcCall) -> None:
         exchange = Http2Exchange(call)
         request = exchange.request
-        caller = Caller(self._services.admission, *metadata(request), request.transport)
+        caller = EtcdCaller(self._services.admission, *metadata(request), request.transport)
         client, waits = caller.client, request.path in _WAITING_PATHS
         if not self._calls.take(client, limits.WAITING_CALLS_MAX if waits else limits.CALLS_MAX):
             await exchange.finish(caller, reply_to(EtcdError(*errors.TOO_MANY_REQUESTS)))
@@ -143,7 +143,7 @@ class GrpcApi:
             self._calls.release(client)
 
     async def _serve_health(self, call: GrpcCall) -> None:
-        caller, host = Caller(self._services.admission, "", False, call.connection.transport), call.connection.host
+        caller, host = EtcdCaller(self._services.admission, "", False, call.connection.transport), call.connection.host
         if not self._health_calls.take(host, limits.HEALTH_CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
@@ -169,7 +169,7 @@ class GrpcApi:
         finally:
             self._calls.release(client)
 
-    async def _unary(self, call: GrpcCall, method: Method, caller: Caller, is_counted: bool = False) -> None:
+    async def _unary(self, call: GrpcCall, method: Method, caller: EtcdCaller, is_counted: bool = False) -> None:
         codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
@@ -191,7 +191,7 @@ class GrpcApi:
             caller.keep_only_answer()
             await caller.send(call, call.send(message))
 
-    async def _stream(self, call: GrpcCall, method: Method, caller: Caller) -> None:
+    async def _stream(self, call: GrpcCall, method: Method, caller: EtcdCaller) -> None:
         if method.kind is not MethodKind.SERVER_STREAM:
             call.count_unread(_window(caller))
         requests, encode = self._requests(call, method, caller), self._codecs[method].encode
@@ -203,7 +203,7 @@ class GrpcApi:
                     await caller.send(call, call.send(encode(response)))
                 del response  # a quiet stream must not keep its last one
 
-    async def _requests(self, call: GrpcCall, method: Method, caller: Caller) -> AsyncIterator[Any]:
+    async def _requests(self, call: GrpcCall, method: Method, caller: EtcdCaller) -> AsyncIterator[Any]:
         """The requests of a stream, without a timeout: clients open watch and lease streams long before use."""
         decode = self._codecs[method].decode
         if method.kind is MethodKind.SERVER_STREAM:
@@ -213,7 +213,7 @@ class GrpcApi:
             yield await caller.decode(decode, await call.read(_size(prefix, SHORT_BYTES_MAX)))
 
 
-async def _only_message(call: GrpcCall, caller: Caller, bytes_max: int) -> bytes:
+async def _only_message(call: GrpcCall, caller: EtcdCaller, bytes_max: int) -> bytes:
     # Most requests come with their headers, and need no timer.
     stream, prefix = call.stream, call.read(PREFIX_BYTES)
     size = _size(await (prefix if len(stream.unread) >= PREFIX_BYTES else _in_time(prefix)), bytes_max)
@@ -229,7 +229,7 @@ async def _only_message(call: GrpcCall, caller: Caller, bytes_max: int) -> bytes
     return message
 
 
-def _window(caller: Caller) -> Reservation:
+def _window(caller: EtcdCaller) -> Reservation:
     return Reservation(caller.admission.memory.budget.windows, caller.client)
 
 
@@ -241,7 +241,7 @@ async def _in_time(reading: Awaitable[bytes]) -> bytes:
         raise LateBodyError from None
 
 
-async def _send_in_parts(call: GrpcCall, caller: Caller, codec: Codec, found: LongRange) -> None:
+async def _send_in_parts(call: GrpcCall, caller: EtcdCaller, codec: Codec, found: LongRange) -> None:
     """Stream a long range.  It is read twice, because a gRPC message begins with its length."""
     await found.keep_view()
     size = sum([len(codec.encode(part)) async for part in found.parts()])

@@ -3,8 +3,8 @@
 Each is one query or command of the store.  It stands in a batch (backend.py) where a future would, and is answered from
 there: a task and its coroutines would cost as much as all the rest.
 
-The same `Caller` admits it.  A call that would have to wait for anything else, or is refused, is left untouched for the
-usual way (grpc_api.py).  So is one that has changed nothing, and whose result needs that way after all.
+The same `EtcdCaller` admits it.  A call that would have to wait for anything else, or is refused, is left untouched for
+the usual way (grpc_api.py).  So is one that has changed nothing, and whose result needs that way after all.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from storage.kv.etcd.etcd_rules import put_of_update
 from storage.kv.messages.etcd_protocol import NOT_BEGUN, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
+    from actors.etcd.auth import EtcdCaller
     from actors.etcd.grpc_codec import Codec
     from actors.etcd.services import Services
 
@@ -36,13 +36,15 @@ _FAILURE_BYTES_MAX: Final = result_bytes_max(TxnRequest(failure=[RequestOp(Range
 class DirectCalls:
     """Begins calls on the short way.  slots: those of all calls.  repeat: serves a counted call on the usual way."""
 
-    def __init__(self, services: Services, slots: Slots, repeat: Callable[[GrpcCall, Caller], Awaitable[None]]) -> None:
+    def __init__(
+        self, services: Services, slots: Slots, repeat: Callable[[GrpcCall, EtcdCaller], Awaitable[None]]
+    ) -> None:
         self.admission = services.admission
         self.backend = services.backend
         self.slots = slots
         self.repeat = repeat
 
-    def begin(self, call: GrpcCall, caller: Caller, codec: Codec) -> bool:
+    def begin(self, call: GrpcCall, caller: EtcdCaller, codec: Codec) -> bool:
         """Take an admitted call whose request has come.  Returns False, or raises EtcdError, to leave it."""
         data, client = call.stream.unread, caller.client
         size = len(data) - PREFIX_BYTES
@@ -71,7 +73,7 @@ class DirectCall:
     _is_done = _is_read = _lacks_failure = False
     _revision_min = 0
 
-    def __init__(self, calls: DirectCalls, call: GrpcCall, caller: Caller, client: str, codec: Codec) -> None:
+    def __init__(self, calls: DirectCalls, call: GrpcCall, caller: EtcdCaller, client: str, codec: Codec) -> None:
         self._calls = calls
         self._call = call
         self._caller = caller

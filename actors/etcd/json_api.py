@@ -20,7 +20,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from actors.etcd import errors
-from actors.etcd.auth import Caller
+from actors.etcd.auth import EtcdCaller
 from actors.etcd.cluster import API_VERSION
 from actors.etcd.deadlines import json_limit
 from actors.etcd.encoded_events import Fanout
@@ -199,8 +199,8 @@ class JsonApi:
         samples = await self._services.backend.ask("metrics", {}) | self._counts.samples()
         return Reply(exposition(samples), headers={**HEADERS, "Content-Type": CONTENT_TYPE})
 
-    def _caller(self, exchange: Exchange) -> Caller:
-        return Caller(self._services.admission, *metadata(exchange.request), exchange.request.transport)
+    def _caller(self, exchange: Exchange) -> EtcdCaller:
+        return EtcdCaller(self._services.admission, *metadata(exchange.request), exchange.request.transport)
 
 
 def metadata(request: EtcdRequest) -> tuple[str, bool]:
@@ -241,7 +241,7 @@ async def _encode(response: Any) -> bytes:
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
 
 
-async def _write_lines(exchange: Exchange, caller: Caller, message: Any) -> None:
+async def _write_lines(exchange: Exchange, caller: EtcdCaller, message: Any) -> None:
     for line in message.as_json() if type(message) is Fanout else [dumps({"result": plain(message)}) + b"\n"]:
         await exchange.write(caller, line)
 
@@ -258,7 +258,7 @@ async def _parts(found: LongRange) -> AsyncIterator[bytes]:
     yield b'],"more":true}' if has_more else b"]}"
 
 
-async def _body(exchange: Exchange, caller: Caller, bytes_max: int) -> bytes:
+async def _body(exchange: Exchange, caller: EtcdCaller, bytes_max: int) -> bytes:
     told = exchange.body_bytes()
     size = bytes_max if told is None else min(told, bytes_max)
     if size > FREE_BYTES:
@@ -280,7 +280,7 @@ async def _body(exchange: Exchange, caller: Caller, bytes_max: int) -> bytes:
     return bytes(body)
 
 
-async def _requests(method: Method, exchange: Exchange, caller: Caller) -> AsyncIterator[Any]:
+async def _requests(method: Method, exchange: Exchange, caller: EtcdCaller) -> AsyncIterator[Any]:
     """The requests of a stream as they arrive.  Only the first has to come in time."""
     deadline: float | None = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
     rest = b""

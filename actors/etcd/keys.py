@@ -27,7 +27,7 @@ from storage.kv.messages import etcd_protocol as kv
 from storage.kv.messages.protocol import TXN_OPS_MAX
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
+    from actors.etcd.auth import EtcdCaller
     from actors.gateway.admission.tokens import Role
 
 RENEWALS_MAX: Final = 8_192
@@ -46,7 +46,7 @@ class Keys:
         self._backend = backend
         self._store = backend.store
 
-    async def range(self, request: kv.RangeRequest, caller: Caller) -> Any:
+    async def range(self, request: kv.RangeRequest, caller: EtcdCaller) -> Any:
         """Read keys, linearizably unless `serializable` is set."""
         caller.check("read", request)
         read = self._read_own_copy if request.serializable else self._store.range
@@ -60,21 +60,21 @@ class Keys:
             del found  # it is read again: a thousand waiting calls must not keep a thousand copies
             await caller.answer.wait(size)
 
-    async def write(self, request: kv.Command, caller: Caller) -> Any:
+    async def write(self, request: kv.Command, caller: EtcdCaller) -> Any:
         """Applied once, also if the leader changes meanwhile."""
         caller.check("write", request)
         has_lease = type(request) is kv.PutRequest and request.lease
         return await self._store.call(request, caller.lease_rights() if has_lease else None)
 
-    async def load(self, request: kv.LoadRequest, caller: Caller) -> Any:
+    async def load(self, request: kv.LoadRequest, caller: EtcdCaller) -> Any:
         """Quorate's own, in JSON only: `quorate move` sets keys with their revisions.  It drops the history."""
         return await self.write(request, caller)
 
-    async def deadlines(self, request: kv.DeadlinesRequest, _caller: Caller) -> Any:
+    async def deadlines(self, request: kv.DeadlinesRequest, _caller: EtcdCaller) -> Any:
         """Quorate's own, in JSON only: when keys expire, and how many do.  `quorate move` refuses a source with any."""
         return await self._store.call(request)
 
-    async def txn(self, request: kv.TxnRequest, caller: Caller) -> Any:
+    async def txn(self, request: kv.TxnRequest, caller: EtcdCaller) -> Any:
         """A transaction with a put or a delete in any branch needs `write`."""
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
@@ -94,7 +94,7 @@ class Keys:
         return own or await self._store.range(request, reserving)
 
 
-def reserving_for(caller: Caller) -> Reserving:
+def reserving_for(caller: EtcdCaller) -> Reserving:
     """A range's first page counts as a result, since most are small.  A repeated one has its room among the answers."""
     is_first = True
 
@@ -117,7 +117,7 @@ class Leases:
         self._store = backend.store
         self._renewals = Pipeline(RENEWALS_MAX)
 
-    async def grant(self, request: kv.LeaseGrantRequest, caller: Caller) -> Any:
+    async def grant(self, request: kv.LeaseGrantRequest, caller: EtcdCaller) -> Any:
         """Begin a lease.  A token for some prefixes cannot choose the id."""
         owner = _owner_prefix_of(caller)
         if owner is None:
@@ -133,13 +133,13 @@ class Leases:
                 if (error.code, error.message) != kv.LEASE_EXISTS:
                     raise
 
-    async def revoke(self, request: kv.LeaseRevokeRequest, caller: Caller) -> Any:
+    async def revoke(self, request: kv.LeaseRevokeRequest, caller: EtcdCaller) -> Any:
         """End a lease.  A token for some prefixes ends only its own."""
         if not (caller.lease_rights() or _owns(caller, request.ID)):
             raise EtcdError(*errors.DENIED)
         return await self._store.call(request, caller.lease_rights())
 
-    def keep_alive(self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: Caller) -> AsyncGenerator[Any]:
+    def keep_alive(self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: EtcdCaller) -> AsyncGenerator[Any]:
         """Renew leases.  Each renewal is a write to the log.  They are made together, and answered in order."""
 
         async def renew(request: kv.LeaseKeepAliveRequest) -> Any:
@@ -148,24 +148,24 @@ class Leases:
 
         return self._renewals.results(caller.client, requests, renew)
 
-    async def time_to_live(self, request: kv.LeaseTimeToLiveRequest, caller: Caller) -> Any:
+    async def time_to_live(self, request: kv.LeaseTimeToLiveRequest, caller: EtcdCaller) -> Any:
         """Say how long a lease still lasts, and list its keys."""
         await self._check(caller, "read", request.ID)
         lease = await self._store.call(request, caller.lease_rights())
         caller.check("read", *map(kv.RangeRequest, lease.keys))
         return lease
 
-    async def leases(self, request: kv.LeaseLeasesRequest, _caller: Caller) -> Any:
+    async def leases(self, request: kv.LeaseLeasesRequest, _caller: EtcdCaller) -> Any:
         """List all leases."""
         return await self._store.call(request)
 
-    async def _check(self, caller: Caller, role: Role, lease_id: int) -> None:
+    async def _check(self, caller: EtcdCaller, role: Role, lease_id: int) -> None:
         """Require access to the keys of another client's lease, such as one that was moved here from etcd."""
         if not (caller.lease_rights() or _owns(caller, lease_id)):
             caller.check(role, *map(kv.RangeRequest, await self._store.lease_keys(lease_id)))
 
 
-def _owner_prefix_of(caller: Caller) -> int | None:
+def _owner_prefix_of(caller: EtcdCaller) -> int | None:
     """The upper bits of the ids of its leases; None if it may use every lease."""
     grant = caller.grant()
     if grant is None or EVERY_KEY in grant.prefixes:
@@ -173,5 +173,5 @@ def _owner_prefix_of(caller: Caller) -> int | None:
     return owner_prefix_of(grant.prefixes)
 
 
-def _owns(caller: Caller, lease_id: int) -> bool:
+def _owns(caller: EtcdCaller, lease_id: int) -> bool:
     return _owner_prefix_of(caller) in (None, lease_id >> RANDOM_BITS)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from actors.etcd import errors
 from actors.etcd import messages as m
-from actors.etcd.auth import Caller, end_of
+from actors.etcd.auth import EtcdCaller, end_of
 from actors.etcd.backend import TIMEOUT_S, Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.keys import reserving_for
@@ -58,22 +58,22 @@ class Locks:
         self._leases = leases
         self._waiting = Slots()
 
-    async def lock(self, request: m.LockRequest, caller: Caller) -> m.LockResponse:
+    async def lock(self, request: m.LockRequest, caller: EtcdCaller) -> m.LockResponse:
         """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME, with NAME percent-encoded."""
         header, won = await self._win(request.name, request.lease, None, caller)
         return m.LockResponse(header, won.key)
 
-    async def unlock(self, request: m.UnlockRequest, caller: Caller) -> m.Reply:
+    async def unlock(self, request: m.UnlockRequest, caller: EtcdCaller) -> m.Reply:
         """Delete the holder's key."""
         delete = kv.DeleteRangeRequest(request.key)
         caller.check("write", delete)
         return m.Reply((await self._store.call(delete)).header)
 
-    async def campaign(self, request: m.CampaignRequest, caller: Caller) -> m.CampaignResponse:
+    async def campaign(self, request: m.CampaignRequest, caller: EtcdCaller) -> m.CampaignResponse:
         """Wait to be elected."""
         return m.CampaignResponse(*await self._win(request.name, request.lease, request.value, caller))
 
-    async def proclaim(self, request: m.ProclaimRequest, caller: Caller) -> m.Reply:
+    async def proclaim(self, request: m.ProclaimRequest, caller: EtcdCaller) -> m.Reply:
         """Change the leader's value."""
         own = _checked(request.leader, caller)
         put = kv.RequestOp(request_put=kv.PutRequest(own.key, request.value, ignore_lease=True))
@@ -82,11 +82,11 @@ class Locks:
             raise EtcdError(*errors.NOT_ELECTED)
         return m.Reply(answer.header)
 
-    async def resign(self, request: m.ResignRequest, caller: Caller) -> m.Reply:
+    async def resign(self, request: m.ResignRequest, caller: EtcdCaller) -> m.Reply:
         """Delete the leader's key, unless it was created anew."""
         return m.Reply((await self._store.call(_withdrawal(_checked(request.leader, caller)))).header)
 
-    async def leader(self, request: m.LeaderRequest, caller: Caller) -> m.LeaderResponse:
+    async def leader(self, request: m.LeaderRequest, caller: EtcdCaller) -> m.LeaderResponse:
         """Read the leader's key and value."""
         caller.check("read", _first(request.name))
         found = await self._store.range(_first(request.name), reserving_for(caller))
@@ -95,7 +95,7 @@ class Locks:
         return m.LeaderResponse(found.header, found.kvs[0])
 
     async def observe(
-        self, requests: AsyncIterator[m.LeaderRequest], caller: Caller
+        self, requests: AsyncIterator[m.LeaderRequest], caller: EtcdCaller
     ) -> AsyncGenerator[m.LeaderResponse]:
         """Follow the leaders and their values."""
         first = _first((await anext(requests, m.LeaderRequest())).name)
@@ -114,7 +114,7 @@ class Locks:
                 leader, after, events = b"", 0, []
             caller.answer.release()
 
-    async def _observed(self, caller: Caller, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
+    async def _observed(self, caller: EtcdCaller, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
         """The present leader as an event; or, after a revision, the changes of its key or of the empty queue."""
         if after:
             span = (leader, b"") if leader else (first.key, first.range_end)
@@ -123,7 +123,7 @@ class Locks:
         return kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
 
     async def _win(
-        self, name: bytes, lease: int, value: bytes | None, caller: Caller
+        self, name: bytes, lease: int, value: bytes | None, caller: EtcdCaller
     ) -> tuple[kv.ResponseHeader, m.LeaderKey]:
         """Join the queue, or find the lease's place in it, and wait to be first."""
         caller.check("write", _first(name))
@@ -145,13 +145,15 @@ class Locks:
         caller.give_back = partial(self._begin_leave, joining, lease)
         return header, place.key
 
-    def _begin_join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> asyncio.Task[_ContenderKey]:
+    def _begin_join(
+        self, name: bytes, lease: int, value: bytes | None, caller: EtcdCaller
+    ) -> asyncio.Task[_ContenderKey]:
         """A task, because the write cannot be called back: a cancelled call still has to learn of its key."""
         joining = asyncio.create_task(self._join(name, lease, value, caller))
         joining.add_done_callback(lambda task: task.cancelled() or task.exception())  # or asyncio logs it
         return joining
 
-    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> _ContenderKey:
+    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: EtcdCaller) -> _ContenderKey:
         """Create or find the lease's key."""
         key, all_mark = b"%s/%x" % (name, lease), self._backend.level >= 4
         put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
@@ -165,7 +167,7 @@ class Locks:
         own = m.LeaderKey(name, key, found.create_revision, found.lease)
         return _ContenderKey(own, joined.header.revision, all_mark and joined.succeeded)
 
-    async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
+    async def _wait(self, own: m.LeaderKey, caller: EtcdCaller) -> kv.ResponseHeader:
         before = _first(own.name)
         before.sort_order, before.max_create_revision, before.keys_only = kv.SortOrder.DESCEND, own.rev - 1, True
         while True:
@@ -250,7 +252,7 @@ def _last_read(answer: kv.TxnResponse) -> list[kv.KeyValue]:
     return found.kvs
 
 
-def _checked(leader: m.LeaderKey | None, caller: Caller) -> m.LeaderKey:
+def _checked(leader: m.LeaderKey | None, caller: EtcdCaller) -> m.LeaderKey:
     if leader is None:
         raise EtcdError(*errors.NO_LEADER_KEY)
     caller.check("write", kv.RangeRequest(leader.key))

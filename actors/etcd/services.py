@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.etcd import errors
-from actors.etcd.auth import Auth, Caller
+from actors.etcd.auth import Auth, EtcdCaller
 from actors.etcd.cluster import Cluster
 from actors.etcd.errors import EtcdError
 from actors.etcd.keys import Keys, Leases
@@ -64,7 +64,7 @@ class Services:
 
             self.trace = trace
 
-    async def answer(self, method: Method, request: Any, caller: Caller, is_counted: bool = False) -> Any:
+    async def answer(self, method: Method, request: Any, caller: EtcdCaller, is_counted: bool = False) -> Any:
         """The response to a unary call.  is_counted: the rate limit has seen it already."""
         if self.admission.rate and not is_counted and method.name.startswith(_COUNTED):
             try:
@@ -83,7 +83,7 @@ class Services:
         self.backend.sign(response.header)
         return response
 
-    async def stream(self, method: Method, requests: AsyncIterator[Any], caller: Caller) -> AsyncGenerator[Any]:
+    async def stream(self, method: Method, requests: AsyncIterator[Any], caller: EtcdCaller) -> AsyncGenerator[Any]:
         """The responses of a streaming call.  Take the next when the client has room, and close it in the end."""
         async with aclosing(self._handlers[method](requests, caller)) as responses:
             async for response in responses:
@@ -93,9 +93,9 @@ class Services:
 
     def admit(
         self, method: Method, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
-    ) -> Caller:
+    ) -> EtcdCaller:
         """The checks that need no request.  A transport reads and answers the call inside `with` of the result."""
-        caller = Caller(self.admission, token, needs_leader, transport)
+        caller = EtcdCaller(self.admission, token, needs_leader, transport)
         try:
             caller.admit(method.needs)
             if method.instead:
@@ -109,7 +109,7 @@ class Services:
         return caller
 
 
-def _change(method: Method, caller: Caller, request: Any = None) -> Change:
+def _change(method: Method, caller: EtcdCaller, request: Any = None) -> Change:
     transport = caller.transport
     details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
     if type(request) is AlarmRequest:

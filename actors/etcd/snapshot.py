@@ -28,7 +28,7 @@ from storage.kv.messages.etcd_protocol import ResponseHeader, RevisionsRequest
 from transport.version import __version__
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
+    from actors.etcd.auth import EtcdCaller
 
 PIECE_BYTES: Final = 32 << 10
 """As in etcd.  etcdctl knows a whole file by its size, 32 over a multiple of 512: only the last piece makes it so."""
@@ -49,7 +49,7 @@ class Snapshots:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
-    async def save(self, requests: AsyncIterator[m.Empty], caller: Caller) -> AsyncGenerator[m.SnapshotResponse]:
+    async def save(self, requests: AsyncIterator[m.Empty], caller: EtcdCaller) -> AsyncGenerator[m.SnapshotResponse]:
         """Stream a backup for `quorate restore`.  It has all acknowledged writes, so it needs a leader."""
         await anext(requests)
         await self._catch_up()
@@ -96,7 +96,7 @@ class Snapshots:
         except TimeoutError:
             raise EtcdError(*_BEHIND) from None
 
-    async def _page(self, caller: Caller, view: int, start: str, *, keep: bool = False) -> BackupPage:
+    async def _page(self, caller: EtcdCaller, view: int, start: str, *, keep: bool = False) -> BackupPage:
         caller.answer.release()  # so that the client's other calls can go on
         await caller.answer.wait(PAGE_BYTES_MAX + PIECE_BYTES)
         try:

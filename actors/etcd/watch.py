@@ -31,7 +31,7 @@ from storage.kv.messages.etcd_protocol import RangeWatch, ResponseHeader, Revisi
 from storage.kv.messages.keys import span_of
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
+    from actors.etcd.auth import EtcdCaller
     from actors.etcd.backend import Backend
 
 WATCHERS_MAX: Final = 10_000
@@ -63,7 +63,9 @@ class Watches:
         self.feed = WatchFeed(backend)
         self.pipeline = Pipeline(_REQUESTS_MAX)
 
-    def watch(self, requests: AsyncIterator[WatchRequest], caller: Caller) -> AsyncGenerator[WatchResponse | Fanout]:
+    def watch(
+        self, requests: AsyncIterator[WatchRequest], caller: EtcdCaller
+    ) -> AsyncGenerator[WatchResponse | Fanout]:
         """Follow ranges.  With `progress_notify` a quiet watch hears its revision about twice a minute."""
         return _WatchStream(self, caller).responses(requests)
 
@@ -74,7 +76,7 @@ class _WatchStream:
     A watcher that is not idle is in one of `due`, `_round` and `_steps`.
     """
 
-    def __init__(self, service: Watches, caller: Caller) -> None:
+    def __init__(self, service: Watches, caller: EtcdCaller) -> None:
         self._service = service
         self._backend = service.backend
         self._feed = service.feed

@@ -42,7 +42,7 @@ from transport.wire import Json
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from actors.gossip.member import Member
+    from actors.gossip.member import GossipMember
     from actors.identity import Identity
 
 
@@ -194,7 +194,7 @@ class EventsActor(Actor):
 
     # --- event handlers ---
 
-    def _member_changed(self, member: Member, *, forgotten: bool) -> None:
+    def _member_changed(self, member: GossipMember, *, forgotten: bool) -> None:
         if member.id == self._identity.id:
             self._tags = member.tags
         event = self._known_members.change(member, forgotten=forgotten)

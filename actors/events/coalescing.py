@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from actors.events.member_events import MemberEvent
 
 if TYPE_CHECKING:
-    from actors.gossip.member import Member
+    from actors.gossip.member import GossipMember
     from actors.gossip.messages import UserEvent
 
 QUIET_S: Final = 1.0
@@ -49,10 +49,10 @@ class MemberCoalescer:
         self.window = Window()
         self._last: dict[str, MemberEvent] = {}
         """The last event that handlers got of each member, without updates."""
-        self._present: dict[str, tuple[MemberEvent, Member]] = {}
+        self._present: dict[str, tuple[MemberEvent, GossipMember]] = {}
         self._updated: set[str] = set()
 
-    def add(self, now: float, event: MemberEvent, member: Member) -> None:
+    def add(self, now: float, event: MemberEvent, member: GossipMember) -> None:
         self.window.extend(now)
         if event is MemberEvent.UPDATE:
             self._updated.add(member.id)
@@ -60,9 +60,9 @@ class MemberCoalescer:
             event = before[0] if before is not None else event
         self._present[member.id] = (event, member)
 
-    def take(self) -> list[tuple[MemberEvent, list[Member]]]:
+    def take(self) -> list[tuple[MemberEvent, list[GossipMember]]]:
         self.window.end()
-        by_event: dict[MemberEvent, list[Member]] = {}
+        by_event: dict[MemberEvent, list[GossipMember]] = {}
         for member_id, (event, member) in self._present.items():
             outcome = self._outcome(member_id, event)
             if outcome is not None:

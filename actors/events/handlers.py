@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-    from actors.gossip.member import Member
+    from actors.gossip.member import GossipMember
     from actors.gossip.messages import Query, UserEvent
 
 HANDLERS_MAX: Final = 64
@@ -139,7 +139,7 @@ def answers(handlers: Iterable[Handler], query: str) -> bool:
     return any(handler.wants(QUERY, query) for handler in handlers)
 
 
-def member_job(event: MemberEvent, members: Iterable[Member]) -> Job:
+def member_job(event: MemberEvent, members: Iterable[GossipMember]) -> Job:
     """The job of a member event.  Its input has a tab-separated line per member: name, address, role, tags, id."""
     lines = [
         "\t".join((member.name, member.address, member.tags.get("role", ""), _tags(member.tags), member.id))

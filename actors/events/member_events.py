@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from actors.gossip.member import Status
 
 if TYPE_CHECKING:
-    from actors.gossip.member import Member
+    from actors.gossip.member import GossipMember
 
 
 class MemberEvent(StrEnum):
@@ -37,7 +37,7 @@ class KnownMembers:
     def knows(self, member_id: str) -> bool:
         return member_id in self._details
 
-    def change(self, member: Member, *, forgotten: bool) -> MemberEvent | None:
+    def change(self, member: GossipMember, *, forgotten: bool) -> MemberEvent | None:
         """Note a change of a member; returns its event, if there is one."""
         if forgotten:
             self._details.pop(member.id, None)
@@ -48,7 +48,7 @@ class KnownMembers:
             self._last[member.id] = event
         return event
 
-    def _event(self, member: Member) -> MemberEvent | None:
+    def _event(self, member: GossipMember) -> MemberEvent | None:
         last = self._last.get(member.id)
         gone = _GONE.get(member.status)
         if gone is not None:
@@ -58,5 +58,5 @@ class KnownMembers:
         return MemberEvent.UPDATE if self._details.get(member.id) != _details(member) else None
 
 
-def _details(member: Member) -> tuple[object, ...]:
+def _details(member: GossipMember) -> tuple[object, ...]:
     return member.name, member.address, member.tags

@@ -17,7 +17,7 @@ from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Intent, Liveness, Member, MemberRecord, Status, first_seen, record_error
+from actors.gossip.member import GossipMember, Intent, Liveness, MemberRecord, Status, first_seen, record_error
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
@@ -322,7 +322,7 @@ class GossipActor(Actor):
             why = "" if is_said else f" ({change.reason})"
             _log.log(level, "%s at %s is %s%s", member.name, member.address, status, why)
 
-    def _has_announced_stop(self, member: Member) -> bool:
+    def _has_announced_stop(self, member: GossipMember) -> bool:
         """A member that has started again since has a higher incarnation."""
         return member.incarnation <= self._stops.get(member.id, -1)
 

@@ -132,7 +132,7 @@ class MemberRecord(Struct, frozen=True, array_like=True):
         return len(self.id) + len(self.name) + len(self.address) + tags + accusers + 32
 
 
-class Member(Struct, frozen=True):
+class GossipMember(Struct, frozen=True):
     """A member as the other actors of this server see it."""
 
     id: str

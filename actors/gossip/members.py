@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from actors.gossip.member import DIGEST_MODULUS, Intent, Member, Status
+from actors.gossip.member import DIGEST_MODULUS, GossipMember, Intent, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -128,9 +128,9 @@ class Roster:
     def age_s(self, member_id: str, now: float) -> float:
         return max(0.0, now - self._since.get(member_id, now))
 
-    def view(self, record: MemberRecord, now: float) -> Member:
+    def view(self, record: MemberRecord, now: float) -> GossipMember:
         status = record.status
-        return Member(
+        return GossipMember(
             id=record.id,
             name=record.name,
             address=record.address,

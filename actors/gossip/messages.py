@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
-from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, Member, MemberRecord
+from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, GossipMember, MemberRecord
 from actors.gossip.pattern import PatternError, compiled
 from transport.wire import message
 
@@ -444,10 +444,10 @@ class TimelineEntry(Struct, frozen=True):
 class MembersView(Struct, frozen=True):
     """All members by name, this server included, and the timelines that were asked for, oldest entry first."""
 
-    members: list[Member]
+    members: list[GossipMember]
     local: str
     why: dict[str, list[TimelineEntry]] = field(default_factory=dict)
-    pruned: list[Member] = field(default_factory=list)
+    pruned: list[GossipMember] = field(default_factory=list)
     """Those that `force-leave --prune` had forgotten not long ago: no members, but Raft may still count them."""
     other_clusters: list[str] = field(default_factory=list)
     """A line for each other cluster that this server has met lately."""
@@ -596,7 +596,7 @@ class MemberChanged(Effect, frozen=True):
     forgotten: the member was reaped; it is in no view any more. reason: for the log.
     """
 
-    member: Member
+    member: GossipMember
     old_status: str
     forgotten: bool = False
     reason: str = ""

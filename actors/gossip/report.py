@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from actors.gossip.coordinates import Coordinate
     from actors.gossip.events import UserMessages
     from actors.gossip.join import Joiner
-    from actors.gossip.member import Member, MemberRecord
+    from actors.gossip.member import GossipMember, MemberRecord
     from actors.gossip.members import Roster
     from actors.gossip.second_cluster import OtherClusters
     from actors.gossip.state import LocalMember
@@ -38,10 +38,10 @@ class Report:
     def _roster(self) -> Roster:
         return self._shared.roster
 
-    def members(self, now: float) -> list[Member]:
+    def members(self, now: float) -> list[GossipMember]:
         return sorted(self._views(now, self._roster.shown()), key=lambda member: (member.name, member.id))
 
-    def pruned(self, now: float) -> list[Member]:
+    def pruned(self, now: float) -> list[GossipMember]:
         """The recently pruned members, shown as left."""
         return self._views(now, self._roster.pruned())
 
@@ -49,11 +49,11 @@ class Report:
         """A line for each other cluster that this server has met lately."""
         return self._other_clusters.report(self._shared.time(now))
 
-    def named(self, now: float, name: str) -> list[Member]:
+    def named(self, now: float, name: str) -> list[GossipMember]:
         """The members of that name or id, live ones first."""
         return self._views(now, self._roster.named(name))
 
-    def _views(self, now: float, records: Iterable[MemberRecord]) -> list[Member]:
+    def _views(self, now: float, records: Iterable[MemberRecord]) -> list[GossipMember]:
         return [self._roster.view(record, self._shared.time(now)) for record in records]
 
     def why(self, now: float, name: str) -> dict[str, list[TimelineEntry]]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.keyring.keyring import Keyring
 from actors.keyring.messages import (
@@ -150,7 +150,7 @@ class KeyringActor(Actor):
         members = [member for member in await self._members() if member.status != "left"]
         timeout_s = msg.timeout_s * SHARE
 
-        async def row(member: Member) -> dict[str, Any]:
+        async def row(member: GossipMember) -> dict[str, Any]:
             known = {"name": member.name, "id": member.id, "address": member.address, "status": member.status}
             try:
                 return {**known, **self._row(await self._report_of(member, timeout_s)), "error": ""}
@@ -159,11 +159,11 @@ class KeyringActor(Actor):
 
         return Json(await asyncio.gather(*map(row, members)))
 
-    async def _members(self) -> list[Member]:
+    async def _members(self) -> list[GossipMember]:
         view: MembersView = await self.context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         return view.members
 
-    async def _report_of(self, member: Member, timeout_s: float) -> KeysReport:
+    async def _report_of(self, member: GossipMember, timeout_s: float) -> KeysReport:
         if member.id == self._server_id:
             return self._report()
         if member.status not in _LIVE:

@@ -16,7 +16,7 @@ from actors.config import NodeConfig
 from actors.raft.core.core import RaftCore
 from actors.raft.memory_budget import CLEAR_SHARE, WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
 from actors.raft.status import RaftStatus
-from storage.backup.staging import Abort, Begin, Build, Part, decode_step
+from storage.backup.staging import Abort, Begin, Build, UploadPart, decode_step
 from storage.envelope import RESTORE
 from storage.growth import growth_of, new_index_bytes, size_of, unbuilt_index_bytes
 from storage.kv.state.indexes import DEFINITION_MARK
@@ -187,7 +187,7 @@ class MemoryGuard:
                 case Begin(upload=upload, plan=plan) if plan:
                     if factor := budget.begin_restore(upload, replaces=plan.mode == "replace"):
                         return with_quota(envelope, int(factor * keys.size))
-                case Part(upload=upload) | Build(upload=upload) if not budget.admits_restore(upload):
+                case UploadPart(upload=upload) | Build(upload=upload) if not budget.admits_restore(upload):
                     return RESTORE + encode_payload(Abort(upload))
         return envelope
 

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from transport.wire import message
 
 
@@ -38,4 +38,4 @@ class StopNotice(Struct, frozen=True):
 class WhoStops(Struct, frozen=True):
     """Asks which of these members are stopping; answered with `Json` [server id]."""
 
-    members: list[Member]
+    members: list[GossipMember]

@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.config import NodeConfig
-from actors.gossip.member import Member, Status
+from actors.gossip.member import GossipMember, Status
 from actors.raft.core.configuration import SERVERS_MAX
 from actors.raft.core.messages import Configure, RaftView, ServerView
 from actors.reconciler.zones import evens_out, zone_of
@@ -154,7 +154,7 @@ class ClusterView:
 
     policy: Policy
     now: float
-    members: Mapping[str, Member]
+    members: Mapping[str, GossipMember]
     view: RaftView
     observed: Observations
     stopping: Container[str]
@@ -380,7 +380,9 @@ class Planner:
     _refused: dict[Configure, str] = field(factory=dict)
     """Changes that are due and that Raft has refused, with its reason, in the order of the latest refusals."""
 
-    def plan(self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()) -> Decision:
+    def plan(
+        self, now: float, members: Iterable[GossipMember], view: RaftView, stopping: Container[str] = ()
+    ) -> Decision:
         """Compare gossip's members and Raft's configuration.  stopping: the ids of servers that are about to end."""
         cluster = self._cluster(now, members, view, stopping)
         cluster.remember()
@@ -402,12 +404,12 @@ class Planner:
         self._refused.pop(change, None)
         self._refused[change] = why
 
-    def why_not_remove(self, server: ServerView, members: Iterable[Member], view: RaftView, now: float) -> str:
+    def why_not_remove(self, server: ServerView, members: Iterable[GossipMember], view: RaftView, now: float) -> str:
         """Why an operator cannot have this server removed; "" when it can be."""
         return str(self._cluster(now, members, view).why_needed(server))
 
     def _cluster(
-        self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()
+        self, now: float, members: Iterable[GossipMember], view: RaftView, stopping: Container[str] = ()
     ) -> ClusterView:
         self._observed = self._observed or Observations(now)
         return ClusterView(self.policy, now, {member.id: member for member in members}, view, self._observed, stopping)
@@ -484,7 +486,7 @@ def _additions(cluster: ClusterView) -> Proposals:
             yield from _addition(cluster, member)
 
 
-def _addition(cluster: ClusterView, member: Member) -> Proposals:
+def _addition(cluster: ClusterView, member: GossipMember) -> Proposals:
     addition = Configure("add_standby", cluster.view.configuration_index, member.id, member.name, member.address)
     holder = next((s for s in cluster.view.servers if s.address == member.address), None)
     namesake = next((s for s in cluster.view.servers if s.name == member.name), None)

@@ -23,7 +23,7 @@ from typing import Literal
 
 from attrs import define, field, frozen
 
-from actors.gossip.member import Member, Status
+from actors.gossip.member import GossipMember, Status
 from actors.raft.core.messages import RaftView, ServerView
 from actors.reconciler.messages import StopNotice
 from actors.reconciler.plan import Policy, has_answered, is_working
@@ -55,7 +55,7 @@ class StopNotices:
         """Keep a notice, and forget those that have run out."""
         self._until = {old: until for old, until in self._until.items() if now < until} | {notice: now + NOTICE_S}
 
-    def stopping(self, now: float, members: Iterable[Member]) -> set[str]:
+    def stopping(self, now: float, members: Iterable[GossipMember]) -> set[str]:
         """The ids of the members that are stopping.  One that has started again has a higher incarnation."""
         running = {member.id: member.incarnation for member in members if member.status in _RUNNING}
         return {
@@ -84,7 +84,7 @@ class Handover:
     _tries: Counter[str] = field(factory=Counter, init=False)
     """How often each server was chosen as successor: one that answers may still be unable to lead."""
 
-    def next(self, now: float, members: Iterable[Member], stopping: Container[str], view: RaftView) -> Step:
+    def next(self, now: float, members: Iterable[GossipMember], stopping: Container[str], view: RaftView) -> Step:
         """The next step.  `view` is the leader's, or this server's own while no leader answers."""
         statuses = {member.id: member.status for member in members}
         voters = [server for server in view.servers if server.voter]
@@ -215,7 +215,7 @@ class Ending:
         """The leader has answered that the final backup is stored."""
         self._saved_at = min(self._saved_at, now)
 
-    def next(self, now: float, members: Iterable[Member], noticed: Container[str], roll: Roll) -> Verdict:
+    def next(self, now: float, members: Iterable[GossipMember], noticed: Container[str], roll: Roll) -> Verdict:
         """The next step.  noticed: the servers whose notice this one has."""
         view = roll.view
         statuses = {member.id: member.status for member in members}

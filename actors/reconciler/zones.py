@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 
 TAG: Final = "zone"
 UNTAGGED: Final = ""
 
 
-def zone_of(member: Member | None) -> str:
+def zone_of(member: GossipMember | None) -> str:
     """The zone of a server, which gossip may not know."""
     return member.tags.get(TAG, UNTAGGED) if member else UNTAGGED
 

@@ -19,7 +19,7 @@ from commands.backups.key import backup_key_file
 from commands.common.printing import say
 from commands.common.remote import Remote
 from storage.backup.chain import moment_text
-from storage.backup.staging import Abort, Begin, Build, Commit, Part, Step
+from storage.backup.staging import Abort, Begin, Build, Commit, Step, UploadPart
 from transport.address import parse_addresses
 from transport.client.errors import (
     BadRequest,
@@ -120,7 +120,7 @@ class ClusterConnection:
             coming = thread.submit(lambda: next(parts, b""))
             while data := coming.result():
                 coming = thread.submit(lambda: next(parts, b""))
-                self._stage(Part(begin.upload, number, data))
+                self._stage(UploadPart(begin.upload, number, data))
                 number, size = number + 1, size + len(data)
                 progress.show(0, size)
 
@@ -194,7 +194,7 @@ class ClusterConnection:
                 return saved
             time.sleep(0.2)
 
-    def _stage(self, step: Part | Build) -> Any:
+    def _stage(self, step: UploadPart | Build) -> Any:
         try:
             return self._send(step)
         except OutcomeUnknown:

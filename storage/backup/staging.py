@@ -65,7 +65,7 @@ class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fi
     plan: StorePlan | None = None
 
 
-class Part(Struct, tag="part", array_like=True, frozen=True, forbid_unknown_fields=True):
+class UploadPart(Struct, tag="part", array_like=True, frozen=True, forbid_unknown_fields=True):
     """One part of an upload. They are numbered from 0, and come in order."""
 
     upload: int
@@ -95,7 +95,7 @@ class Abort(Struct, tag="abort", array_like=True, frozen=True, forbid_unknown_fi
     upload: int
 
 
-Step: TypeAlias = Begin | Part | Build | Commit | Abort
+Step: TypeAlias = Begin | UploadPart | Build | Commit | Abort
 decode_step: Decode[Step] = decoder(Step)
 
 
@@ -152,9 +152,9 @@ class Staging:
             self.upload = Upload(step, time_ms + IDLE_MS)
             return ""
         match step:
-            case Part() if step.number > len(upload.parts) or step.number >= upload.begin.parts:
+            case UploadPart() if step.number > len(upload.parts) or step.number >= upload.begin.parts:
                 return self.end(frozen_texts.PART_OUT_OF_ORDER.format(step.number))
-            case Part() if step.number == len(upload.parts):
+            case UploadPart() if step.number == len(upload.parts):
                 upload.parts.append(step.data)
                 upload.ends_ms = time_ms + IDLE_MS
             case Build() | Commit() if not upload.is_whole:

@@ -19,7 +19,7 @@ from attrs import evolve
 
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Source
-from actors.gossip.member import Accusation, Liveness, Member, MemberRecord, Status
+from actors.gossip.member import Accusation, GossipMember, Liveness, MemberRecord, Status
 from actors.gossip.messages import Adopt, Effect, FoundCluster, Gossip, MemberChanged
 from tests.unit.actors.gossip.simnet import Host, Net
 from transport.links.listener import JOIN_KINDS
@@ -169,7 +169,7 @@ class SimGossip(Net):
         """From now on a good network."""
         self._network.heal()
 
-    def seen_by(self, id_: str) -> list[Member]:
+    def seen_by(self, id_: str) -> list[GossipMember]:
         """A server's view."""
         server = self._servers[id_]
         return server.core.report.members(self.now) if server.is_up else []
@@ -187,7 +187,7 @@ class SimGossip(Net):
         """A server's Raft hears of its cluster, before any message that follows."""
         self._simulation.processes[id_].adopt_cluster(cluster_id)
 
-    def tell(self, observer: str, member: Member) -> None:
+    def tell(self, observer: str, member: GossipMember) -> None:
         """A server hears of a change."""
         process = self._simulation.processes[observer]
         process.do(partial(process.member_changed, member.address, is_gone=member.status in _GONE))

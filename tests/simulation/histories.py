@@ -329,7 +329,7 @@ class History(World):
             found.file.seek(0)
             alive = {lease.id for state in self._witness.states for lease in state.leases.values()}
             begin, parts = upload_of_keys(BackupReader(found.file, "it"), survey, STORE, plan, level=LEVEL, alive=alive)
-            steps = [begin, *(staging.Part(begin.upload, *part) for part in enumerate(parts))]
+            steps = [begin, *(staging.UploadPart(begin.upload, *part) for part in enumerate(parts))]
         if self.rng.random() < 0.4:
             await self._outage()
         leader = await self._leader()

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.raft.core.messages import Configure, RaftView
 from actors.reconciler.plan import Decision, Planner
 from tests.simulation.invariants import Invariant, Violation
@@ -21,7 +21,7 @@ SEED = 51
 
 
 def _takes_somebody_out(
-    _: Planner, now: float, members: Iterable[Member], view: RaftView, stopping: object
+    _: Planner, now: float, members: Iterable[GossipMember], view: RaftView, stopping: object
 ) -> Decision:
     """The server that is listed last, though it lives."""
     others = [server for server in view.servers if server.id != view.local]

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from actors.gateway.data.requests import AnswerClient
-    from actors.gossip.member import Member
+    from actors.gossip.member import GossipMember
     from actors.gossip.messages import MembersView
     from actors.identity import Identity
     from actors.runtime.actor import Context
@@ -111,7 +111,7 @@ def why_no_quorum(name: str, raft: RaftStatus, view: MembersView) -> str:
     return f"the cluster is sealed for a final backup, and {why}" if raft.sealed else why
 
 
-def _why_empty(name: str, raft: RaftStatus, members: Sequence[Member]) -> str:
+def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember]) -> str:
     """A server without a log knows no voters.  Only a leader can add it."""
     if raft.storage_error:
         return f"{name} has no data yet, and its disk takes no writes ({raft.storage_error})"

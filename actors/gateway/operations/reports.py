@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from actors.backups.messages import BackupStatus
     from actors.gateway.data.requests import GatewayCore
     from actors.gateway.operations.server_interface import Server
-    from actors.gossip.member import Member
+    from actors.gossip.member import GossipMember
     from actors.gossip.messages import MembersView
     from actors.identity import Identity
 
@@ -195,7 +195,7 @@ def member_rows(view: MembersView, raft: RaftStatus | None, rtts: Mapping[str, f
     return rows
 
 
-def peer_rows(raft: RaftStatus, reasons: Mapping[str, str], members: Sequence[Member]) -> list[Json]:
+def peer_rows(raft: RaftStatus, reasons: Mapping[str, str], members: Sequence[GossipMember]) -> list[Json]:
     """The answer to `raft peers`: Raft's configuration, with the reconciler's reason for each server.
 
     `status` is the server's status in gossip, null if it has none.  Members outside the configuration come last, with
@@ -385,7 +385,7 @@ def version_report() -> Json:
     }
 
 
-def _member_row(member: Member, role: str | None, rtt_ms: float | None, *, is_local: bool) -> Json:
+def _member_row(member: GossipMember, role: str | None, rtt_ms: float | None, *, is_local: bool) -> Json:
     return {
         "name": member.name,
         "id": member.id,

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from msgspec.json import decode
 
 from actors.etcd import messages as m
-from actors.etcd.auth import Caller
+from actors.etcd.auth import EtcdCaller
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.json_codec import dumps, plain
 from actors.etcd.store_client import result_of
@@ -105,7 +105,7 @@ class Stream:
         self.may_read.set()
         self._requests = asyncio.Queue()
         transport = SimpleNamespace(get_extra_info={"peername": (client, 1)}.get)
-        self._task = asyncio.create_task(self._run(server.service, Caller(server.admission, "", False, transport)))
+        self._task = asyncio.create_task(self._run(server.service, EtcdCaller(server.admission, "", False, transport)))
 
     def create(self, key, range_end=b"", **options):
         self._requests.put_nowait(m.WatchRequest(m.WatchCreateRequest(key, range_end, **options)))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 
 
-def member(name: str, status: str = "alive", **tags: str) -> Member:
+def member(name: str, status: str = "alive", **tags: str) -> GossipMember:
     """A member as gossip shows it."""
-    return Member(f"id-{name}", name, f"{name}:1", status, tags, 1, 1)
+    return GossipMember(f"id-{name}", name, f"{name}:1", status, tags, 1, 1)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from actors.events.coalescing import LONGEST_S, NAMES_MAX, QUIET_S, MemberCoalescer, UserCoalescer
 from actors.events.member_events import MemberEvent
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import UserEvent
 from tests.unit.actors.events.harness import member
 
 JOIN, LEAVE, FAILED, UPDATE, REAP = MemberEvent
 
 
-def gathered(*moments: list[tuple[MemberEvent, Member]]) -> list[list[tuple[MemberEvent, str]]]:
+def gathered(*moments: list[tuple[MemberEvent, GossipMember]]) -> list[list[tuple[MemberEvent, str]]]:
     """What each moment comes to: (event, names)."""
     coalescer = MemberCoalescer()
     outcomes = []

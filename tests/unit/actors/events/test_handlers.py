@@ -25,7 +25,7 @@ from actors.events.handlers import (
 )
 from actors.events.member_events import MemberEvent
 from actors.events.runner import Outcome, Runner, RunnerLimits
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import Query, UserEvent
 
 LIMIT_S = 20.0
@@ -78,8 +78,8 @@ def test_a_malformed_handler_is_refused_with_the_reason(text: str, why: str) -> 
 
 def test_what_a_handler_is_told() -> None:
     """Serf's variables with another prefix, and its lines for members, with the id behind."""
-    one = Member("id-a", "a", "10.0.0.1:7946", "failed", {"role": "db", "zone": "b"}, 1, 1)
-    failed = member_job(MemberEvent.FAILED, [one, Member("id-b", "b", "b:1", "failed", {}, 1, 1)])
+    one = GossipMember("id-a", "a", "10.0.0.1:7946", "failed", {"role": "db", "zone": "b"}, 1, 1)
+    failed = member_job(MemberEvent.FAILED, [one, GossipMember("id-b", "b", "b:1", "failed", {}, 1, 1)])
     deploy = user_job(UserEvent(7, "deploy", b"v2"))
     load = query_job(Query(8, 99, "id-x", "load", b"1m", 1.0))
 

@@ -13,7 +13,7 @@ from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forwarded
 from actors.gateway.operations.log_tap import LogTap
 from actors.gateway.operations.server_interface import Actors, Faults
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import (
     ChangeTags,
     ForceLeave,
@@ -154,8 +154,8 @@ class Gossip(Actor):
     def on_members(self, msg: MembersRequest, sender: Sender) -> MembersView:
         """Both members, the second with a tag and a story."""
         members = [
-            Member("two", "two", TWO, "suspect", {"zone": "b"}, 4, 2, 1.5),
-            Member("one", "one", ONE, "alive", {}, 3, 1),
+            GossipMember("two", "two", TWO, "suspect", {"zone": "b"}, 4, 2, 1.5),
+            GossipMember("one", "one", ONE, "alive", {}, 3, 1),
         ]
         why = {"two": [TimelineEntry(1.5, "suspect", "one", "no answer to a probe")]} if msg.why == "two" else {}
         return MembersView(members, "one", why)

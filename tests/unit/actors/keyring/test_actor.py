@@ -9,7 +9,7 @@ from typing import Any, Self
 
 import pytest
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.keyring.actor import KeyringActor
 from actors.keyring.keyring import Keyring, proof_of
@@ -61,10 +61,10 @@ class Server:
         self.disk_error = ""
         self.stage = Stage(address=f"{name}:1", server=name)
 
-    def member(self, name: str) -> Member:
+    def member(self, name: str) -> GossipMember:
         """A server as gossip has it."""
         address = f"{self.play.moved.get(name, name)}:1"
-        return Member(name, name, address, "failed" if name in self.play.off else "alive", {}, 1, 1)
+        return GossipMember(name, name, address, "failed" if name in self.play.off else "alive", {}, 1, 1)
 
     async def step(self, member: str, stage: str, key: ClusterKey, *, new: str = "", proof: str = "") -> dict[str, Any]:
         """What an operator's request for a step is answered with."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.raft.core.configuration import ConfigurationLog
 from actors.raft.core.messages import Heartbeat
@@ -43,7 +43,7 @@ async def test_a_leader_is_logged_by_its_name_before_there_is_a_configuration(
     """A server that joins hears of it from gossip first; of one that nobody has named it shows the id."""
     caplog.set_level(logging.INFO, "quorate")
     async with house(tmp_path) as built:
-        built.stage.tell("raft", MemberChanged(Member("o1", "one", "127.0.0.1:2", "alive", {}, 1, 1), ""))
+        built.stage.tell("raft", MemberChanged(GossipMember("o1", "one", "127.0.0.1:2", "alive", {}, 1, 1), ""))
         for term, leader in ((7, "o1"), (8, "o2")):
             built.hear(leader, Heartbeat(term, 1, 0))
             await built.pass_time(0.1)

@@ -13,7 +13,7 @@ from actors.raft.apply.applier import Applier
 from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
 from storage.backup.restorable_store import LARGE_BYTES, RestorableStore
-from storage.backup.staging import Begin, Commit, Part, StorePlan
+from storage.backup.staging import Begin, Commit, StorePlan, UploadPart
 from storage.backup.store_draft import Records
 from storage.disk.raft_messages import SnapshotSave
 from storage.envelope import RESTORE
@@ -77,7 +77,7 @@ def upload(applier: Applier, size: int) -> RestorableStore:
     """A store that has all of a restore but its commit."""
     applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
     part = encode_payload(Records([b"a"], [bytes(size)]))
-    for step in Begin(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), Part(1, 0, part):
+    for step in Begin(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), UploadPart(1, 0, part):
         machine.apply(RESTORE + encode_payload(step))
     applier.bytes_since_snapshot = size
     return machine

@@ -11,7 +11,7 @@ from math import inf
 from attrs import define, field
 from msgspec.structs import replace
 
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.raft.core.configuration import ChangeRefusedError, Configuration, Server
 from actors.raft.core.messages import Configure, RaftView, ServerView
 from actors.reconciler.plan import Decision, Planner, Policy
@@ -28,9 +28,11 @@ def policy(**settings: float) -> Policy:
     return Policy(**{"voters_max": 5, "stable_s": 10.0, "lost_s": 10.0, "dead_s": inf, **settings})  # type: ignore[arg-type]
 
 
-def member(server_id: str, status: str = "alive", *, name: str = "", address: str = "", age_s: float = 0.0) -> Member:
+def member(
+    server_id: str, status: str = "alive", *, name: str = "", address: str = "", age_s: float = 0.0
+) -> GossipMember:
     """A member as gossip shows it."""
-    return Member(server_id, name or f"n-{server_id}", address or address_of(server_id), status, {}, 1, 1, age_s)
+    return GossipMember(server_id, name or f"n-{server_id}", address or address_of(server_id), status, {}, 1, 1, age_s)
 
 
 def address_of(server_id: str) -> str:
@@ -55,7 +57,7 @@ class Stage:
     voters: str
     standbys: str = ""
     policy: Policy = field(factory=policy)
-    members: dict[str, Member] = field(init=False)
+    members: dict[str, GossipMember] = field(init=False)
     silent: set[str] = field(factory=set)
     """Servers that do not answer the leader."""
     stalled: set[str] = field(factory=set)
@@ -169,7 +171,7 @@ class Stage:
         return "".join(s.id for s in self.configuration.servers if not s.voter)
 
 
-def change_of(members: list[Member], raft: RaftView, *, using: Policy | None = None) -> str:
+def change_of(members: list[GossipMember], raft: RaftView, *, using: Policy | None = None) -> str:
     """The one change of a first pass as text, "" for none."""
     change = Planner(using or policy()).plan(NOW, members, raft).change
     return f"{change.kind} {change.id}" if change else ""

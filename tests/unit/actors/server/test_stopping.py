@@ -7,7 +7,7 @@ import asyncio
 from actors.app import STORE
 from actors.config import NodeConfig
 from actors.gateway.data.messages import Finish, OperatorRequest
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
@@ -54,7 +54,7 @@ class Members(Player):
 
     @handles(MembersRequest)
     def _on_members(self, msg: MembersRequest, sender: Sender) -> MembersView:
-        return MembersView([Member(name, name, f"{name}:1", "alive", {}, 1, 1) for name in ("me", "other")], "me")
+        return MembersView([GossipMember(name, name, f"{name}:1", "alive", {}, 1, 1) for name in ("me", "other")], "me")
 
     @handles(StopNotice, WhoStops)
     def _on_stops(self, msg: object, sender: Sender) -> Json:

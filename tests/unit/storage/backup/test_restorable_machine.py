@@ -3,7 +3,7 @@
 import pytest
 
 from actors.raft.apply.own_machine import OwnMachines
-from storage.backup.staging import IDLE_MS, Abort, Begin, Commit, Part
+from storage.backup.staging import IDLE_MS, Abort, Begin, Commit, UploadPart
 from storage.envelope import MALFORMED, RAW, RESTORE
 from tests.support.guests import Guests
 from transport.protocol import encode_payload
@@ -19,7 +19,7 @@ def made(factory=Guests, level=3):
 
 def steps(*names, upload=1, replace=True):
     """A whole restore, with one part for each name."""
-    parts = [Part(upload, number, encode_payload([name])) for number, name in enumerate(names)]
+    parts = [UploadPart(upload, number, encode_payload([name])) for number, name in enumerate(names)]
     return [Begin(upload, "Guests", len(parts), 0), *parts, Commit(upload, replace)]
 
 

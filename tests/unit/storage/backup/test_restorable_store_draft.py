@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from storage.backup.restorable_store import RestorableStore
-from storage.backup.staging import IDLE_MS, Begin, Build, Commit, Part, StorePlan
+from storage.backup.staging import IDLE_MS, Begin, Build, Commit, StorePlan, UploadPart
 from storage.backup.store_draft import Records, encode_part
 from storage.envelope import MALFORMED, RAW, RESTORE
 from storage.kv.messages.commit_protocol import TimedCommit
@@ -49,7 +49,11 @@ def send(machine, *some):
 def steps(*parts, **plan):
     """A whole restore."""
     begin = Begin(1, "KeyValueStore", len(parts), 0, replace(PLAN, **plan))
-    return [begin, *(Part(1, number, encode_payload(part)) for number, part in enumerate(parts)), Commit(1, False)]
+    return [
+        begin,
+        *(UploadPart(1, number, encode_payload(part)) for number, part in enumerate(parts)),
+        Commit(1, False),
+    ]
 
 
 def content(machine):
@@ -240,9 +244,9 @@ def test_compressed_parts_and_builds_wait_for_level_6():
     part = orders(Random(1))
     (begin, plain, commit), packed = steps(part), encode_part(part, 6)
     huge = encode_part(Records([b"a"], [RECORD + bytes(5 << 20)]), 6)
-    assert send(made(6), begin, Part(1, 0, packed), commit) == b"0"
+    assert send(made(6), begin, UploadPart(1, 0, packed), commit) == b"0"
     for level, data in (5, packed), (6, packed[:-9]), (6, packed[:4]), (6, huge):
-        assert b"impossible" in send(made(level), begin, Part(1, 0, data))
+        assert b"impossible" in send(made(level), begin, UploadPart(1, 0, data))
     assert send(made(6), begin, Build(1)) == send(made(6), begin, commit) != b"0"
 
     old = made(5)

@@ -10,7 +10,7 @@ import pytest
 from actors.config import NodeConfig
 from actors.console.views import status_view
 from actors.gateway.operations.reports import peer_rows
-from actors.gossip.member import Member
+from actors.gossip.member import GossipMember
 from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.actors.gateway.fakes import ONE, TWO, Server
 from tests.unit.actors.runtime.harness import linked
@@ -355,7 +355,7 @@ async def test_a_bug_in_an_operation_does_not_end_the_gateway(monkeypatch: pytes
 
 def test_raft_peers_show_who_is_kept_out_and_why() -> None:
     """A member that the reconciler refuses has a row, too, with the reason."""
-    newcomer = Member("3", "three", "127.0.0.1:2", "alive", {}, 1, 1)
+    newcomer = GossipMember("3", "three", "127.0.0.1:2", "alive", {}, 1, 1)
     rows = peer_rows(
         RaftStatus(peers=[PeerStatus(id="1", name="one", role="leader")]),
         {"1": "voter", "3": "refused: one is there"},

@@ -109,8 +109,8 @@ class Claims:
         for job in jobs:
             job.ending = job.ending or Ending(job.claim, "give_back")
             endings.append(job.ending)
-            if job.mark:
-                await self.unmark(job)
+            if job.poison_flag:
+                await self.clear_poison_flag(job)
         sent = monotonic()
         claimed = await self._insist(self.request(tokens, endings))
         for job in jobs:
@@ -127,8 +127,8 @@ class Claims:
         endings = [(job and job.ending) or Ending(token, "give_back") for token, job in held.items()]
         try:
             for job in held.values():
-                if job and job.mark:
-                    await self.client.kv.txn([_holds(job)], [Delete(job.mark)], timeout_s=timeout_s)
+                if job and job.poison_flag:
+                    await self.client.kv.txn([_holds(job)], [Delete(job.poison_flag)], timeout_s=timeout_s)
             for at in range(0, len(endings), CLAIMS_MAX):
                 await self._send(self.request(endings=endings[at : at + CLAIMS_MAX]), timeout_s)
         except ClientError as error:
@@ -148,24 +148,24 @@ class Claims:
             "a consumer of %s has lost an item that it was handling (%s)%s", self.queue, job.item_name.place, why
         )
 
-    # --- marks: a mark that outlasts its claim proves that the item was alone when it was lost ------------------------
+    # --- poison flags -------------------------------------------------------------------------------------------------
 
-    async def is_marked(self, job: Job) -> bool:
-        """Whether the item has a mark. It is removed before this claim ends."""
-        job.mark = self._mark_of(job)
-        return await self._persist(partial(self.client.kv.get, job.mark)) is not None
+    async def has_poison_flag(self, job: Job) -> bool:
+        """Whether the item has the flag. It is removed before this claim ends."""
+        job.poison_flag = self._poison_flag_of(job)
+        return await self._persist(partial(self.client.kv.get, job.poison_flag)) is not None
 
-    async def mark(self, job: Job) -> None:
+    async def set_poison_flag(self, job: Job) -> None:
         """Say that the item runs alone from now on. Raises StoreFull."""
-        job.mark = self._mark_of(job)
-        await self._persist(partial(self.client.kv.txn, [_holds(job)], [Put(job.mark, b"{}")]))
+        job.poison_flag = self._poison_flag_of(job)
+        await self._persist(partial(self.client.kv.txn, [_holds(job)], [Put(job.poison_flag, b"{}")]))
 
-    async def unmark(self, job: Job, *, is_done: bool = False) -> None:
-        """Remove the mark, unless the claim was lost."""
-        await self._persist(partial(self.client.kv.txn, [] if is_done else [_holds(job)], [Delete(job.mark)]))
-        job.mark = ""
+    async def clear_poison_flag(self, job: Job, *, is_done: bool = False) -> None:
+        """Remove the flag, unless the claim was lost."""
+        await self._persist(partial(self.client.kv.txn, [] if is_done else [_holds(job)], [Delete(job.poison_flag)]))
+        job.poison_flag = ""
 
-    def _mark_of(self, job: Job) -> str:
+    def _poison_flag_of(self, job: Job) -> str:
         return f"{state_prefix(self.queue, 'errors')}alone-{job.item_name.place}"
 
     async def _persist(self, call: Callable[[], Awaitable[object]]) -> object:
@@ -242,8 +242,8 @@ class Claims:
                         job.end()
                         ending = Ending(job.claim, "done" if job.has_returned else "give_back")
                         with suppress(ClientError):
-                            if job.mark:
-                                spare.kv.txn([_holds(job)], [Delete(job.mark)])
+                            if job.poison_flag:
+                                spare.kv.txn([_holds(job)], [Delete(job.poison_flag)])
                             _send_over(spare, self.request(endings=[ending]))
                 if self._unrenewed(self.ttl_s / _RENEWALS):
                     self.renew_over(spare)

@@ -454,8 +454,8 @@ class _Consumer:
                 if job.guard.key in result.writes:
                     jobs.remove(job)
                     self._claims.forget(job.token)
-                    if job.mark:
-                        await self._claims.unmark(job, is_done=True)
+                    if job.poison_flag:
+                        await self._claims.clear_poison_flag(job, is_done=True)
             if not jobs:
                 assert result.claimed
                 return self._claims.accept(result.claimed, tokens, sent)
@@ -589,15 +589,15 @@ class _Consumer:
 
     async def _excuse_loss(self, job: Job) -> bool:
         """Whether an item whose last claim ran out may simply run. If not, it gets its ending or is parked."""
-        was_alone = self._retries.is_last(job) and await self._claims.is_marked(job)
+        was_alone = self._retries.is_last(job) and await self._claims.has_poison_flag(job)
         if self._claims.has_seen_outage():
             if was_alone:
-                await self._claims.unmark(job)
+                await self._claims.clear_poison_flag(job)
             return True
         if was_alone or not self._retries.is_suspect(job):
             job.ending = self._retries.failure(job, LOST)
         elif not self._is_stopping:
-            job.is_parked, job.mark = True, ""
+            job.is_parked, job.poison_flag = True, ""
             self._start_chore(self._wait_for_turn(job))
         return False
 
@@ -620,13 +620,13 @@ class _Consumer:
             job.is_alone = True
             try:
                 if self._retries.is_last(job):
-                    await self._claims.mark(job)
+                    await self._claims.set_poison_flag(job)
             except StoreFull as error:
                 job.ending = self._after_error(job, error)
             else:
                 following = await self._handle([job])
-            if job.is_parked and job.mark:
-                await self._claims.unmark(job)
+            if job.is_parked and job.poison_flag:
+                await self._claims.clear_poison_flag(job)
         has_ended.set()
         await self._work(following)
 

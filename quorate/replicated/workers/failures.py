@@ -4,8 +4,8 @@ A full store, an outage and a stop cost nothing. The end of a recycled worker co
 every worker would begin again without end.
 
 A claim that ran out does not say which job has killed the process. So the first such loss is a plain failure, and an
-item that is lost again is a *suspect*: it runs alone in its process. A loss dead-letters an item only if a mark in the
-store (claims.py) proves that it was alone.
+item that is lost again is a *suspect*: it runs alone in its process. A loss dead-letters an item only if a poison flag
+in the store (claims.py) proves that it was alone.
 """
 
 from __future__ import annotations

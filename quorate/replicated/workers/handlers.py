@@ -127,7 +127,7 @@ class Job(ClaimFence):
     """Whether its function runs, and whether that has done the whole job."""
     is_alone = False
     """Whether it runs as a suspect (failures.py)."""
-    mark = ""
+    poison_flag = ""
     """The key that says so in the store, if there may be one."""
     is_late = False
     """Whether it was ended at its time limit."""

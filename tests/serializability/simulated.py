@@ -23,7 +23,7 @@ from quorate.replicated.calls.batchers import LoopBatcher
 from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
 from quorate.replicated.calls.links import LoopLink
-from quorate.replicated.workers import claims, failures
+from quorate.replicated.workers import failures, renewals
 from quorate.sync_client import run_at_once
 from storage.kv.messages.protocol import Changes, decode_result
 from storage.kv.state import keyspace
@@ -242,7 +242,7 @@ def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = Fal
             patch.setattr(runner.Runner, "_settle_long", _settle_long)
             if is_direct:
                 patch.setattr(LoopBatcher, "join", _join_directly)
-            patch.setattr(claims.Keeper, "add", lambda *_: None)
+            patch.setattr(renewals.Watchdog, "add", lambda *_: None)
             patch.setattr(failures, "random", Random(seed))
             patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.
             if seed % 2:  # Commands keep reading at their own servers, although they lose by it.

@@ -1,7 +1,9 @@
 """Work in the background: the jobs of a queue, and work for one replica.
 
 - consumers.py: `consume`, which takes jobs and works them off
-- claims.py: a consumer's requests, and the renewals of its claims
+- claims.py: takes items and ends their claims
+- claim_sender.py: sends and retries those requests
+- renewals.py: keeps claims from running out
 - failures.py: whose fault a failure is; retries, and the items that run alone
 - overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on

@@ -29,11 +29,13 @@ from quorate.replicated.calls.fence import FENCE
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
 from quorate.replicated.transactions.transaction import Pending
 from quorate.replicated.workers.background import Background
-from quorate.replicated.workers.claims import LOOK_S, RESEND_MAX_S, Claims, Keeper, log
+from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
+from quorate.replicated.workers.claims import LOOK_S, Claims
 from quorate.replicated.workers.failures import LOST, RECYCLED, Retries, quarantine, text_of
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
 from quorate.replicated.workers.late_jobs import LateJobs
 from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, may_end
+from quorate.replicated.workers.renewals import Renewer, Watchdog
 from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
 from quorate.watch import Watch
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
@@ -154,7 +156,7 @@ class _Shared:
     """What the consumers of one client have in common, as long as one of them runs."""
 
     threads: Threads
-    keeper: Keeper
+    watchdog: Watchdog
     consumers: int = 0
 
 
@@ -168,6 +170,7 @@ class _Consumer:
         self.stop = Stop(settings.queue.backend.client, loop_of(client), stopping, settings.stop_s, self._needs_caller)
         self._settings, self._client, self._workers, self._queue = settings, client, workers, settings.queue.prefix
         self._claims = Claims(client, self._queue, settings.ttl_s)
+        self._renewer = Renewer(self._claims)
         self._retries = Retries(self._claims, settings.attempts, settings.retry_s)
         self._overdue = Overdue(self._queue, settings.concurrency)
         self._has_offered = False
@@ -205,15 +208,15 @@ class _Consumer:
     async def serve(self) -> None:
         """Work until the stop, and until the last claim has ended."""
         key = self._client, loop_of(self._client)
-        shared = _shared[key] = _shared.get(key) or _Shared(Threads(key[1]), Keeper(self._client))
+        shared = _shared[key] = _shared.get(key) or _Shared(Threads(key[1]), Watchdog(self._client))
         shared.consumers += 1
         self._workers.threads = shared.threads
         quarantine.consumers.add(self._claims)
-        renewing = spawn(self._client, self._claims.renew())
+        renewing = spawn(self._client, self._renewer.run())
         try:
             # A SyncClient's loop runs no code of the program, and in memory no time passes.
             if self.stop.client is self._client and not self._is_in_memory:
-                shared.keeper.add(self._claims)
+                shared.watchdog.add(self._renewer)
             self._start_chore(self._take())
             await self.stop.until_asked()
             await self._wind_down()
@@ -225,7 +228,7 @@ class _Consumer:
             for task in (renewing, *self._slots, *self._chores):
                 task.cancel()
             quarantine.consumers.discard(self._claims)
-            shared.keeper.discard(self._claims)
+            shared.watchdog.discard(self._renewer)
             self._workers.close()
             shared.consumers -= 1
             if not shared.consumers:
@@ -263,7 +266,7 @@ class _Consumer:
         await self._give_back_all_but(kept)
         if kept:
             hold_exit(ended := make_future())
-            self._workers.start_thread(partial(claims.outlive, second_client(self._client), ended))
+            self._workers.start_thread(partial(self._renewer.run_after_close, second_client(self._client), ended))
         elif not stop.is_hurried:
             await self._workers.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
 
@@ -362,7 +365,7 @@ class _Consumer:
         except Compacted:
             pass
         except ClientError as error:
-            self._claims.report(error)
+            self._claims.sender.report(error)
             await asyncio.sleep(RESEND_MAX_S)
 
     async def _work(self, jobs: list[Job]) -> None:
@@ -393,7 +396,7 @@ class _Consumer:
             nonlocal job
             with self._handover:
                 following = waiting[0] if waiting and self._settings.time_limit_s is None else None
-            if not (following and self._may_follow(following) and self._claims.is_fresh(following)):
+            if not (following and self._may_follow(following) and self._renewer.is_fresh(following)):
                 return None
             with self._handover:
                 if self._is_stopping or not waiting:
@@ -516,7 +519,7 @@ class _Consumer:
             return False
         if job.item_name.is_lost and not job.is_alone and not await self._excuse_loss(job):
             return False
-        if not await self._claims.still_has(job):
+        if not await self._renewer.may_begin(job):
             job.ending = Ending(job.claim, "give_back")
         elif error := self._decode(job):
             log.error("%s does not fit its type, and is dead-lettered", self._claims.label(job))

@@ -21,7 +21,8 @@ from traceback import format_exception_only
 from typing import Final
 
 from quorate.errors import LeaseLost, StoreFull
-from quorate.replicated.workers.claims import LOOK_S, Claims, log
+from quorate.replicated.workers.claim_sender import log
+from quorate.replicated.workers.claims import LOOK_S, Claims
 from quorate.replicated.workers.handlers import Job, causes_of, drop_frames
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending

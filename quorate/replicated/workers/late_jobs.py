@@ -11,7 +11,8 @@ from collections import deque
 from time import monotonic
 from typing import Final
 
-from quorate.replicated.workers.claims import RESEND_MAX_S, Claims
+from quorate.replicated.workers.claim_sender import RESEND_MAX_S
+from quorate.replicated.workers.claims import Claims
 from quorate.replicated.workers.stops import time_for_jobs_s
 from transport.client.errors import ClientError
 
@@ -42,7 +43,7 @@ class LateJobs:
             try:
                 await self._offer(was_empty=was_empty)
             except ClientError as error:
-                self._claims.report(error)
+                self._claims.sender.report(error)
                 await asyncio.sleep(RESEND_MAX_S)
         return self._is_needed and self._has_time()
 

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Final
 
 from quorate.internals import may_share_store
-from quorate.replicated.workers.claims import log
+from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.handlers import Job, timed_runs
 
 HUNG_LIMITS: Final = 8

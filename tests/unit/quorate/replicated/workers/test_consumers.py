@@ -28,7 +28,7 @@ from quorate import (
     query,
 )
 from quorate.replicated.calls import batch
-from quorate.replicated.workers import claims, consumers, handlers, stops
+from quorate.replicated.workers import claims, consumers, handlers, renewals, stops
 from quorate.replicated.workers.handlers import Job
 from quorate.testing import MemoryClient, Servers
 from storage.kv.messages.claim_protocol import Claim
@@ -543,7 +543,8 @@ async def test_an_item_whose_claim_ran_out_on_its_way_is_not_handled(
     quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen, skipped_s = list[int](), 0.0
-    monkeypatch.setattr(claims, "monotonic", lambda: time.monotonic() + skipped_s)
+    for module in (claims, renewals):
+        monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + skipped_s)
     Work.on(client, "late").add(1)
     async with Client(*quorate_servers.addresses, timeout_s=30) as own:
         propose = own.propose

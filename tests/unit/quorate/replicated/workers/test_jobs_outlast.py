@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 
 from quorate import Client, LeaseLost, NoLeader, StoreFull, SyncClient, command, consume
-from quorate.replicated.workers import claims, consumers, failures, handlers, stops
+from quorate.replicated.workers import claims, consumers, failures, handlers, renewals, stops
 from quorate.testing import MemoryClient
 from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
@@ -406,7 +406,7 @@ def test_the_log_tells_failed_items_apart_and_says_where_they_hung(memory, caplo
 
 @pytest.mark.parametrize("kind", ["function", "blocking coroutine"])
 def test_the_log_says_where_a_long_job_blocks(memory, monkeypatch, caplog, kind):
-    monkeypatch.setattr(claims, "LONG_S", 0.01)
+    monkeypatch.setattr(renewals, "LONG_S", 0.01)
     tally, release = Tally.on(memory), threading.Event()
 
     def block(_):
@@ -422,7 +422,7 @@ def test_the_log_says_where_a_long_job_blocks(memory, monkeypatch, caplog, kind)
 
 
 def test_a_long_job_shows_in_the_log(memory, monkeypatch, caplog):
-    monkeypatch.setattr(claims, "LONG_S", 0.01)
+    monkeypatch.setattr(renewals, "LONG_S", 0.01)
     tally = Tally.on(memory)
     tally.add(1)
     with consume(tally.jobs, hang, ttl_s=2, stop_s=0):
@@ -431,7 +431,8 @@ def test_a_long_job_shows_in_the_log(memory, monkeypatch, caplog):
 
 def test_an_item_that_was_lost_while_the_process_stood_still_gets_a_longer_claim(memory, monkeypatch, caplog):
     tally, now_s, ttls_s = Tally.on(memory), [0], []
-    monkeypatch.setattr(claims, "monotonic", lambda: now_s[0])
+    for module in (claims, renewals):
+        monkeypatch.setattr(module, "monotonic", lambda: now_s[0])
 
     def handle(job):
         ttls_s.append((fence := handlers.FENCE.get()).ttl_s)

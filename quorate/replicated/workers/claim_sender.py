@@ -1,0 +1,91 @@
+"""Sends a consumer's requests to the store, retries them, and notes outages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+from time import monotonic
+from typing import Final
+
+from msgspec.structs import replace
+
+from quorate.client import Client
+from quorate.errors import StoreFull
+from quorate.key_value import result_of
+from quorate.replicated.calls.links import is_unknown_command
+from quorate.watch import is_transient
+from storage.kv.messages.claim_protocol import Claim, Claimed
+from storage.kv.messages.protocol import encode
+from transport import frozen_texts
+from transport.client.errors import ClientError, Refused, Unreachable
+from transport.protocol import ForStore
+from transport.telemetry.logs import logger, with_error_texts
+
+RESEND_MAX_S: Final = 1.0
+_RESEND_FIRST_S: Final = 0.02
+_REFUSED_MAX_S: Final = 3.0
+_RESERVED_FIRST_S: Final = 0.004
+_RESERVED_MAX_S: Final = 0.25
+
+log = logger("quorate.consume", with_error_texts)
+
+
+class ClaimSender:
+    """The requests of one consumer, on its client's loop."""
+
+    def __init__(self, client: Client, queue: str) -> None:
+        self._client, self._queue = client, queue
+        self.last_error: type[ClientError] | None = None
+        """How requests fail; None since the last answer."""
+        self.outage_at = -inf
+        """When a request last failed as the one before it did."""
+
+    async def send(self, claim: Claim, timeout_s: float | None = None) -> Claimed:
+        """Send a request once. Raises ClientError."""
+        answer = await self._client.propose(ForStore(encode(claim)), timeout_s=timeout_s)
+        if is_unknown_command(answer):
+            raise Refused("consume needs a cluster of level 4: upgrade every server, then see `quorate status`")
+        claimed = result_of(answer, Claimed)
+        self.last_error = None
+        return claimed
+
+    async def send_until_answered(self, claim: Claim) -> Claimed:
+        """Send a request again after every error, with growing pauses."""
+        pause_s, reserved_s = _RESEND_FIRST_S, _RESERVED_FIRST_S
+        may_be_applied = False
+        while True:
+            try:
+                claimed = await self.send(claim)
+            except ClientError as error:
+                if str(error) == frozen_texts.QUEUE_RESERVED:  # A command that reads the queue has its turn.
+                    await asyncio.sleep(reserved_s)
+                    reserved_s = min(1.25 * reserved_s, _RESERVED_MAX_S)
+                    continue
+                self.report(error)
+                may_be_applied |= not error.certainly_not_applied
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, RESEND_MAX_S if is_transient(error) else _REFUSED_MAX_S)
+            else:
+                # An earlier try may have ended the claims, which then only look lost.
+                return replace(claimed, lost=[]) if may_be_applied and claim.endings else claimed
+
+    async def retry(self, call: Callable[[], Awaitable[object]]) -> object:
+        """Repeat a call on plain keys until it succeeds. Raises StoreFull."""
+        while True:
+            try:
+                return await call()
+            except StoreFull:
+                raise
+            except ClientError as error:
+                self.report(error)
+            await asyncio.sleep(RESEND_MAX_S)
+
+    def report(self, error: ClientError) -> None:
+        """Log an outage once, and a refusal once."""
+        kind = Unreachable if is_transient(error) else type(error)
+        if kind is self.last_error:  # One timeout proves nothing: this process may have stood still.
+            self.outage_at = monotonic()
+        elif self._client.is_open:
+            log.warning("a consumer of %s waits, and keeps trying: %s", self._queue, error)
+        self.last_error = kind

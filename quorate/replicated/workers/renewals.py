@@ -1,0 +1,210 @@
+"""Keeps a consumer's claims from running out. A short job ends before its claim needs a renewal.
+
+Every renewal is a `_Renewal`. The client's loop sends it if it can. Otherwise a thread does, over a spare client:
+
+- While the program blocks the loop, the `Watchdog` does it for all consumers of that client.
+- After the client was closed, `Renewer.run_after_close` does it for the functions that still run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Final
+
+from msgspec.structs import replace
+
+from quorate.client import Client
+from quorate.internals import loop_of, second_client
+from quorate.key_value import result_of
+from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
+from quorate.replicated.workers.claims import LOOK_S, Claims, still_claimed
+from quorate.replicated.workers.handlers import Job
+from quorate.replicated.workers.stops import is_exiting
+from quorate.sync_client import SyncClient
+from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, Ending
+from storage.kv.messages.protocol import Delete, encode
+from transport.client.errors import ClientError
+from transport.protocol import ForStore
+
+LONG_S: Final = 60.0
+"""A job without a time limit is logged when it has run for so long, and whenever its time has doubled."""
+
+
+class _Renewal:
+    """One request that renews jobs of the same TTL. It is made just before it is sent."""
+
+    def __init__(self, queue: str, ttl_s: float, jobs: list[Job]) -> None:
+        self.jobs = jobs
+        self.request = Claim(queue, round(ttl_s * 1_000), renewals=[job.claim for job in jobs])
+        self.sent_at = monotonic()
+
+    def apply(self, answer: Claimed) -> None:
+        """Cancel the jobs whose claims are lost. The TTL of the others begins again."""
+        lost = set(answer.lost)
+        for job in self.jobs:
+            if job.claim in lost:
+                job.lost_at = min(job.lost_at, monotonic())
+                job.cancel()
+            else:
+                job.renewed_at = max(job.renewed_at, self.sent_at)
+
+
+class Renewer:
+    """Renews the claims of one consumer."""
+
+    def __init__(self, claims: Claims) -> None:
+        self._claims = claims
+        self.interval_s = claims.renew_every_s
+        self._loop_ran_at = monotonic()
+
+    def is_fresh(self, job: Job) -> bool:
+        """Whether a job needs no renewal before it begins. Any thread may call this."""
+        claims = self._claims
+        return monotonic() <= job.renewed_at + claims.ttl_s / 2 and job.item_name.place not in claims.longer_ttls_s
+
+    def _unrenewed_for(self, age_s: float) -> list[Job]:
+        since = monotonic() - age_s
+        return [job for job in self._claims.jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
+
+    def _renewals(self, jobs: list[Job]) -> Iterator[_Renewal]:
+        for ttl_s in sorted({job.ttl_s for job in jobs}):
+            alike = [job for job in jobs if job.ttl_s == ttl_s]
+            for at in range(0, len(alike), CLAIMS_MAX):
+                yield _Renewal(self._claims.queue, ttl_s, alike[at : at + CLAIMS_MAX])
+
+    def _log_long_jobs(self) -> None:
+        for job in self._claims.jobs():
+            run_s = monotonic() - job.began_at
+            if not job.ending and job.deadline == inf and run_s >= max(LONG_S, 2 * job.logged_s):
+                job.logged_s = run_s
+                text = "%s has been running for %.0f s: time_limit_s ends a job that hangs%s"
+                log.warning(text, self._claims.label(job), run_s, job.whereabouts())
+
+    # --- on the client's loop -----------------------------------------------------------------------------------------
+
+    async def may_begin(self, job: Job) -> bool:
+        """Whether a job still has its claim. That is renewed first if the job was held up, or needs a longer TTL."""
+        if not self.is_fresh(job):
+            job.ttl_s = self._claims.longer_ttls_s.pop(job.item_name.place, job.ttl_s)
+            renewal = _Renewal(self._claims.queue, job.ttl_s, [job])
+            renewal.apply(await self._claims.sender.send_until_answered(renewal.request))
+        return not job.is_over
+
+    async def run(self) -> None:
+        """Renew at each interval, until cancelled."""
+        while True:
+            await asyncio.sleep(self.interval_s)
+            self._loop_ran_at = monotonic()
+            self._log_long_jobs()
+            try:
+                await self._renew_on_loop()
+            except ClientError as error:
+                self._claims.sender.report(error)
+                self._cancel_expired_tasks()
+
+    async def _renew_on_loop(self) -> None:
+        for renewal in self._renewals(self._unrenewed_for(self.interval_s)):
+            first_end = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
+            timeout_s = max(RESEND_MAX_S, first_end - renewal.sent_at)
+            renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
+
+    def _cancel_expired_tasks(self) -> None:
+        # Others may have these items by now. A function runs on anyway, and its claim may outlast an outage.
+        for job in self._claims.jobs():
+            if job.task and monotonic() >= job.renewed_at + job.ttl_s:
+                job.cancel()
+
+    # --- on a thread --------------------------------------------------------------------------------------------------
+
+    def is_loop_late(self) -> bool:
+        """Whether there are claims, and the loop has missed a round of renewals."""
+        return bool(self._claims.tokens) and monotonic() > self._loop_ran_at + 2 * self.interval_s
+
+    def renew_on_thread(self, spare: SyncClient) -> None:
+        """Do the loop's work once: end the jobs that are past their time limit, and renew the others."""
+        claims = self._claims
+        self._log_long_jobs()
+        for job in claims.jobs():
+            if not job.ending and monotonic() >= job.deadline:
+                job.time_out()
+        # The loop may have yet to read the answer that brings a token's item.
+        unread = [token for token, job in claims.tokens.copy().items() if job is None]
+        with suppress(ClientError):
+            for renewal in self._renewals(self._unrenewed_for(0)):
+                renewal.apply(_send(spare, renewal.request))
+            if unread:
+                _send(spare, replace(claims.request(), renewals=unread))
+
+    def run_after_close(self, spare: SyncClient, ended: Future[None]) -> None:
+        """Keep the claims of functions that still run, and end each when its function returns."""
+        try:
+            while jobs := self._claims.jobs():
+                for job in jobs:
+                    if job.is_over:  # It is lost, or is beyond its limit and runs out as a failure.
+                        self._claims.forget(job.token)
+                    elif is_exiting() or not job.is_on_thread:
+                        self._end_claim(spare, job)
+                if self._unrenewed_for(self.interval_s):
+                    self.renew_on_thread(spare)
+                time.sleep(LOOK_S)
+        finally:
+            spare.close()
+            if ended.set_running_or_notify_cancel():
+                ended.set_result(None)
+
+    def _end_claim(self, spare: SyncClient, job: Job) -> None:
+        job.end()
+        ending = Ending(job.claim, "done" if job.has_returned else "give_back")
+        with suppress(ClientError):
+            if job.poison_flag:
+                spare.kv.txn([still_claimed(job)], [Delete(job.poison_flag)])
+            _send(spare, self._claims.request(endings=[ending]))
+
+
+class Watchdog:
+    """One thread that renews for all consumers of a client while the program blocks its loop."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._renewers: set[Renewer] = set()
+        self._has_changed = threading.Event()
+
+    def add(self, renewer: Renewer) -> None:
+        """The thread starts with the first consumer."""
+        if not self._renewers:
+            # A thread that is about to end keeps its own empty set.
+            self._renewers, self._has_changed = {renewer}, threading.Event()
+            threading.Thread(target=self._watch, args=(self._renewers, self._has_changed), daemon=True).start()
+        self._renewers.add(renewer)
+        self._has_changed.set()
+
+    def discard(self, renewer: Renewer) -> None:
+        """The thread and its spare client end with the last consumer."""
+        if renewer in self._renewers:
+            self._renewers.remove(renewer)
+            self._has_changed.set()
+
+    def _watch(self, renewers: set[Renewer], has_changed: threading.Event) -> None:
+        spare, loop = None, loop_of(self._client)
+        try:
+            while (current := renewers.copy()) and not loop.is_closed():
+                for renewer in current:
+                    if loop.is_running() and renewer.is_loop_late():
+                        spare = spare or second_client(self._client)
+                        renewer.renew_on_thread(spare)
+                has_changed.wait(min(renewer.interval_s for renewer in current))
+                has_changed.clear()
+        finally:
+            if spare:
+                spare.close()
+
+
+def _send(spare: SyncClient, claim: Claim) -> Claimed:
+    return result_of(spare.propose(ForStore(encode(claim))), Claimed)

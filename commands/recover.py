@@ -20,7 +20,7 @@ from msgspec import convert
 
 from actors.gossip.member import Status
 from actors.raft.core.configuration import EPOCHS_FROM_LEVEL
-from actors.raft.core.witnesses import describe
+from actors.raft.core.lineage import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.common.printing import plain, say_lines
 from commands.common.remote import Remote

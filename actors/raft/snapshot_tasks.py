@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from actors.config import RaftTiming
 from actors.raft.apply.applier import Applier
 from actors.raft.core.core import RaftCore
+from actors.raft.core.lineage import label
 from actors.raft.core.messages import (
     SnapshotChunk,
     Tick,
 )
 from actors.raft.core.snapshots import ENTRY_OVERHEAD_BYTES
-from actors.raft.core.witnesses import label
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
 from storage.backup.restorable_store import RestorableStore

@@ -21,8 +21,8 @@ from actors.raft.apply.comparison import Comparison
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import time_of
+from actors.raft.core.lineage import label
 from actors.raft.core.messages import SnapshotChunk
-from actors.raft.core.witnesses import label
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.turn import LogClock, Turn
 from actors.raft.wall_clock import WallClock

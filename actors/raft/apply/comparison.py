@@ -4,7 +4,7 @@
    applied beyond it. Nothing is written to the log.
 2. Each round compares the results of the entries since the last one. Some also compare the state, a chunk a step, and
    so seldom that this takes ``STATE_SHARE`` of the time.
-3. A store that a majority with enough independent copies (actors/raft/core/witnesses.py) outvotes goes into quarantine
+3. A store that a majority with enough independent copies (actors/raft/core/lineage.py) outvotes goes into quarantine
    (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt resyncs no
    server.
 4. Otherwise stores are in dispute, and none is replaced until independent copies or an operator decide. For a program's
@@ -28,7 +28,7 @@ from actors.raft.apply.differences import (
     CompareWanted,
     Difference,
     Digests,
-    RefillWanted,
+    ResyncWanted,
     Verdict,
     differing,
     holders_of,
@@ -37,7 +37,7 @@ from actors.raft.apply.differences import (
 )
 from actors.raft.core.configuration import Dispute
 from actors.raft.core.core import RaftCore
-from actors.raft.core.witnesses import Lineage, describe, dispute_after
+from actors.raft.core.lineage import Lineage, describe, dispute_after
 from storage.digests import StateDigest
 from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
@@ -229,7 +229,7 @@ class Comparison:
         else:
             self._request()
 
-    def receive(self, sender: str, message: Compare | Digests | Verdict | CompareWanted | RefillWanted) -> None:
+    def receive(self, sender: str, message: Compare | Digests | Verdict | CompareWanted | ResyncWanted) -> None:
         """A message of another server."""
         if message.term != self._state.engine.term:
             return
@@ -244,7 +244,7 @@ class Comparison:
         elif (leadership := self._lead()) and sender in self._core.leader.progress:
             if isinstance(message, Digests):
                 self._on_digests(leadership, sender, message)
-            elif isinstance(message, RefillWanted):
+            elif isinstance(message, ResyncWanted):
                 self._resync(leadership, sender, message.index)
             else:
                 leadership.is_state_wanted = True
@@ -402,7 +402,7 @@ class Comparison:
             return
         self._next_request_at = self._now() + ROUND_S
         if state.quarantine.resync_from is not None:
-            self._send(state.leader, RefillWanted(state.engine.term, state.quarantine.resync_from))
+            self._send(state.leader, ResyncWanted(state.engine.term, state.quarantine.resync_from))
         elif state.configuration.level >= FROM_LEVEL and not (self._is_compared or state.why_no_reads):
             self._send(state.leader, CompareWanted(state.engine.term))
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from msgspec import Struct
 
 from actors.raft.core.configuration import Configuration, Dispute
-from actors.raft.core.witnesses import Lineage, is_refuted
+from actors.raft.core.lineage import Lineage, is_refuted
 from storage.digests import CHECKSUM_BYTES
 from transport.wire import message
 
@@ -69,7 +69,7 @@ class CompareWanted(Struct, frozen=True, array_like=True):
 
 
 @message("raft.refill_wanted")
-class RefillWanted(Struct, frozen=True, array_like=True):
+class ResyncWanted(Struct, frozen=True, array_like=True):
     """To the leader: this server is in quarantine, and needs a snapshot at ``index`` or later."""
 
     term: int

@@ -10,6 +10,6 @@
 - clocks.py: the time of day on which the voters agree
 - configuration.py, membership_changes.py: which servers take part, and changing it
 - snapshots.py: snapshots between servers
-- witnesses.py: which copies count against another, and the dispute when too few do
+- lineage.py: which copies count against another, and the dispute when too few do
 - stuck_disk.py: when a write neither ends nor fails; stalled_peers.py: followers that answer but do not store
 """

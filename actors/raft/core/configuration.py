@@ -51,7 +51,7 @@ class Party(Struct, frozen=True, array_like=True, order=True):
 
 
 class Dispute(Struct, frozen=True):
-    """Stores differ, and it is not known which is right (witnesses.py). Servers of one side have equal stores."""
+    """Stores differ, and it is not known which is right (lineage.py). Servers of one side have equal stores."""
 
     where: str
     sides: tuple[tuple[Party, ...], ...]

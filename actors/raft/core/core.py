@@ -19,6 +19,7 @@ from actors.raft.core.follower import Follower
 from actors.raft.core.follower_commit import FollowerCommit
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX, Journal
 from actors.raft.core.leader import Leader
+from actors.raft.core.lineage import loaded_lineage
 from actors.raft.core.membership_changes import MembershipChanges
 from actors.raft.core.messages import (
     Append,
@@ -43,7 +44,6 @@ from actors.raft.core.stalled_peers import StalledPeers
 from actors.raft.core.state import Outbox, Quarantine, RaftState, Random
 from actors.raft.core.stuck_disk import StuckDisk
 from actors.raft.core.transfer import Transfer
-from actors.raft.core.witnesses import loaded_lineage
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.levels import LEVEL

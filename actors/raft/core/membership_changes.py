@@ -35,10 +35,10 @@ from actors.raft.core.configuration import (
 from actors.raft.core.entries import encode_configuration
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.leader import Leader
+from actors.raft.core.lineage import STORED_FROM_LEVEL
 from actors.raft.core.messages import Configure
 from actors.raft.core.state import RaftState
 from actors.raft.core.transfer import Transfer
-from actors.raft.core.witnesses import STORED_FROM_LEVEL
 from transport.telemetry.logs import logger
 
 FOUNDING_S = 1.0

@@ -15,7 +15,7 @@ hands each one to the journal as it arrives. The engine's own dumps, pickled and
    the snapshot it began with, also when there is a newer one: else a large state would never arrive anywhere.
 5. A peer that is silent for ``ABANDON_AFTER_S`` is sent nothing more until it is heard again.
 6. A store in quarantine (state.py) is replaced also by a snapshot below the commit index. The log behind it stays.
-7. In a dispute (witnesses.py) no snapshot replaces the store of another side: it may be the only good one. That server
+7. In a dispute (lineage.py) no snapshot replaces the store of another side: it may be the only good one. That server
    stays behind until the dispute ends. It refuses such a snapshot too, since a leader of 0.3.0 would send it.
 8. A server that missed the comparison is on no side, and can be on none until it has caught up. It takes the snapshot,
    but keeps its own files as evidence first. So does one that missed the end of the dispute: the verdict that would
@@ -33,9 +33,9 @@ from msgspec.structs import asdict
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.leader import Leader
+from actors.raft.core.lineage import label, received_lineage
 from actors.raft.core.messages import LevelChunk, SnapshotChunk, SnapshotReply
 from actors.raft.core.state import RaftState
-from actors.raft.core.witnesses import label, received_lineage
 from storage.disk.raft_messages import SnapshotSave
 from storage.disk.snapshot_table import SnapshotSource, Staging
 

@@ -11,7 +11,7 @@ from actors.config import RaftTiming
 from actors.raft.core.configuration import Configuration, ConfigurationLog, Dispute
 from actors.raft.core.engine import Engine
 from actors.raft.core.journal import Journal
-from actors.raft.core.witnesses import Lineage
+from actors.raft.core.lineage import Lineage
 from storage.disk.raft_messages import SnapshotSave
 
 

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from actors.raft.apply.differences import right_value
 from actors.raft.core.configuration import Configuration, Server
-from actors.raft.core.witnesses import Lineage, label, loaded_lineage, received_lineage
+from actors.raft.core.lineage import Lineage, label, loaded_lineage, received_lineage
 from storage.disk.raft_messages import SnapshotSave
 
 THREE = Configuration(tuple(Server(one, one, f"{one}:1", voter=True) for one in "abc"), level=4)

@@ -22,7 +22,7 @@ from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.apply.changes import CutRequest
 from actors.raft.apply.comparison import Comparison
-from actors.raft.apply.differences import Compare, CompareWanted, Digests, Keep, ResyncWanted, Verdict, Verify
+from actors.raft.apply.differences import CompareReplicas, CompareWanted, Digests, Keep, ResyncWanted, Verdict, Verify
 from actors.raft.apply.loading import Loading
 from actors.raft.apply.own_machine import WAY_OUT, EntryMark, OwnMachines
 from actors.raft.apply.replays import Replays, StateLostError
@@ -327,7 +327,7 @@ class RaftActor(Actor):
         self._is_writing = self._is_writing or isinstance(msg, _REPLICATION_MESSAGES)
         self._core.receive(self.context.now(), server, msg)
 
-    @handles(Compare, Digests, Verdict, CompareWanted, ResyncWanted)
+    @handles(CompareReplicas, Digests, Verdict, CompareWanted, ResyncWanted)
     def _on_comparison(self, msg: Any, sender: Sender) -> None:
         self._comparison.receive(sender.server, msg)
         self._drive_comparison()

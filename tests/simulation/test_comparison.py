@@ -16,7 +16,7 @@ from actors.gateway.data.requests import PROPOSE
 from actors.gossip.member import Status
 from actors.raft.apply import comparison, differences
 from actors.raft.apply.applier import Applier
-from actors.raft.apply.differences import Compare, Verdict
+from actors.raft.apply.differences import CompareReplicas, Verdict
 from actors.raft.core.messages import Read, TimeoutNow
 from actors.raft.status import RaftStatus, raft_view, with_comparison
 from actors.raft.turn import answer_local
@@ -355,7 +355,7 @@ def as_of_0_3_0(process: GuardedProcess) -> AbstractContextManager[Any]:
     send = comparing._send
 
     def old(peer: str, message: object) -> None:
-        if isinstance(message, Compare):
+        if isinstance(message, CompareReplicas):
             message = replace(message, counts_copies=False)
         elif isinstance(message, Verdict):
             message = replace(message, equals=None, dispute=None)
@@ -407,9 +407,9 @@ def test_a_costly_state_is_compared_seldom() -> None:
 
     machine = mock.Mock(spec=["snapshot"], snapshot=snapshot)
     digester = comparison.Digester(Applier(machine), lambda: sum(stalls), lambda _: None, stall_s=0.25)
-    digester.begin(Compare(1, 1, 0, 0, with_state=True))
+    digester.begin(CompareReplicas(1, 1, 0, 0, with_state=True))
     assert digester.rested_at == 100
-    digester.begin(Compare(1, 2, 0, 0, with_state=True))
+    digester.begin(CompareReplicas(1, 2, 0, 0, with_state=True))
     assert digester.rested_at > 24 * 3600
 
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from actors.raft.apply.applier import Applier
 from actors.raft.apply.differences import (
-    Compare,
+    CompareReplicas,
     CompareWanted,
     Difference,
     Digests,
@@ -79,7 +79,7 @@ class Digester:
         self._digests = Digests(0, 0)
         self._state: StateDigest | None = None
         self._error = ""
-        self.question: Compare | None = None
+        self.question: CompareReplicas | None = None
         self.index = -1
         """Call ``reached`` when exactly this index is applied."""
         self.due_at = inf
@@ -87,7 +87,7 @@ class Digester:
         self.rested_at = -inf
         """From then on another digest of the state keeps within ``STATE_SHARE``."""
 
-    def begin(self, question: Compare) -> None:
+    def begin(self, question: CompareReplicas) -> None:
         """Start on a Compare request, replacing the previous one."""
         self.drop()
         self.question, self.index = question, question.index
@@ -147,7 +147,7 @@ class Digester:
 
 @define
 class _Round:
-    question: Compare
+    question: CompareReplicas
     began: float
     reports: list[Report]
     awaited: set[str]
@@ -229,15 +229,15 @@ class Comparison:
         else:
             self._request()
 
-    def receive(self, sender: str, message: Compare | Digests | Verdict | CompareWanted | ResyncWanted) -> None:
+    def receive(self, sender: str, message: CompareReplicas | Digests | Verdict | CompareWanted | ResyncWanted) -> None:
         """A message of another server."""
         if message.term != self._state.engine.term:
             return
-        if isinstance(message, Compare | Verdict):
+        if isinstance(message, CompareReplicas | Verdict):
             # A server with another log than its leader's may have the last copy of acknowledged writes.
             if sender != self._state.leader or self._state.divergence.why:
                 return
-            if isinstance(message, Compare):
+            if isinstance(message, CompareReplicas):
                 self._on_compare(message)
             else:
                 self._on_verdict(message)
@@ -326,7 +326,7 @@ class Comparison:
 
     # --- every server ---------------------------------------------------------------------------------------------
 
-    def _on_compare(self, question: Compare) -> None:
+    def _on_compare(self, question: CompareReplicas) -> None:
         self._is_compared &= not question.with_state
         self._next_request_at = self._now() + (PATIENCE_S if question.with_state else 0.0)
         state = self._state
@@ -338,7 +338,7 @@ class Comparison:
         else:
             self.digester.begin(question)
 
-    def _would_count_twice(self, question: Compare) -> bool:
+    def _would_count_twice(self, question: CompareReplicas) -> bool:
         """Whether a leader of 0.3.0 could outvote a store with this copy and its ancestor (rule 7)."""
         if question.counts_copies or not self._heals or len(self._state.configuration.servers) <= 2:
             return False
@@ -447,7 +447,7 @@ class Comparison:
         if not (peers or leadership.reports or self.differences) or (after == index and not with_state):
             return
         leadership.rounds += 1
-        question = Compare(leadership.term, leadership.rounds, after, index, with_state, counts_copies=True)
+        question = CompareReplicas(leadership.term, leadership.rounds, after, index, with_state, counts_copies=True)
         leadership.round = _Round(question, self._now(), leadership.reports, {*peers}, leadership.is_decision_due)
         leadership.reports, leadership.is_state_urgent, leadership.is_decision_due = [], False, False
         for peer in peers:

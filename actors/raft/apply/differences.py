@@ -11,7 +11,7 @@ from transport.wire import message
 
 
 @message("raft.compare")
-class Compare(Struct, frozen=True, array_like=True):
+class CompareReplicas(Struct, frozen=True, array_like=True):
     """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there.
 
     counts_copies: a leader of 0.3.0 counts servers instead.

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from actors.backups.lease import NAME, Claimant, OwnershipLease, Watch, are_apart
+from actors.backups.lease import NAME, Claimant, LeaseWatch, OwnershipLease, are_apart
 from transport.util.text import escaped
 
 KEPT_SHARE: Final = 0.9
@@ -27,7 +27,7 @@ class Seen(Struct, frozen=True):
     is_replaced: bool = False
 
 
-class ExpiryWatch(Watch):
+class ExpiryWatch(LeaseWatch):
     """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes."""
 
     def __init__(self, stale_s: float, kept: Seen) -> None:

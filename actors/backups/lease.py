@@ -134,7 +134,7 @@ class MustWaitError(LeaseRefusedError):
     """The ownership lease cannot be had until it is free."""
 
 
-class Watch:
+class LeaseWatch:
     """For how long one server has seen the ownership lease unchanged.
 
     Only time in which the target has answered counts: during an outage a living owner cannot renew either.

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from actors.backups.lease import (
     Claimant,
     LeaseRefusedError,
+    LeaseWatch,
     MustWaitError,
     OwnershipLease,
-    Watch,
     claim,
     decode,
     needs_listing,
@@ -192,7 +192,7 @@ def test_time_in_which_the_target_did_not_answer_makes_no_lease_stale():
     """Nor does time in which the watcher did not look."""
 
     def stale_from(looks, failure_at=None):
-        watch = Watch(STALE_S)
+        watch = LeaseWatch(STALE_S)
         for now in looks:
             if now == failure_at:
                 watch.failed()
@@ -278,7 +278,7 @@ class World:
 
     def lead(self, cluster):
         """A leader of one term, which never learns that it was deposed."""
-        me, watch = cluster["as"], Watch(STALE_S)
+        me, watch = cluster["as"], LeaseWatch(STALE_S)
         while True:
             with suppress(LeaseRefusedError, NoAnswerError):
                 if me.is_empty:

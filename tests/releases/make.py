@@ -20,7 +20,7 @@ so a test compares with the word of the old release, not with what today's code 
   behind it, and its backups by `backup` and by etcd's API.
 - counter.backup, from 0.3.0 on: a program's own state.
 - club/, club.target, from 0.4.0 on: one server with indexes, deadlines and a failed item (club.py), sealed by its stop,
-  and its backup target with the mark and the final backup.
+  and its backup target with the ownership lease and the final backup.
 - depot/, depot.target, backup.key, from 0.5.0 on: one killed server of a named cluster (depot.py), and its encrypted
   target with a log behind the base.  Both have a stored shape, the indexes and claims of level 5, and the bookmark of
   an interrupted `change_rows`.

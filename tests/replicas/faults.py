@@ -78,7 +78,7 @@ def hosts_freeze(service):
 
 
 def _return_late(service, replicas):
-    """They return while their replacements wait for the mark, or once those serve.  The name may list them again."""
+    """They return while their replacements wait for the target, or once those serve.  The name may list them again."""
     service.held_down.update(replicas)
     service.fill()
     limit_s, is_listed = service.rng.choice((20.0, PATIENCE_S, PATIENCE_S)), service.rng.random() < 0.5

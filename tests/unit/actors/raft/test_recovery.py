@@ -93,7 +93,7 @@ def test_a_survivor_cannot_vouch_that_the_mark_was_not_released() -> None:
 
 
 def test_survivors_on_both_sides_of_a_seal_or_a_restore_come_to_the_same_cluster() -> None:
-    """Both stay: only a leader that holds the mark may end them."""
+    """Both stay: only a leader that holds the ownership lease may end them."""
     behind = loaded(1)
     for held in replace(OLD, seal="saved"), replace(OLD, restoring=True):
         ahead = replace(behind, entries=[*behind.entries, (encode_configuration(held.encode()), 4, 1)])

@@ -52,7 +52,7 @@ async def test_a_folder_that_may_be_unmounted_never_counts_as_empty(target, plac
 
 
 async def test_a_file_that_appears_during_a_read_is_read(target, place, monkeypatch):
-    """Founders read the mark while the first of them writes it."""
+    """Founders read the ownership lease while the first of them writes it."""
     listdir = os.listdir
 
     def write_and_list(folder):

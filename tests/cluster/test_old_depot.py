@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.backups import mark
+from actors.backups import lease
 from quorate import Queue, Replicated, SyncClient, change_rows, query
 from quorate.testing import check_shape
 from tests.releases.depot import Depot, raise_fee
@@ -41,7 +41,7 @@ def assert_change_resumes(depot):
 def test_a_killed_cluster_goes_on_from_its_disk_or_its_encrypted_log(disks, expected, tmp_path, caplog):
     """The claims of an hour hold on any day, since no time has elapsed in the log."""
     target, name = tmp_path / "depot.target", expected["cluster_name"]
-    assert mark.decode((target / mark.NAME).read_bytes(), str(target)).cluster_name == name
+    assert lease.decode((target / lease.NAME).read_bytes(), str(target)).cluster_name == name
     options = ["--backup-to", str(target), "--backup-key", str(tmp_path / "backup.key"), "--profile", "local"]
     for cluster in made(tmp_path / disks):
         server = cluster.add(*options, *(["--cluster-name", name] if disks == "empty" else []))

@@ -191,6 +191,8 @@ class NodeConfig:
         days, or 0 if `backup_keep` differs from its default.
     backup_key, old_backup_key: the key that encrypts `backup_to`, and one that it replaces; each as `key_file`.
     restore_plain: founders with a `backup_key` also restore files that are not encrypted.
+    auto_recover: once a lost majority is replaced, restore the cluster from `backup_to`.  A majority that lives, and
+        reaches neither that target nor this server, then serves beside its successor.
     ship_every: the seconds between two uploads of the latest changes.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
@@ -246,6 +248,7 @@ class NodeConfig:
     old_backup_key: Path | None = field(default=None, converter=optional(_path))
     restore_plain: bool = False
     memory_guard: bool = True
+    auto_recover: bool = False
 
     @property
     def advertised(self) -> str:

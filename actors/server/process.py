@@ -83,6 +83,8 @@ def _shared_options(config: NodeConfig) -> Iterator[str]:
             yield f" --{name.replace('_', '-')} {quote(str(value))}"
     if config.leave_on_stop:
         yield " --leave-on-stop"
+    if config.auto_recover:
+        yield " --auto-recover"
     if not config.memory_guard:
         yield " --no-memory-guard"
 

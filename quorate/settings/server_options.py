@@ -325,6 +325,13 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "--restore-plain", is_flag=True, help="Let founders with --backup-key restore files that are not encrypted."
     ),
     _option(
+        "--auto-recover",
+        is_flag=True,
+        help="Once a lost majority is replaced by empty servers, restore the cluster from --backup-to.  A majority "
+        "that lives, and reaches neither the target nor this server, then serves beside its successor: of three "
+        "replicas, that takes two new ones in place of three.",
+    ),
+    _option(
         "--event-handler",
         "event_handlers",
         type=Line(),

@@ -73,6 +73,8 @@ def for_world(world):
         "actors.server.node.LogTap": _Inert,
         "actors.server.container.ContainerWatch.start": _nothing,
         "actors.raft.memory_guard.memory_use": _nothing,
+        "transport.system.memory._cgroup_files": lambda _: (),
+        "storage.backup.location.find_spec": bool,
         "actors.runtime.stalls.HandlerWatch.start": _nothing,
         "actors.runtime.system.zmq": SimpleNamespace(Context=_Inert),
         "actors.runtime.system.Mailbox": _Mailbox,

@@ -26,6 +26,8 @@ from tests.simulation.trace import SILENT
 from transport.client.errors import ClientError
 
 DNS_TIMEOUT_S = 10.0
+NOTICE_S = 25.0
+"""A server may take this long after a failed request to ask the bucket again: it waits for a lost answer."""
 
 
 class World:
@@ -121,10 +123,12 @@ class Host:
         self.is_off = False
         self.island = 0
         """Hosts reach those on the same island."""
-        self.reaches_bucket = True
+        self.unheard = []
+        """The hosts whose messages to this one are lost."""
+        self.reaches_bucket = self.hears_bucket = True
 
     def reaches(self, other):
-        return self.island == other.island and not other.is_off
+        return self.island == other.island and not other.is_off and self not in other.unheard
 
     def start(self):
         self.is_off, self.process = False, Process(self)
@@ -182,9 +186,22 @@ class Process:
 
     def fate_of_request(self):
         fate = self.world.bucket.draw() if self.host.reaches_bucket else Fate.LOST
+        if fate is Fate.ANSWERED and not self.host.hears_bucket:
+            fate = Fate.ANSWER_LOST
         if fate is not Fate.ANSWERED:
             self.troubled_at = self.world.now
         return fate
+
+    def has_bucket_for(self, seconds):
+        """Whether it has run for so long, and no fault has kept it from the bucket."""
+        well_since = max(self.runs_since, self.troubled_at + NOTICE_S)
+        # A follower leaves the bucket to its leader, so it meets no fault there.
+        return self.host.reaches_bucket and self.host.hears_bucket and self.world.now - well_since > seconds
+
+    @property
+    def store(self):
+        """Its `KeyValueStore`, to look at while Raft runs."""
+        return self.node.system._cells["raft"]._life.actor._applier.machine.inner
 
     @property
     def raft(self):

@@ -12,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import cached_property
+from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from storage.backup.location import Bucket
 from storage.backup.target import (
+    PAGE_NAMES,
     PATIENCE_S,
     PIECE_BYTES,
     SMALL_BYTES_MAX,
@@ -32,7 +34,6 @@ from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
-    from obstore import ObjectMeta
     from obstore.store import S3Store
 
 PART_BYTES: Final = 8 << 20
@@ -144,7 +145,7 @@ class BucketTarget(Target):
             found = store.get(name)
         except FileNotFoundError:
             # A missing bucket and a wrong endpoint answer 404 too, but cannot be listed.
-            if all(entry.name != name for entry in self._entries(name[:-1])):
+            if all(entry.name != name for entry in islice(self._entries(name[:-1]), PAGE_NAMES)):
                 return None
             found = store.get(name)
         if found.meta["size"] > bytes_max:
@@ -189,13 +190,18 @@ class BucketTarget(Target):
                 for at in range(0, len(part), PIECE_BYTES):
                     yield bytes(part[at : at + PIECE_BYTES])
 
-    def _list(self, after: str) -> Sequence[ObjectMeta]:
-        # obstore takes a delimiter or an offset, not both. Here the folders below are what is large.
-        return self._store.list_with_delimiter()["objects"]
-
-    def _entries(self, after: str) -> list[Entry]:
-        found = [one for one in self._list(after) if one["path"] > after and "/" not in one["path"]]
-        return [Entry(one["path"], one["size"], one["last_modified"].timestamp()) for one in found]
+    def _entries(self, after: str) -> Iterator[Entry]:
+        # obstore's listing with a delimiter takes no offset, and shows no progress. So folders are skipped here.
+        pages = self._store.list(offset=after or None, chunk_size=PAGE_NAMES)
+        while page := next(pages, None):
+            for one in page:
+                if one["path"] > after and "/" not in one["path"]:
+                    yield Entry(one["path"], one["size"], one["last_modified"].timestamp())
+            paths = [one["path"] for one in page]
+            folder, slash, _ = paths[-1].partition("/")
+            if slash and len(paths) >= PAGE_NAMES and paths == sorted(paths) and f"{folder}/~" > max(after, paths[-1]):
+                after = f"{folder}/~"
+                pages = self._store.list(offset=after, chunk_size=PAGE_NAMES)
 
     def _delete(self, names: Sequence[str]) -> None:
         try:
@@ -222,7 +228,7 @@ class BucketTarget(Target):
 
 
 class _Below(BucketTarget):
-    """A folder in a target. It may have many objects, so a listing asks only for those that are wanted."""
+    """A folder in a target."""
 
     def __init__(self, above: BucketTarget, folder: str) -> None:
         super().__init__(above._bucket)
@@ -231,9 +237,6 @@ class _Below(BucketTarget):
     @cached_property
     def _prefix(self) -> str:
         return f"{self._above._prefix}/{self._folder}".lstrip("/")
-
-    def _list(self, after: str) -> Sequence[ObjectMeta]:
-        return self._store.list(offset=after or None).collect()
 
 
 def _endpoint_of_variables() -> str:

@@ -17,13 +17,19 @@ import re
 import time
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from math import inf
 from typing import Final
 
+import msgspec
 from attrs import frozen
 
 from storage.backup.file_format import Head
-from storage.backup.target import Entry
+from storage.backup.target import PAGE_NAMES, Entry, Target
 
+LEASE_NAME: Final = "quorate.mark"
+SERIES: Final = "quorate-"
+"""A listing after this has all of Quorate's names, but not the log."""
+RECENT_NUMBERS: Final = 300
 CLUSTER_CHARS: Final = 8
 DIGEST_CHARS: Final = 20
 
@@ -69,6 +75,43 @@ def backups_in(entries: Iterable[Entry]) -> list[Backup]:
     """The backups in a listing, the latest last. The series comes after all others."""
     found = filter(None, map(_parse, entries))
     return sorted(found, key=lambda one: (one.number, one.is_final, one.made_at, one.is_good, one.name))
+
+
+async def recent_entries(target: Target, since: float | None = None) -> list[Entry]:
+    """A listing of Quorate's objects whose cost does not grow with the target's age.
+
+    Of a series that fills a page it has only the end, back to a good backup from before `since`.
+    """
+    entries = await target.entries(SERIES, PAGE_NAMES)
+    if len(entries) < PAGE_NAMES:
+        return entries
+    latest, count = await _recorded_number(target), RECENT_NUMBERS
+    before = inf if since is None else since - 1  # A name has only the whole seconds of its time.
+    while count < latest:
+        entries = await target.entries(f"{SERIES}{latest - count:08d}")
+        oldest = next((one for one in map(_parse, entries) if one and one.number and one.is_good), None)
+        if oldest and oldest.made_at <= before:
+            return entries
+        count *= 3
+    return await target.entries(SERIES)
+
+
+async def recent_backups(target: Target, since: float | None = None) -> list[Backup]:
+    """The backups in `recent_entries`, the latest last."""
+    return backups_in(await recent_entries(target, since))
+
+
+class _Recorded(msgspec.Struct):
+    latest_number: int = 0
+
+
+async def _recorded_number(target: Target) -> int:
+    """That of the latest backup in the ownership lease, or 0. It only says where to begin a listing."""
+    stored = await target.read(LEASE_NAME)
+    try:
+        return msgspec.json.decode(stored.data.partition(b"\n")[0], type=_Recorded).latest_number if stored else 0
+    except (msgspec.DecodeError, UnicodeError):
+        return 0
 
 
 def number_of(name: str) -> int:

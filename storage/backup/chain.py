@@ -106,6 +106,11 @@ def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
     return base.log_from or max([1, *(one.log_from for one in backups if one.number < base.number)])
 
 
+def tail_number(backups: Sequence[Backup]) -> int:
+    """The first segment that a restore of the latest state needs."""
+    return first_number(backups[-1] if backups else None, backups)
+
+
 def last_number(parts: Sequence[Part], backups: Sequence[Backup], reaches: int = 0) -> int:
     """The last segment that is known to have been written. reaches: as the ownership lease says."""
     return max([reaches, *(part.last for part in parts), *(one.log_from - 1 for one in backups)])

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from io import BytesIO
 from typing import BinaryIO, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from storage.backup.catalog import number_of
+from storage.backup.catalog import LEASE_NAME, SERIES, number_of, recent_entries
 from storage.backup.encryption import (
     HEAD_BYTES,
     BackupKey,
@@ -33,6 +33,7 @@ from storage.backup.encryption import (
 )
 from storage.backup.file_format import FORGED, BackupKeyError
 from storage.backup.target import (
+    PAGE_NAMES,
     PIECE_BYTES,
     SMALL_BYTES_MAX,
     TRANSFER_PATIENCE,
@@ -44,7 +45,6 @@ from storage.backup.target import (
     joined,
 )
 
-_LEASE_NAME: Final = "quorate.mark"
 _RECORD: Final = re.compile(r"quorate\.key-([0-9]{8})-([0-9a-f]{16})")
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ class Keys:
         """Those that were given, and those from records."""
         self.records: list[KeyRecord] = []
         self.names: dict[str, set[str]] = {}
-        """By folder: the objects of the last whole listing that have not been deleted since."""
+        """By folder: objects that were listed and have not been deleted since. Of many, the middle may be left out."""
         self.before_plain_write: Callable[[], Awaitable[None]] | None = None
         """A server's chance to begin encryption. A command has none, and encrypts without a record."""
 
@@ -90,7 +90,7 @@ class Keys:
         return self.known[self.in_use]
 
     def note_listing(self, folder: str, names: set[str]) -> None:
-        """Take a whole listing. The record of a known key is not forgotten, so its removal cannot end encryption."""
+        """Take a folder's names. The record of a known key is not forgotten, so its removal cannot end encryption."""
         self.names[folder] = names
         if not folder:
             listed = {KeyRecord(int(found[1]), found[2]) for found in map(_RECORD.fullmatch, names) if found}
@@ -138,7 +138,7 @@ class EncryptedTarget(Target):
 
     async def put(self, name: str, data: bytes, *, replaces: str | None) -> str:
         """Encrypt and write a small object."""
-        if name != _LEASE_NAME:
+        if name != LEASE_NAME:
             await self._prepare_write()
         return await super().put(name, data, replaces=replaces)
 
@@ -163,11 +163,18 @@ class EncryptedTarget(Target):
 
         await self._run(f"download {name} from", copy, TRANSFER_PATIENCE)
 
-    async def entries(self, after: str = "") -> list[Entry]:
+    async def entries(self, after: str = "", limit: int | None = None) -> list[Entry]:
         """The objects, with their sizes as they are stored."""
-        entries = await self._inner.entries(after)
-        if not after:
-            self.keys.note_listing(self._folder, {one.name for one in entries})
+        entries = await self._inner.entries(after, limit)
+        names, known = {one.name for one in entries}, self.keys.names.get(self._folder, set())
+        if self._folder:
+            if not after:
+                self.keys.note_listing(self._folder, names)
+        elif len(entries) == limit:  # It may end before the records, so it must not count as the first listing.
+            if known and not after:
+                self.keys.note_listing("", names | {name for name in known if name > entries[-1].name})
+        elif not after or after.startswith(SERIES):
+            self.keys.note_listing("", names.union(sorted(name for name in known if name <= after)[:PAGE_NAMES]))
         return entries
 
     async def delete(self, *names: str) -> None:
@@ -183,12 +190,12 @@ class EncryptedTarget(Target):
 
     async def find_key(self, fingerprint: str) -> BackupKey | None:
         """A key that was given, or that a given one has replaced."""
-        await self.entries()
+        await recent_entries(self)
         return await self._run("read the keys at", lambda _: self._find_key(fingerprint))
 
     async def begin(self, key: BackupKey) -> None:
         """Make this the key for writing, with a new record. Only the owner of the ownership lease may."""
-        await self.entries()
+        await recent_entries(self)
         self.check_key()
         if self.keys.in_use == key.fingerprint and self.keys.records[-1].name in self.keys.names[""]:
             return  # An earlier try has only lost its answer.
@@ -201,7 +208,7 @@ class EncryptedTarget(Target):
 
     async def _learn_key(self) -> None:
         if "" not in self.keys.names:
-            await self._top.entries()
+            await recent_entries(self._top)
         self.check_key()
 
     async def _prepare_write(self) -> None:
@@ -216,7 +223,7 @@ class EncryptedTarget(Target):
 
     def _read(self, name: str, bytes_max: int) -> Stored | None:
         stored = self._inner._read(name, encrypted_size(bytes_max))
-        if stored is None or name == _LEASE_NAME:
+        if stored is None or name == LEASE_NAME:
             return stored
         is_trusted = not self.keys.in_use or bool(fingerprint_in(stored.data))
         try:
@@ -225,7 +232,7 @@ class EncryptedTarget(Target):
             return Stored(FORGED, stored.version, is_trusted=False)
 
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
-        if name != _LEASE_NAME and (key := self.keys.for_writing):
+        if name != LEASE_NAME and (key := self.keys.for_writing):
             data = joined(encrypt(key, self._folder + name, BytesIO(data)))
         return self._inner._put(call, name, data, replaces)
 
@@ -237,7 +244,7 @@ class EncryptedTarget(Target):
     def _download(self, call: TargetCall, name: str) -> Iterator[bytes]:
         return self._content(name, as_file(self._inner._download(call, name)))
 
-    def _entries(self, after: str) -> list[Entry]:
+    def _entries(self, after: str) -> Iterable[Entry]:
         return self._inner._entries(after)
 
     def _delete(self, names: Sequence[str]) -> None:

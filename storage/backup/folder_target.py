@@ -94,12 +94,11 @@ class FolderTarget(Target):
         with (self._folder / name).open("rb") as file:
             yield from call.pieces(file)
 
-    def _entries(self, after: str) -> list[Entry]:
+    def _entries(self, after: str) -> Iterator[Entry]:
         if not self._is_made():
-            return []
-        entries = []
-        for path in self._folder.iterdir():
-            if path.name <= after or path.name.startswith(".") or path.is_dir():
+            return
+        for path in sorted((one for one in self._folder.iterdir() if one.name > after), key=lambda one: one.name):
+            if path.name.startswith(".") or path.is_dir():
                 continue
             try:
                 found = path.stat()
@@ -107,8 +106,7 @@ class FolderTarget(Target):
                 if not path.is_symlink():
                     continue  # it was pruned just now
                 found = path.lstat()
-            entries.append(Entry(path.name, found.st_size, found.st_mtime))
-        return entries
+            yield Entry(path.name, found.st_size, found.st_mtime)
 
     def _delete(self, names: Sequence[str]) -> None:
         for name in names:

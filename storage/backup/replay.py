@@ -16,16 +16,19 @@ from typing import BinaryIO, Final, TypeAlias
 
 from attrs import evolve, frozen
 
-from storage.backup.catalog import Backup, backups_in
-from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text
+from storage.backup.catalog import Backup, recent_backups
+from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text, tail_number
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.overlay import Overlaid, Overlay
-from storage.backup.segments import FOLDER, LogError, Part, cover, missing, parts_in, segments_in
+from storage.backup.retention import LEVELS
+from storage.backup.segments import FOLDER, LogError, Part, missing, part_name, parts_in, route, segments_in
 from storage.backup.target import SMALL_BYTES_MAX, Stored, Target, TargetError, in_thread
 from transport.version import __version__
 
 READS_MAX: Final = 12
 AHEAD_BYTES_MAX: Final = 32 << 20
+WINDOW_NAMES: Final = 5000
+"""More than the widest merge has, with all the parts within it."""
 TRIES: Final = 3
 _RETRY_S: Final = 0.25
 SAME_MOMENT_S: Final = 0.002
@@ -104,14 +107,14 @@ async def replayed(target: Target, scratch: Scratch, at: float | None = None, re
 @asynccontextmanager
 async def fetched(target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0) -> AsyncIterator[Found]:
     """Like `replayed`, for a caller that uses `Found.read`. That saves the time and the room for a second file."""
-    log, backups = LogReader(target), backups_in(await target.entries())
+    log, backups = LogReader(target), await recent_backups(target, at)
     for attempt in range(1, TRIES + 1):
         with ExitStack() as files:
             try:
-                await log.list()
+                await log.list(tail_number(backups))
                 found = await _Replay(target, log, backups, scratch, at, reaches).find(files)
             except (BrokenLogError, TargetError):
-                before, backups = backups, backups_in(await target.entries())
+                before, backups = backups, await recent_backups(target, at)
                 if backups == before or attempt == TRIES:
                     raise
                 continue  # pruning may have taken the base or its log
@@ -119,31 +122,56 @@ async def fetched(target: Target, scratch: Scratch, at: float | None = None, rea
             return
 
 
+async def list_window(folder: Target, first: int) -> tuple[list[Part], int | None]:
+    """Some parts from a segment on, and the segment with which the next window begins; None at the log's end."""
+    entries = await folder.entries(part_name(first - 1), WINDOW_NAMES)
+    parts = parts_in(entries)
+    if len(entries) < WINDOW_NAMES or not parts:
+        return parts, None
+    # A merged part is listed after those within it, so a window ends where no merge reaches across.
+    aligned = parts[-1].last // LEVELS[-1] * LEVELS[-1]
+    end = aligned if aligned > first else max(parts[-1].last, first + 1)
+    return [one for one in parts if one.last < end], end
+
+
 class LogReader:
-    """Reads the parts of a target's log in order, several at a time."""
+    """Reads the parts of a target's log in order, several at a time. It lists older ones only as it gets to them."""
 
     def __init__(self, target: Target) -> None:
         self.parts: Sequence[Part] = ()
+        """Those of the last `list`."""
         self._folder = target.below(FOLDER)
+        self._listed_from = 1
 
-    async def list(self) -> None:
-        """Learn which parts there are."""
-        self.parts = parts_in(await self._folder.entries())
+    async def list(self, first: int = 1) -> None:
+        """Learn which parts there are from a segment on."""
+        entries = await self._folder.entries(part_name(first - 1))
+        self.parts, self._listed_from = await in_thread(partial(parts_in, entries)), first
+
+    async def begins_after(self, number: int) -> bool:
+        """Whether the log has only later segments than this."""
+        return any(one.first > number for one in parts_in(await self._folder.entries(limit=1)))
 
     async def read(self, first: int, last: int) -> AsyncGenerator[tuple[Part, bytes]]:
         """The parts with these segments. They may have others too. Raises LogError at a gap."""
         misses = 0
         while first <= last:
-            async with aclosing(self._fetch([one for one in cover(self.parts, first) if one.first <= last])) as fetched:
+            is_older = first < self._listed_from
+            parts, end = await list_window(self._folder, first) if is_older else (self.parts, None)
+            until = min(last, end - 1) if end else last
+            chosen, hole = route(parts, first, until)
+            async with aclosing(self._fetch(chosen)) as fetched:
                 async for part, stored in fetched:
-                    if stored is None or part.first > first:
+                    if stored is None:
+                        hole = missing(first, part.last)
                         break
                     yield part, stored.data
                     first, misses = part.last + 1, 0
-            if first <= last:
+            if hole:
                 if (misses := misses + 1) == TRIES:
-                    raise missing(first, self.next_after(first, last) - 1)
-                await self.list()
+                    raise hole
+                if not is_older:
+                    await self.list(self._listed_from)
 
     def next_after(self, number: int, last: int) -> int:
         """Where the log goes on after a segment that cannot be read."""
@@ -252,7 +280,7 @@ class _Replay:
                         break
         except LogError as error:
             if self._until > walk.moment + SAME_MOMENT_S:
-                may_be_pruned = self._until < inf and self._log.parts and number < self._log.parts[0].first
+                may_be_pruned = self._until < inf and await self._log.begins_after(number)
                 hint = ", perhaps as older than --backup-retain" if may_be_pruned else ""
                 raise BrokenLogError(f"at {self._target}, {error}{hint}", number, walk.moment) from None
             return f"later changes cannot be restored: {error}", number

@@ -125,6 +125,19 @@ def cover(parts: Iterable[Part], first: int = 1) -> list[Part]:
     return chosen
 
 
+def route(parts: Iterable[Part], first: int, last: int) -> tuple[list[Part], LogError | None]:
+    """The parts that a restore reads for these segments, up to the first that is missing, and the error for that."""
+    chosen: list[Part] = []
+    for part in cover(parts, first):
+        if first > last:
+            break
+        if part.first > first:
+            return chosen, missing(first, min(part.first - 1, last))
+        chosen.append(part)
+        first = part.last + 1
+    return chosen, missing(first, last) if first <= last else None
+
+
 def segments_in(name: str, data: bytes) -> Iterator[Segment]:
     """The segments of an object. It is whole if this ends without LogError."""
     return (segment for segment, _ in _blocks(name, data))

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from io import BytesIO
+from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from threading import BoundedSemaphore, Thread
 from typing import BinaryIO, Final, TypeVar
@@ -30,6 +32,8 @@ SMALL_BYTES_MAX: Final = 1 << 20
 """The most that `read` returns by default. A larger `read` or `put` has the patience of a transfer."""
 DELETES_MAX: Final = 1000
 """As many as S3 takes in one request."""
+PAGE_NAMES: Final = 1000
+"""As many as S3 lists in one request."""
 THREADS_MAX: Final = 16
 HEDGE_S: Final = 1.0
 HEDGES_MAX: Final = 3
@@ -162,9 +166,20 @@ class Target(ABC):
 
         await self._run(f"download {name} from", copy, TRANSFER_PATIENCE)
 
-    async def entries(self, after: str = "") -> list[Entry]:
-        """Objects after a name, in order, without those in folders below. Empty only if there certainly are none."""
-        return sorted(await self._run("list", lambda _: self._entries(after)), key=lambda entry: entry.name)
+    async def entries(self, after: str = "", limit: int | None = None) -> list[Entry]:
+        """Objects after a name, in order, without those in folders below. Empty only if there certainly are none.
+
+        limit: only the first so many. A target that refuses deletes grows without end, and each page is a request.
+        """
+
+        def collect(call: TargetCall) -> list[Entry]:
+            found = []
+            for entry in islice(self._entries(after), limit):
+                call.step()
+                found.append(entry)
+            return sorted(found, key=attrgetter("name"))
+
+        return await self._run("list", collect)
 
     async def delete(self, *names: str) -> None:
         """Remove objects, if they are there. After a failure any of them may be left."""
@@ -231,7 +246,8 @@ class Target(ABC):
     def _download(self, call: TargetCall, name: str) -> Iterator[bytes]: ...
 
     @abstractmethod
-    def _entries(self, after: str) -> list[Entry]: ...
+    def _entries(self, after: str) -> Iterable[Entry]:
+        """In the order of their names. Nothing should be fetched before it is needed."""
 
     @abstractmethod
     def _delete(self, names: Sequence[str]) -> None: ...

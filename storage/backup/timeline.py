@@ -11,8 +11,8 @@ from contextlib import aclosing
 from math import inf
 from typing import NamedTuple, Protocol
 
-from storage.backup.catalog import Backup, backups_in
-from storage.backup.chain import NOTHING, Walk, bases_until, first_number
+from storage.backup.catalog import Backup, recent_backups
+from storage.backup.chain import NOTHING, Walk, bases_until, first_number, tail_number
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import SAME_MOMENT_S, BrokenLogError, Found, LogReader, Scratch, fetched
@@ -80,14 +80,14 @@ class Timeline:
         return Head(walk.revision, walk.cluster_id, walk.moment, __version__)
 
     async def _begin(self, since: float) -> None:
-        self._backups = backups_in(await self._target.entries())
+        self._backups = await recent_backups(self._target, since)
         try:
             async with fetched(self._target, self._scratch, since, self._reaches) as found:
                 await self._resume(found)
         except BrokenLogError as error:
             raise (TooEarlyError(str(error), error.moment) if error.moment else self._too_early()) from None
         self._last = found.last_number
-        await self._log.list()
+        await self._log.list(tail_number(self._backups))
         # A backup that was made by hand has no place in the log.
         bases = bases_until([one for one in self._backups if one.number] or self._backups, self._until)
         self._bases = bases[bases.index(found.base) + 1 :] if found.base in bases else bases

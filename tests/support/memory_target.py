@@ -61,7 +61,7 @@ class MemoryTarget(Target):
     def _entries(self, after: str) -> list[Entry]:
         self._reach()
         inside = {path: data for path, data in self._top.objects.copy().items() if path.startswith(self._prefix)}
-        found = [Entry(path.removeprefix(self._prefix), len(data), 0.0) for path, data in inside.items()]
+        found = [Entry(path.removeprefix(self._prefix), len(data), 0.0) for path, data in sorted(inside.items())]
         return [one for one in found if one.name > after and "/" not in one.name]
 
     def _delete(self, names: Sequence[str]) -> None:

@@ -73,11 +73,11 @@ class Folder(FolderTarget):
     before_listing: Callable[[], None] | None = None
     listing_s = 0.0
 
-    async def entries(self, after: str = "") -> list[Entry]:
+    async def entries(self, after: str = "", limit: int | None = None) -> list[Entry]:
         if self.before_listing:
             self.before_listing()
         await asyncio.sleep(self.listing_s)
-        return await super().entries(after)
+        return await super().entries(after, limit)
 
 
 class Server:

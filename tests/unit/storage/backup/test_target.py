@@ -66,7 +66,7 @@ async def test_a_file_that_appears_during_a_read_is_read(target, place, monkeypa
 
 async def test_a_dangling_link_is_no_missing_file(target, tmp_path):
     """Its volume may be unmounted."""
-    (tmp_path / "backups/lease").symlink_to("nowhere")
+    (tmp_path / "backups/mark").symlink_to("nowhere")
 
     with pytest.raises(TargetError, match="cannot read mark"):
         await target.read("mark")

@@ -1,0 +1,78 @@
+"""The test of whether a target restores, by the code that founders and `restore` run.
+
+It has two steps. The plan needs only listings, so a leader makes one in each round of its compaction. The rehearsal
+then downloads and verifies all that the plan names, and so costs what a restore does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from actors.backups.lease import NAME, LeaseRefusedError, OwnershipLease, decode
+from storage.backup.catalog import Backup, recent_backups
+from storage.backup.chain import last_number, tail_number
+from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.replay import Found, Scratch, fetched
+from storage.backup.retention import Log
+from storage.backup.segments import route
+from storage.backup.target import Target, TargetError, in_thread
+from transport.util.text import escaped
+
+
+def why_no_plan(lease: OwnershipLease, backups: Sequence[Backup], log: Log) -> str:
+    """What a restore of the latest state would miss, or find damaged; "" if the listings show nothing.
+
+    log: at least from `tail_number` on. Trust a reason only if the ownership lease was read before the listings.
+    """
+    if why := _why_no_base(lease, backups):
+        return why
+    if backups and not (backups[-1].log_from or lease.ships):
+        return ""  # The log is that of an earlier cluster, and no base of this one would lead past it.
+    parts, hole = route(log.chain, tail_number(backups), last_number(log.chain, backups, lease.shipped))
+    damages = (log.contents[one.name].damage for one in parts if one.name in log.contents)
+    return next(filter(None, damages), str(hole or ""))
+
+
+async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str, int] | None = None) -> str:
+    """Rehearse a restore of the latest state. Returns why it fails or loses shipped writes, or "".
+
+    state: a cluster's id, and a revision that the restore must reach.
+    Raises TargetError and the files' OSError, which say nothing about the backups.
+    """
+    try:
+        stored = await target.read(NAME)
+        lease = decode(stored.data, str(target)) if stored else None
+        if why := _why_no_base(lease, await recent_backups(target)):
+            return why
+        async with fetched(target, scratch, reaches=lease.shipped if lease else 0) as found:
+            await in_thread(lambda: _read_through(found))
+    except TargetError:
+        raise
+    except (BackupError, LeaseRefusedError) as error:
+        return str(error)
+    if found.lacks or state is None:
+        return found.lacks
+    cluster_id, revision = state
+    if found.head.cluster_id != cluster_id:
+        return "its latest state is not of this cluster"
+    return f"it has revision {found.head.revision}, and not yet {revision}" if found.head.revision < revision else ""
+
+
+def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str:
+    if (
+        lease
+        and lease.latest
+        and all(one.name != lease.latest and one.number <= lease.latest_number for one in backups)
+    ):
+        return f"the latest backup, {escaped(lease.latest)}, is missing"
+    if backups and not backups[-1].is_good:
+        return f"the latest backup, {backups[-1].name}, is {'in doubt' if backups[-1].is_in_doubt else 'stale'}"
+    return ""
+
+
+def _read_through(found: Found) -> None:
+    if isinstance(state := found.read(), BackupReader):
+        state.check()
+    else:
+        for _ in state.pairs():
+            pass

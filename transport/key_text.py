@@ -21,6 +21,16 @@ KEY_TEXT: Final = "QUORATE_KEY_TEXT"
 
 KEY_TEXTS: Final = (KEY_TEXT, "QUORATE_BACKUP_KEY_TEXT", "QUORATE_OLD_BACKUP_KEY_TEXT")
 
+BUCKET_CREDENTIALS: Final = (
+    "QUORATE_BUCKET_ACCESS_KEY_ID",
+    "QUORATE_BUCKET_SECRET_ACCESS_KEY",
+    "QUORATE_BUCKET_SESSION_TOKEN",
+    "QUORATE_BUCKET_SERVICE_ACCOUNT",
+)
+
+SECRET_VARIABLES: Final = (*KEY_TEXTS, *BUCKET_CREDENTIALS)
+"""They have no option, so that no command line or list of settings shows them."""
+
 NOT_A_NAME: Final = f"this is the text of a key, not the name of a file: put it into {KEY_TEXT}"
 
 _VARIABLE: Final = re.compile(r"env:(\w+)", re.ASCII)

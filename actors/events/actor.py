@@ -35,7 +35,7 @@ from actors.gossip.messages import (
     QueryStarted,
 )
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
-from transport.key_text import KEY_TEXTS, variable_of
+from transport.key_text import SECRET_VARIABLES, variable_of
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -82,8 +82,8 @@ class EventsActor(Actor):
         self._coalesced_users = UserCoalescer()
         self._runner = Runner(lambda coro: context.spawn(coro, name="handler"), self._on_handler_end)
         self._key_file = key_file
-        # Scripts print their environment, so they inherit no key's text.
-        self._blanked = {name: "" for name in (*KEY_TEXTS, *map(variable_of, backup_keys)) if name in os.environ}
+        # Scripts print their environment, so they inherit no key's text and no credentials of the bucket.
+        self._blanked = {name: "" for name in (*SECRET_VARIABLES, *map(variable_of, backup_keys)) if name in os.environ}
         self._tags = identity.tags
 
     async def on_start(self) -> None:

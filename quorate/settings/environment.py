@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from quorate.settings.option_types import BackupLocation, HostPort, Line, Name, NonEmptyPath, Tags
 from transport import spelling
 from transport.address import DEFAULT_PORT
-from transport.key_text import KEY_TEXTS, is_key_text
+from transport.key_text import SECRET_VARIABLES, is_key_text
 from transport.util.paths import expand_home
 from transport.util.text import shortened
 
@@ -146,7 +146,7 @@ def _is_link(variable: str, value: str) -> bool:
 
 def unknown_variables(options: Iterable[str], likeness: float = 0.6) -> dict[str, str]:
     """The variables with Quorate's prefix that match no option, each with the closest valid name, or ""."""
-    known = [variable.removeprefix(PREFIX) for variable in (*map(environment, options), *KEY_TEXTS)]
+    known = [variable.removeprefix(PREFIX) for variable in (*map(environment, options), *SECRET_VARIABLES)]
     unknown = {}
     for variable, value in sorted(os.environ.items()):
         # An env file may leave a byte order mark, a blank or `export` in a name.

@@ -1,20 +1,24 @@
-"""A bucket of S3 or its kin as the target of backups, by obstore, which the extra `s3` brings.
+"""A bucket of S3, its kin or Google as the target of backups, by obstore, which the extra `s3` brings.
 
-obstore finds credentials as Amazon's libraries do: in the AWS_* variables, or by the role of the task or the machine.
-It is imported by the first call, in that call's thread.
+Services differ from Amazon's in small ways.  A target learns those from refusals, so it needs no list of services.
+obstore is imported by the first call, in that call's thread.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from math import inf
+from typing import TYPE_CHECKING, BinaryIO, Final
 
+from attrs import Factory, define, evolve
+
+from storage.backup.bucket_access import connect, explain, why_endpoint_is_in_doubt
 from storage.backup.location import Bucket
 from storage.backup.target import (
     PAGE_NAMES,
@@ -31,10 +35,10 @@ from storage.backup.target import (
 )
 from transport import spelling
 from transport.telemetry.logs import logger
-from transport.util.text import escaped
 
 if TYPE_CHECKING:
-    from obstore.store import S3Store
+    from obstore import ObjectMeta, PutMode, PutResult
+    from obstore.store import GCSStore, S3Store
 
 PART_BYTES: Final = 8 << 20
 """Of an upload or a download. S3 takes 10,000 parts, so a backup of over 78 GiB gets larger ones."""
@@ -42,28 +46,34 @@ PART_BYTES: Final = 8 << 20
 _PARTS_MAX: Final = 10_000
 _LARGE_BYTES: Final = 256 << 20
 """A smaller backup is uploaded one part at a time: its server may have little memory."""
-_SECRET_VARIABLE: Final = re.compile(r"AWS_\w*(KEY|KEY_ID|TOKEN|SECRET|KEY_BASE64)", re.IGNORECASE)
-_SECRET_IN_URL: Final = re.compile(r"(?<=://)[^\s]*@|\?[^\s)]*")
-_ANSWER: Final = re.compile(r"<Code>(\w+)</Code>(?:\s*<Message>([^<]*)</Message>)?")
-_SERVER: Final = re.compile(r"(https?://[^/\s]+)")
-_CAUSE: Final = re.compile(r'(?:message|error): "([^"]+)"')
-_REASON_CHARS_MAX: Final = 400
+_WRITE_GAP_S: Final = 1.0
+"""Cloudflare R2 and Google take one write to a name in this time."""
+_THROTTLED_S: Final = 3.0
+"""For so long a write is repeated while the service answers 429."""
+_THROTTLED_PAUSE_S: Final = 0.1
+_NO_GENERATION: Final = "1"
+"""No object at Google has it, since generations are large numbers.  0 would mean that the object is absent."""
 
-_S3_ENDPOINT: Final = "AWS_ENDPOINT_URL_S3"
-_ENDPOINTS: Final = (_S3_ENDPOINT, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-_IN_HEADERS: Final = ("access_key_id", "session_token", "region", "default_region")
-_OTHER_OPTIONS: Final = (
-    "secret_access_key",
-    "role_arn",
-    "role_session_name",
-    "web_identity_token_file",
-    "virtual_hosted_style_request",
-    "server_side_encryption",
-    "sse_kms_key_id",
-)
-"""These and `_IN_HEADERS` are options of obstore, which would take AWS_NAME with every stray character."""
+_TOO_FAST: Final = re.compile(r"429 Too Many Requests")
+_NOT_IMPLEMENTED: Final = re.compile(r"501 Not Implemented|<Code>(NotImplemented|MethodNotAllowed)<")
+_NEEDS_CHECKSUM: Final = re.compile(r"<Message>[^<]*(Content-MD5|x-amz-checksum)", re.IGNORECASE)
 
 _log = logger("quorate.backups")
+
+
+@define
+class _Dialect:
+    """What a service's answers have shown.  A target shares it with its folders.
+
+    conditions: by header, whether the service has implemented it.  The first answer decides: a stray 501 must not turn
+        off conditions that the leader has probed and relies on.
+    """
+
+    conditions: dict[str, bool] = Factory(dict)
+    needs_bare_etags: bool = False
+    needs_checksums: bool = False
+    limits_writes: bool = False
+    lacks_bulk_delete: bool = False
 
 
 class BucketTarget(Target):
@@ -71,7 +81,16 @@ class BucketTarget(Target):
 
     def __init__(self, bucket: Bucket) -> None:
         super().__init__(str(bucket))
-        self._bucket = bucket
+        self._bucket, self._dialect = bucket, _Dialect()
+        self._clients: dict[tuple[float, bool, bool], S3Store | GCSStore] = {}
+        self._written_at: dict[str, float] = {}
+        """By name, for the latest writes.  Threads replace it, and never change it."""
+
+    def write_delay_s(self, name: str) -> float:
+        """The rest of a second since the last write, once the service has answered 429."""
+        if not self._dialect.limits_writes:
+            return 0.0
+        return max(0.0, self._written_at.get(name, -inf) + _WRITE_GAP_S - time.monotonic())
 
     def below(self, folder: str) -> Target:
         """The objects under a longer prefix."""
@@ -79,19 +98,12 @@ class BucketTarget(Target):
 
     def why_no_first_start(self) -> str:
         """The backups may be at another prefix or service.  That service is not asked: it may be a stranger's."""
-        bucket, other = self._bucket, spelling.plain(os.environ.get(_S3_ENDPOINT, "")).rstrip("/")
+        bucket = self._bucket
         if bucket.is_first_start:
             return ""
         if bucket.may_have_comment:
             return f"--backup-to: {self} has no backup, and {spelling.COMMENT_OR_NAME}"
-        if bucket.endpoint and other and _service(other) != _service(bucket.endpoint):
-            return (
-                f"{self} has no backup at {bucket.endpoint}, the endpoint in --backup-to, but Quorate 0.4.0 has backed "
-                f"up to {escaped(_SECRET_IN_URL.sub('', other))} with these settings, the one in {_S3_ENDPOINT}: if "
-                "backups are there, copy them over or name that endpoint in the URL; to begin with an empty store, add "
-                "&first-start=true to the URL"
-            )
-        return ""
+        return why_endpoint_is_in_doubt(bucket)
 
     @cached_property
     def _prefix(self) -> str:
@@ -99,9 +111,9 @@ class BucketTarget(Target):
         typed = self._bucket.typed_prefix
         if not typed:
             return self._bucket.prefix
-        shown = f"s3://{self._bucket.name}/{typed}"
+        shown = str(evolve(self._bucket, prefix=typed))
         try:
-            found = self._connect(typed, PATIENCE_S * 0.75).list_with_delimiter()["objects"]
+            found = connect(self._bucket, typed, PATIENCE_S * 0.75).list_with_delimiter()["objects"]
         except Exception as error:
             raise OSError(f"it is typed as {shown!r}, which may have backups: {self._explain(error)}") from None
         if not found:
@@ -110,33 +122,22 @@ class BucketTarget(Target):
         self._shown = shown
         return typed
 
-    @cached_property
-    def _store(self) -> S3Store:
-        return self._connect(self._prefix, PATIENCE_S * 0.75)
+    @property
+    def _store(self) -> S3Store | GCSStore:
+        return self._client(PATIENCE_S * 0.75)
 
-    @cached_property
-    def _transfers(self) -> S3Store:
-        return self._connect(self._prefix, PATIENCE_S * TRANSFER_PATIENCE)
+    @property
+    def _transfers(self) -> S3Store | GCSStore:
+        return self._client(PATIENCE_S * TRANSFER_PATIENCE)
 
-    def _connect(self, prefix: str, timeout_s: float) -> S3Store:
-        from obstore.store import S3Store
+    def _client(self, timeout_s: float) -> S3Store | GCSStore:
+        key = _, checksums, singly = timeout_s, self._dialect.needs_checksums, self._dialect.lacks_bulk_delete
+        if key not in self._clients:
+            options = {"checksum_algorithm": "SHA256" if checksums else "", "disable_bulk_delete": singly}
+            self._clients[key] = connect(self._bucket, self._prefix, timeout_s, **options)
+        return self._clients[key]
 
-        bucket = self._bucket
-        endpoint = bucket.endpoint or _endpoint_of_variables()
-        # obstore prefers AWS_ENDPOINT_URL_S3 to its option `endpoint`.
-        given = _options_of_variables()
-        given.update(endpoint=endpoint, aws_endpoint_url_s3=endpoint)
-        given["region"] = bucket.region or given["region"] or given["default_region"]
-        return S3Store(
-            bucket.name,
-            prefix=prefix or None,
-            client_options={"allow_http": endpoint.startswith("http://"), "timeout": timedelta(seconds=timeout_s)},
-            # Few and quick: the callers try again by themselves, and say meanwhile what is wrong.
-            retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=PATIENCE_S / 4)},
-            **{name: value for name, value in given.items() if value},
-        )
-
-    def _store_for(self, size: int) -> S3Store:
+    def _store_for(self, size: int) -> S3Store | GCSStore:
         return self._transfers if size > SMALL_BYTES_MAX else self._store
 
     def _read(self, name: str, bytes_max: int) -> Stored | None:
@@ -150,33 +151,98 @@ class BucketTarget(Target):
             found = store.get(name)
         if found.meta["size"] > bytes_max:
             raise OSError("it is too large to be Quorate's")
-        version = _version(found.meta["e_tag"])
+        version = self._version(found.meta)
         return Stored(bytes(found.bytes()), version)
 
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
-        store = self._store_for(len(data))
-        try:
-            done = store.put(
-                name, data, mode="create" if replaces is None else {"e_tag": replaces}, use_multipart=False
+        def send(mode: PutMode) -> PutResult:
+            return self._write(
+                call, name, lambda: self._store_for(len(data)).put(name, data, mode=mode, use_multipart=False)
             )
-        except (AlreadyExistsError, PreconditionError):
-            raise LostRaceError(f"another process has written {name} at {self}") from None
-        except Exception as error:
-            if "501 Not Implemented" not in str(error):
-                raise
-            raise OSError("it has no conditional puts: use a service that honours If-Match and If-None-Match") from None
-        return _version(done["e_tag"])
+
+        conditions, header = self._dialect.conditions, "If-None-Match" if replaces is None else "If-Match"
+        if conditions.get(header, True):
+            try:
+                done = send("create") if replaces is None else self._replace(send, name, replaces)
+            except (AlreadyExistsError, PreconditionError):
+                conditions[header] = True
+                raise LostRaceError(f"another process has written {name} at {self}") from None
+            except Exception as error:
+                if not _NOT_IMPLEMENTED.search(str(error)) or conditions.setdefault(header, False):
+                    raise
+            else:
+                conditions[header] = True
+                return self._version(done)
+        # This is like a service that ignores the condition.  The leader's probe finds that out, and warns.
+        return self._version(send("overwrite"))
+
+    def _replace(self, send: Callable[[PutMode], PutResult], name: str, version: str) -> PutResult:
+        """Put on the condition of a version, in the form that the service takes."""
+        from obstore.exceptions import PreconditionError
+
+        if self._bucket.is_google:
+            return send({"version": version if version.isdigit() else _NO_GENERATION})
+        bare = version.strip('"')
+        if not self._dialect.needs_bare_etags:
+            try:
+                return send({"e_tag": version})
+            except PreconditionError:
+                # Ceph refuses the right ETag in quotes, and R2 any without them.  Only a wrong refusal tells which.
+                if bare == version or not self._has_etag(name, bare):
+                    raise
+        done = send({"e_tag": bare})
+        self._dialect.needs_bare_etags = True
+        return done
+
+    def _has_etag(self, name: str, bare: str) -> bool:
+        try:
+            return self._version(self._store.head(name)).strip('"') == bare
+        except FileNotFoundError:
+            return False
+
+    def _version(self, answer: ObjectMeta | PutResult) -> str:
+        # Google applies ETags only to reads.  Writes compare the object's generation.
+        what, version = ("generation", answer["version"]) if self._bucket.is_google else ("ETag", answer["e_tag"])
+        if not version:
+            raise OSError(f"the service gives no {what}, which conditional writes need")
+        return version
 
     def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)
-        if size <= PART_BYTES:
-            self._transfers.put(name, joined(call.pieces(file)), use_multipart=False)
-        else:
+
+        def send() -> PutResult:
+            if size <= PART_BYTES:
+                return self._transfers.put(name, joined(call.pieces(file)), use_multipart=False)
             part_bytes = max(PART_BYTES, size // _PARTS_MAX + 1)
             at_once = 2 if size > _LARGE_BYTES else 1
-            self._transfers.put(name, call.pieces(file), chunk_size=part_bytes, max_concurrency=at_once)
+            return self._transfers.put(name, call.pieces(file), chunk_size=part_bytes, max_concurrency=at_once)
+
+        self._write(call, name, send)
+
+    def _write(self, call: TargetCall, name: str, send: Callable[[], PutResult]) -> PutResult:
+        """Send a write, and again if the service wants it later or with a checksum, as under Object Lock."""
+        until = time.monotonic() + _THROTTLED_S
+        while True:
+            time.sleep(self.write_delay_s(name))
+            call.check()
+            has_checksum = self._dialect.needs_checksums
+            try:
+                done = send()
+            except Exception as error:
+                if _TOO_FAST.search(str(error)) and time.monotonic() < until:
+                    self._dialect.limits_writes = True
+                    time.sleep(_THROTTLED_PAUSE_S)  # the last write may have been another server's
+                elif _NEEDS_CHECKSUM.search(str(error)) and not has_checksum:
+                    self._dialect.needs_checksums = True  # only on demand, since some services refuse the header
+                else:
+                    raise
+            else:
+                now = time.monotonic()
+                recent = {other: at for other, at in self._written_at.items() if now - at < _WRITE_GAP_S}
+                self._written_at = recent | {name: now}
+                return done
 
     def _peek(self, call: TargetCall, name: str) -> bytes:
         size = self._store.head(name)["size"]
@@ -204,6 +270,7 @@ class BucketTarget(Target):
                 pages = self._store.list(offset=after, chunk_size=PAGE_NAMES)
 
     def _delete(self, names: Sequence[str]) -> None:
+        is_bulk = not self._dialect.lacks_bulk_delete
         try:
             self._store.delete(list(names))
         except FileNotFoundError:
@@ -211,20 +278,14 @@ class BucketTarget(Target):
             for name in names:
                 with suppress(FileNotFoundError):
                     self._store.delete(name)
+        except Exception as error:
+            if not (is_bulk and _NOT_IMPLEMENTED.search(str(error))):
+                raise
+            self._dialect.lacks_bulk_delete = True
+            self._delete(names)
 
     def _explain(self, error: BaseException) -> str:
-        """The service's own words, or the root cause of a failed connection, or the library's first line."""
-        text = str(error)
-        if answer := _ANSWER.search(text):
-            reason = f"{answer[1]}: {answer[2]}" if answer[2] else answer[1]
-        elif (server := _SERVER.search(text)) and (causes := _CAUSE.findall(text)):
-            reason = f"{server[1]}: {causes[-1]}"
-        else:
-            reason = text.partition("\n")[0]
-        for variable, value in os.environ.items():
-            if _SECRET_VARIABLE.fullmatch(variable) and (secret := spelling.free_text(value)):
-                reason = reason.replace(secret, f"${variable}")
-        return escaped(_SECRET_IN_URL.sub("", reason)[:_REASON_CHARS_MAX])
+        return explain(error)
 
 
 class _Below(BucketTarget):
@@ -232,42 +293,9 @@ class _Below(BucketTarget):
 
     def __init__(self, above: BucketTarget, folder: str) -> None:
         super().__init__(above._bucket)
+        self._dialect = above._dialect
         self._above, self._folder, self._shown = above, folder, f"{above}/{folder}"
 
     @cached_property
     def _prefix(self) -> str:
         return f"{self._above._prefix}/{self._folder}".lstrip("/")
-
-
-def _endpoint_of_variables() -> str:
-    for variable in _ENDPOINTS:
-        if endpoint := spelling.variable(variable, spelling.plain):
-            if "@" in endpoint:
-                raise OSError("the endpoint has credentials: put them into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
-            if not re.fullmatch(r"https?://[\w.:/%~+=\[\]-]+", endpoint, re.ASCII):
-                raise OSError(f"the endpoint in {variable} must begin with https:// or http://, and be one URL")
-            return endpoint
-    # It may come from a template that lacked a value, and Amazon would then get another service's backups.
-    if empty := [variable for variable in _ENDPOINTS if variable in os.environ]:
-        raise OSError(f"{empty[0]} is set and empty: give it the service's URL, or remove it for Amazon's")
-    return ""
-
-
-def _options_of_variables() -> dict[str, Any]:
-    options = {name: spelling.variable(f"AWS_{name.upper()}", spelling.free_text) for name in _OTHER_OPTIONS}
-    for name in _IN_HEADERS:
-        value = options[name] = spelling.variable(f"AWS_{name.upper()}", spelling.plain)
-        if value and not value.isprintable():
-            raise OSError(f"AWS_{name.upper()} has characters that cannot be printed, as a line end: leave them out")
-    return options
-
-
-def _service(endpoint: str) -> str:
-    """An endpoint in a form that can be compared."""
-    return endpoint.lower().removesuffix(":443" if endpoint.startswith("https") else ":80")
-
-
-def _version(e_tag: str | None) -> str:
-    if not e_tag:
-        raise OSError("the service gives no ETag, which conditional writes need")
-    return e_tag

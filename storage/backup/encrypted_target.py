@@ -126,6 +126,10 @@ class EncryptedTarget(Target):
         below._top, below._folder = self._top, f"{self._folder}{folder}/"
         return below
 
+    def write_delay_s(self, name: str) -> float:
+        """As the inner target says."""
+        return self._inner.write_delay_s(name)
+
     def stored_size(self, size: int) -> int:
         """With what encryption adds."""
         return encrypted_size(size) if self.keys.for_writing else size

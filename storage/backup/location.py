@@ -1,4 +1,4 @@
-"""Where backups are kept, as people write it: a folder, or s3://BUCKET/PREFIX.
+"""Where backups are kept, as people write it: a folder, s3://BUCKET/PREFIX, or gs://BUCKET/PREFIX.
 
 A URL takes no credentials, since command lines and settings are shown in many places. An error about a URL quotes
 nothing that could be one.
@@ -32,10 +32,11 @@ class LocationError(QuorateError):
 
 @frozen
 class Bucket:
-    """A prefix in a bucket of S3 or its kin.
+    """A prefix in a bucket of S3, its kin or Google.
 
     endpoint, region: "" for what the AWS_* variables say.
     is_first_start: the URL confirms that founders may begin with an empty store.
+    is_google: the URL begins with gs://.
     typed_prefix: the prefix with the blanks or the comment that were typed after it, if any.  Backups may be there.
     may_have_comment: the end of the prefix may have been meant as a comment.
     """
@@ -45,11 +46,12 @@ class Bucket:
     endpoint: str = ""
     region: str = ""
     is_first_start: bool = False
+    is_google: bool = field(default=False, kw_only=True)
     typed_prefix: str = field(default="", eq=False)
     may_have_comment: bool = field(default=False, eq=False)
 
     def __str__(self) -> str:
-        return f"s3://{self.name}/{self.prefix}".rstrip("/")
+        return f"{'gs' if self.is_google else 's3'}://{self.name}/{self.prefix}".rstrip("/")
 
 
 def is_url(text: str) -> bool:
@@ -80,6 +82,8 @@ def parse_location(text: str) -> Path | Bucket:
 def _parse_folder(text: str) -> Path:
     if spelling.plain(text).lower().startswith("s3:"):
         raise LocationError("a bucket's URL begins with s3://, as in s3://BUCKET/PREFIX")
+    if spelling.plain(text).lower().startswith("gs:/"):
+        raise LocationError("a bucket's URL has two slashes, as in gs://BUCKET/PREFIX")
     try:
         folder = spelling.path(text)
     except spelling.SpellingError:
@@ -104,12 +108,12 @@ def _parse_url(text: str) -> Path | Bucket:
     scheme, rest = url[1].lower(), url[2]
     if scheme == "file" and rest.startswith("/"):
         return Path(unquote(rest))
-    if scheme != "s3":
+    if scheme not in ("s3", "gs"):
         raise LocationError(
-            f"{scheme}:// is no place for backups: name a folder, or s3://BUCKET/PREFIX, with ?endpoint=URL for a "
-            "service other than Amazon's"
+            f"{scheme}:// is no place for backups: name a folder, gs://BUCKET/PREFIX, or s3://BUCKET/PREFIX, with "
+            "?endpoint=URL for a service other than Amazon's"
         )
-    bucket = _parse_bucket(rest)
+    bucket = evolve(_parse_bucket(rest), is_google=scheme == "gs")
     if find_spec("obstore") is None:
         raise LocationError("a bucket needs the extra s3: run pip install '.[s3]' in Quorate's checkout")
     return bucket

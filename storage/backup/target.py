@@ -113,6 +113,10 @@ class Target(ABC):
         """Raise BackupKeyError if the target is known to need another backup key."""
         return
 
+    def write_delay_s(self, name: str) -> float:
+        """How long a write to this name would wait now.  A caller with a short limit waits before that begins."""
+        return 0.0
+
     def stored_size(self, size: int) -> int:
         """The size in a listing of a file with so many bytes."""
         return size

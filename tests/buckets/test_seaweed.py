@@ -195,3 +195,13 @@ def test_founders_refuse_an_empty_target_beside_another_endpoint_until_it_is_con
     second = started(3, url)
     wait_until("it has restored", lambda: second.ask("health")["ready"])
     assert second.get("seat") == b"Ann"
+
+
+async def test_the_buckets_own_credentials_sign_beside_the_applications(place, s3, monkeypatch):
+    monkeypatch.setenv("QUORATE_BUCKET_ACCESS_KEY_ID", ACCESS_KEY)
+    monkeypatch.setenv("QUORATE_BUCKET_SECRET_ACCESS_KEY", SECRET_KEY)
+    for name in "ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "SESSION_TOKEN":
+        monkeypatch.setenv(f"AWS_{name}", "of-the-application")
+    target = open_target(f"{place}?endpoint={s3.endpoint}")
+    await target.upload("large", BytesIO(bytes(PART_BYTES + 1)))
+    assert [entry.size for entry in await target.entries()] == [PART_BYTES + 1]

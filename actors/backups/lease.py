@@ -40,11 +40,11 @@ from actors.app import STORE
 from actors.gossip.cluster_name import covers, present, ways_out
 from actors.gossip.member import NAME_CHARS_MAX
 from actors.origin import descends, have_one_origin
-from storage.backup.catalog import Backup, next_number
+from storage.backup.catalog import LEASE_NAME, Backup, next_number
 from transport.address import parse_address
 from transport.util.text import counted, escaped, shortened
 
-NAME: Final = "quorate.mark"
+NAME: Final = LEASE_NAME
 PREVIOUS_OWNERS_MAX: Final = 100
 COUNTED_MAX: Final = 1_000_000
 """Revisions that are further apart may be of two epochs, so their difference is no number of writes."""
@@ -342,13 +342,14 @@ def _check_restored(me: Claimant, found: OwnershipLease | None, backups: Sequenc
         raise MustWaitError(f"{location} has changed during the restore, which begins again")
 
 
+def is_latest_gone(lease: OwnershipLease, backups: Sequence[Backup]) -> bool:
+    """Whether a listing lacks the backup that was recorded last, and has no later one."""
+    return bool(lease.latest) and all(one.name != lease.latest and one.number <= lease.latest_number for one in backups)
+
+
 def _check_latest(found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:
     """Raise LeaseRefusedError unless founders may restore the last of these backups, or begin empty without any."""
-    if (
-        found
-        and found.latest
-        and all(one.name != found.latest and one.number <= found.latest_number for one in backups)
-    ):
+    if found and is_latest_gone(found, backups):
         instead = f"restore {backups[-1].name}" if backups else "begin with an empty store"
         raise LeaseRefusedError(
             f"the latest backup, {_shown(found.latest)}, has gone from {location}: put it back, or remove {NAME} there "

@@ -25,7 +25,7 @@ from actors.backups.lease import (
 from actors.backups.messages import Mistrust
 from actors.backups.ownership import Ownership, Reading, Time
 from actors.runtime.actor import Context
-from storage.backup.catalog import Backup, backups_in
+from storage.backup.catalog import Backup, recent_backups
 from storage.backup.target import LostRaceError, Stored, Target, TargetError
 
 FILE_NAME: Final = "watched"
@@ -162,7 +162,7 @@ class LeaseClient:
             return found, []
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
             self._context.ref("shipper").tell(Mistrust(f"{NAME} was missing, or another cluster's"))
-        backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
+        backups = await recent_backups(self._target) if change or needs_listing(me, found) else []
         if me.is_empty:
             self._target.check_key()
         lease = self._core.next_lease(me, found, backups, is_stale=is_stale)

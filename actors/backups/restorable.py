@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from actors.backups.lease import NAME, LeaseRefusedError, OwnershipLease, decode
+from actors.backups.lease import NAME, LeaseRefusedError, OwnershipLease, decode, is_latest_gone
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.chain import last_number, tail_number
 from storage.backup.file_format import BackupError, BackupReader
@@ -59,11 +59,7 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
 
 
 def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str:
-    if (
-        lease
-        and lease.latest
-        and all(one.name != lease.latest and one.number <= lease.latest_number for one in backups)
-    ):
+    if lease and is_latest_gone(lease, backups):
         return f"the latest backup, {escaped(lease.latest)}, is missing"
     if backups and not backups[-1].is_good:
         return f"the latest backup, {backups[-1].name}, is {'in doubt' if backups[-1].is_in_doubt else 'stale'}"

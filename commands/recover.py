@@ -6,27 +6,35 @@ runs does both itself (actors/server/survivor.py).
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import time
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import click
 from click.core import ParameterSource
 from msgspec import convert
 
+from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, NOT_COMPARABLE, OUTRUN, WAYS_ON, reach_of
 from actors.gossip.member import Status
 from actors.raft.core.configuration import EPOCHS_FROM_LEVEL
 from actors.raft.core.lineage import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
+from commands.backups.key import backup_key_option, with_key
+from commands.backups.locations import scratch_file
 from commands.common.printing import plain, say_lines
 from commands.common.remote import Remote
 from quorate.settings.environment import KeySetting, Setting, environment
-from quorate.settings.option_types import FILE, FOLDER, TEXT, TIMEOUT
+from quorate.settings.option_types import FILE, FOLDER, LOCATION, TEXT, TIMEOUT
 from quorate.settings.server_options import DEFAULTS
+from storage.backup.encryption import BackupKey
+from storage.backup.file_format import BackupError
+from storage.backup.target import Target, open_target
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_messages import RaftLoaded
 from storage.disk.recovery import (
@@ -44,6 +52,7 @@ from transport.client.errors import BadRequest, ClientError, OutcomeUnknown
 from transport.client.one_server import login_name
 from transport.errors import QuorateError
 from transport.telemetry.audit import OK, REFUSED, UNKNOWN, Change, logfmt
+from transport.util.text import escaped
 
 ASK_TIMEOUT_S: Final = 30.0
 """The default timeout.  The server asks all others before it answers, and reads its whole log."""
@@ -91,8 +100,19 @@ RESTART_S: Final = 300.0
     default=ASK_TIMEOUT_S,
     show_default=True,
     metavar="SECONDS",
-    help="With --address: how long to wait for each answer.",
+    help="How long to wait for each answer of the server at --address, or for the first of the backup target.",
 )
+@click.option(
+    "--backup-to",
+    cls=Setting,
+    type=LOCATION,
+    metavar="DIR|URL",
+    envvar=environment("--backup-to"),
+    show_envvar=True,
+    help="The stopped server's backup target, which is checked for later writes.  A running server asks its own.",
+)
+@backup_key_option
+@click.option("--force", is_flag=True, help="Recover although the backup target has later writes, and give those up.")
 @click.option("--undo", is_flag=True, help="Undo the last recovery: put back the data from before it.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def recover(
@@ -101,6 +121,9 @@ def recover(
     address: str | None,
     key_file: Path | None,
     timeout: float,
+    backup_to: str | None,
+    backup_key: BackupKey | None,
+    force: bool,
     undo: bool,
     yes: bool,
 ) -> None:
@@ -112,27 +135,31 @@ def recover(
 
     With --address that server keeps running.  It refuses if it finds a quorum or a server with a later log, and empty
     servers that wait for it then join it.  With --data-dir it has to be stopped, and --server can keep several servers.
+    Both ways refuse if the backup target has later writes, and warn if it cannot be read.
 
     A copy of the old data stays in the directory, and --undo puts it back.
     """
     if address is not None:
         # Variables of the environment choose neither way: those of the server are usually set.
-        has_folder = click.get_current_context().get_parameter_source("data_dir") is ParameterSource.COMMANDLINE
-        if has_folder or servers or undo:
+        source_of = click.get_current_context().get_parameter_source
+        if source_of("backup_to") is ParameterSource.COMMANDLINE:
+            raise click.UsageError("a running server asks its own backup target: leave --backup-to out")
+        if source_of("data_dir") is ParameterSource.COMMANDLINE or servers or undo:
             raise click.UsageError("--data-dir, --server and --undo are for a stopped server: leave --address out")
-        _recover_running(Remote(address, key_file, timeout, "table"), yes)
+        _recover_running(Remote(address, key_file, timeout, "table"), force=force, yes=yes)
         return
     if undo and servers:
         raise click.UsageError("--undo takes no --server")
     survivors = read_survivors(servers)
-    details = {"user": login_name(), "servers": ",".join(servers)}
+    details = {"user": login_name(), "servers": ",".join(servers)} | ({"force": "true"} if force else {})
     change = Change("recover.undo" if undo else "recover", f"uid:{os.getuid()}", "command", details=details)
     outcome = UNKNOWN
     try:
         if undo:
             _undo(data_dir.absolute(), yes)
         else:
-            _recover(data_dir.absolute(), survivors, yes)
+            target = with_key(open_target(backup_to), backup_key) if backup_to else None
+            _recover(data_dir.absolute(), survivors, target, timeout, force=force, yes=yes)
         outcome = OK
     except InUseError as error:
         outcome = REFUSED
@@ -159,10 +186,14 @@ def _audit(data_dir: Path, fields: dict[str, str]) -> None:
         say_lines(f"cannot write {path} ({error.strerror}): {line}", err=True)
 
 
-def _recover(data_dir: Path, survivors: dict[str, str], yes: bool) -> None:
+def _recover(
+    data_dir: Path, survivors: dict[str, str], target: Target | None, timeout_s: float, *, force: bool, yes: bool
+) -> None:
     with stopped_server(data_dir) as stopped:
         recovery = plan_recovery(stopped.raft, stopped.serf.id, survivors)
-        say_lines(_plan(stopped, recovery))
+        say_lines(_plan(stopped, recovery, target))
+        if target:
+            _warn(_check_target(stopped, target, timeout_s, force=force, is_alone=len(survivors) < 2))
         _confirm("Recover?", yes)
         copy = stopped.back_up()
         others = [
@@ -172,6 +203,35 @@ def _recover(data_dir: Path, survivors: dict[str, str], yes: bool) -> None:
         ]
         stopped.write(recovery.cluster_id, recovery.term, recovery.entry, others)
     say_lines(_outlook(stopped, recovery, copy))
+
+
+def _check_target(stopped: Stopped, target: Target, timeout_s: float, *, force: bool, is_alone: bool) -> str:
+    """Raise RecoveryError if the recovery would drop writes that the target has.  Returns a warning, or ""."""
+    try:
+        reach = asyncio.run(reach_of(target, stopped.raft.cluster_id, _scratch, timeout_s))
+    except BackupError as error:
+        return f"{MAY_BE_OUTRUN}: {escaped(str(error))}"
+    is_outrun = reach.is_beyond(*_last_entry(stopped.raft))
+    if is_outrun is None:
+        return f"{MAY_BE_OUTRUN}: {NOT_COMPARABLE}"
+    if not is_outrun:
+        return ""
+    if not is_alone:
+        return f"{OUTRUN}. If every server of --server says so, the recovery gives them up: --undo takes it back"
+    if not force:
+        raise RecoveryError(f"{stopped.serf.name} is not recovered: {OUTRUN}. {WAYS_ON}")
+    return GIVEN_UP
+
+
+@asynccontextmanager
+async def _scratch() -> AsyncIterator[BinaryIO]:
+    with scratch_file() as file:
+        yield file
+
+
+def _warn(warning: str) -> None:
+    if warning:
+        say_lines(f"warning: {warning}", err=True)
 
 
 def _undo(data_dir: Path, yes: bool) -> None:
@@ -197,9 +257,13 @@ def _undo_plan(recovered: Recovered) -> str:
     )
 
 
+def _last_entry(raft: RaftLoaded) -> tuple[int, int]:
+    """Its term and its index."""
+    return raft.entries[-1][2] if raft.entries else raft.anchor_term, raft.anchor_index + len(raft.entries)
+
+
 def _end(raft: RaftLoaded) -> str:
-    last = raft.anchor_index + len(raft.entries)
-    last_term = raft.entries[-1][2] if raft.entries else raft.anchor_term
+    last_term, last = _last_entry(raft)
     return _log_line(last, last_term, raft.commit)
 
 
@@ -223,7 +287,7 @@ def read_survivors(servers: tuple[str, ...]) -> dict[str, str]:
     return survivors
 
 
-def _plan(stopped: Stopped, recovery: Recovery) -> str:
+def _plan(stopped: Stopped, recovery: Recovery, target: Target | None) -> str:
     raft, dispute = stopped.raft, recovery.configuration.dispute
     return "\n".join(
         [
@@ -233,6 +297,7 @@ def _plan(stopped: Stopped, recovery: Recovery) -> str:
             f"old cluster  {raft.cluster_id}",
             f"new cluster  {recovery.cluster_id}, voters: {names(recovery.configuration.servers)}",
             f"given up     {names(recovery.lost)}",
+            f"backups      {target or 'not checked for later writes: if the cluster has a target, give --backup-to'}",
             f"revisions    {_revisions(recovery.configuration.level)}",
             "Entries that are not committed yet will be committed.  If several servers are left, recover the one whose",
             "log ends last: with the highest term, then the highest entry.  Never do this while a majority of the old",
@@ -273,19 +338,26 @@ def _outlook(stopped: Stopped, recovery: Recovery, copy: Path) -> str:
 # --- a running server -------------------------------------------------------------------------------------------------
 
 
-def _recover_running(remote: Remote, yes: bool) -> None:
+def _recover_running(remote: Remote, *, force: bool, yes: bool) -> None:
+    forced = {"force": True} if force else {}
     try:
-        plan = plain(remote.ask("recover.plan"))
+        plan = plain(remote.ask("recover.plan", forced))
     except BadRequest:
+        if force:
+            raise RecoveryError(
+                f"the server at {remote.address} is of a release before 0.6, and takes no --force: leave that out, or "
+                "stop the server and give its --data-dir"
+            ) from None
         raise RecoveryError(
             f"the server at {remote.address} is of a release before 0.4, and cannot be recovered while it runs: save "
             "its data with `backup --consistency stale`, or stop it and give its --data-dir"
         ) from None
     own = convert(plan["own"], Standing)
     say_lines(_running_plan(own, plan))
+    _warn(plan.get("warning", ""))
     _confirm("Recover?", yes)
     with suppress(OutcomeUnknown):  # The restart may cut the answer off.  `status` tells the outcome.
-        remote.ask("recover.begin", {"cluster_id": own.cluster_id, "last_index": own.last_index})
+        remote.ask("recover.begin", {"cluster_id": own.cluster_id, "last_index": own.last_index, **forced})
     status = plain(_await_recovery(remote, own))
     # A process that was started again meanwhile does not know the folder's time.
     copy = status.get("recovery_copy") or f"{status['data_dir']}/{BACKUP_PREFIX}TIME"

@@ -27,6 +27,7 @@ from actors.config import ConfigError
 from actors.raft.core.messages import EndRestore, FoundingStep, RaftStatusRequest, StoreRequest
 from actors.runtime.actor import AskError
 from storage.backup.catalog import backups_in
+from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
@@ -168,15 +169,29 @@ async def restore_latest(
     except DamagedBaseError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
     except BrokenLogError as error:
-        raise BackupError(
-            f"{error}: put a good copy there; or give up the changes from there on: move away all files of {FOLDER}/ "
-            f"from {part_name(error.number)} on, and remove {NAME}"
-        ) from None
+        raise BackupError(f"{error}: {how_to_repair(error)}") from None
     except OSError as error:
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
     takeover = _takeover(me, found, revision_after(begin.plan), time_of_day()) if begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
     return Restored(_status(found, checked, shown, has_ended=has_ended), takeover, source)
+
+
+def how_to_repair(error: BrokenLogError) -> str:
+    """The ways on for founders. A merged object can only be moved away whole, with the sound changes in it."""
+    if error.is_spare:
+        return "move it away: other files there have the same changes"
+    name, kept = (error.part[0].name, error.part[1]) if error.part else (part_name(error.number), error.moment)
+    lost = f"the changes after {moment_text(kept)}" if kept else "all changes"
+    advice = (
+        f"put a good copy there; or give up {lost}: move away all files of {FOLDER}/ from {name} on, and remove {NAME}"
+    )
+    if error.moment > kept:
+        advice += (
+            ". To keep the sound changes in that file, copy the target first, and when the servers are ready run "
+            f"`quorate restore COPY --at {moment_text(error.moment)} --replace --force`"
+        )
+    return advice
 
 
 async def end_restore(raft: Ref, term: int) -> None:

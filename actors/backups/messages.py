@@ -91,6 +91,8 @@ class Tail(Struct, frozen=True):
     needs_base: the log has a gap, and only a whole backup helps.
     unshipped_s: as in BackupStatus. number: of the last segment that is known, or 0. awaits_base: as in a Segment.
     before_gap: the time of the last change before the last gap that this server has written, or 0.
+    lacks_from: the target has all changes that are dated before this time of day; 0 if no such time is known.
+    is_slow: the last request ran out of time, so a longer wait may help.
     """
 
     ships: bool = False
@@ -101,6 +103,8 @@ class Tail(Struct, frozen=True):
     number: int = 0
     awaits_base: int = 0
     before_gap: float = field(default=0.0, name="before_break")
+    lacks_from: float = 0.0
+    is_slow: bool = False
 
 
 @message("shipper.tail_request")
@@ -124,7 +128,12 @@ class Mistrust(Struct, frozen=True):
 
 @message("shipper.is_outrun", retry=False)
 class IsOutrun(Struct, frozen=True):
-    """Ask whether the target has writes that this server's Raft log lacks. The answer is a Json, false if unknown."""
+    """Ask whether the target has writes that this server's Raft log lacks.
+
+    The answer is a Json: true, false, or the reason why that is not known.
+    patience_s: the target counts as unreachable if its first answer takes longer.
+    """
 
     last_term: int
     last_index: int
+    patience_s: float = 2.0

@@ -11,9 +11,12 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from math import inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
 from actors.backups.lease_messages import Hold, Permit
 from actors.backups.messages import Based, IsOutrun, Mistrust, ShipTail, Tail, TailRequest
+from actors.backups.reach import NOT_COMPARABLE, reach_of
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
 from actors.config import NodeConfig
@@ -47,6 +50,7 @@ class ShipperActor(Actor):
     def __init__(self, context: Context, *, identity: Identity, config: NodeConfig, target: Target) -> None:
         super().__init__(context)
         self._target, self._folder = target, target.below(FOLDER)
+        self._identity = identity
         self._copy = OwnCopy(context, identity, config.data_dir)
         self._core = Shipping(config.ship_every, min(max(BACKLOG_BYTES_MIN, config.history_bytes), BACKLOG_BYTES_MAX))
         self._cut_every_s = min(config.ship_every, CUT_EVERY_S)
@@ -55,7 +59,7 @@ class ShipperActor(Actor):
         self._cut_is_due, self._step_is_due = asyncio.Event(), asyncio.Event()
         self._askers: list[tuple[int, asyncio.Future[Tail]]] = []
         """Those who wait for the tail, each with the revision that it ends at."""
-        self._answer_s = ANSWER_S
+        self._answer_s, self._is_slow = ANSWER_S, False
         self._just_stored: End | None = None
         self._is_failing = False
 
@@ -117,11 +121,12 @@ class ShipperActor(Actor):
     @handles(IsOutrun)
     async def _on_is_outrun(self, msg: IsOutrun, sender: Sender) -> Json:
         try:
-            end = await self._find(self._core.tail(self.context.boot_now()).number, None)
+            reach = await reach_of(self._target, self._identity.cluster_id, self._copy.scratch_file, msg.patience_s)
             await self._cut()
-        except (BackupError, QuorateError, AskError):
-            return Json(False)
-        return Json(self._core.is_outrun(end, msg.last_term, msg.last_index))
+        except (BackupError, QuorateError, AskError) as error:
+            return Json(str(error))
+        is_outrun = self._core.is_outrun(reach, msg.last_term, msg.last_index)
+        return Json(NOT_COMPARABLE if is_outrun is None else is_outrun)
 
     # --- the store's side ---
 
@@ -189,7 +194,7 @@ class ShipperActor(Actor):
     def _answer_askers(self, *, is_over: bool) -> None:
         for revision, answer in self._askers:
             if not answer.done() and (is_over or self._core.has_shipped(revision)):
-                answer.set_result(self._core.tail(self.context.boot_now(), revision))
+                answer.set_result(replace(self._core.tail(self.context.boot_now(), revision), is_slow=self._is_slow))
         self._askers = [one for one in self._askers if not one[1].done()]
 
     def _fail(self, why: str) -> None:
@@ -269,9 +274,11 @@ class ShipperActor(Actor):
             async with self._target.within(limit_s) if self._answer_s <= ANSWER_MAX_S else nullcontext():
                 yield
         except TargetError:
-            if self.context.now() - began >= limit_s / 2:
+            self._is_slow = self.context.now() - began >= limit_s / 2
+            if self._is_slow:
                 self._answer_s *= 2
             raise
+        self._is_slow = False
         self._answer_s = max(ANSWER_S, round(4 * (self.context.now() - began) / weight))
 
 

@@ -4,7 +4,8 @@ This is a pure core. `step` says what to do next, and the other methods take wha
 
 1. Every server keeps the frames that it does not know to be shipped. So they keep their times across an outage and a
    change of leader. Beyond a size the oldest go. What is missing is recalled from the history, a segment at a time.
-   Such frames are marked as undated, and so are those of a replay, so that a restore into their time warns.
+   Such frames are marked as undated, so that a restore into their time warns. So are those of a replay, and those of a
+   server that has lagged: it knows only when it applied the changes.
 2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
    a lost answer, a former leader and a successor need no rules of their own.
 3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
@@ -25,6 +26,7 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from actors.backups.messages import Tail
+from actors.backups.reach import Reach
 from actors.raft.apply.changes import Cut, size_of
 from storage.backup.segments import Frame, Segment
 
@@ -38,6 +40,8 @@ FRAME_BYTES: Final = 600
 """About what a frame takes in memory beside its changes."""
 GAP_APART_S: Final = 0.002
 """So a time in whole milliseconds can name the state right before a gap."""
+LATE_S: Final = 3.0
+"""A frame is undated if its changes may be this much older than its time. A cut and a heartbeat take less."""
 SILENCE_S: Final = 30.0
 RETRY_MIN_S: Final = 0.25
 RETRY_MAX_S: Final = 2.0
@@ -106,9 +110,16 @@ class Backlog:
         """When the oldest frame was cut; inf without one."""
         return self._waiting[0].since if self._waiting else inf
 
-    def first_at(self) -> float:
-        """The time of day of the oldest frame; inf without one."""
-        return self._waiting[0].frame.at if self._waiting else inf
+    def gap(self, at: float, after: int, revision: int) -> Frame:
+        """A gap in place of the frames. It is dated like the oldest, so that a restore to any later time warns."""
+        return _gap(self._waiting[0].frame if self._waiting else Frame(at, after, revision), after, revision, at)
+
+    def earliest_at(self) -> float:
+        """The time of day from which a restore may need these frames; inf without one."""
+        if not self._waiting:
+            return inf
+        first = self._waiting[0].frame
+        return first.since if first.is_undated else first.at
 
     def reached_at(self, revision: int) -> float:
         """A time of day by which the store had a revision; inf if no frame tells."""
@@ -123,7 +134,7 @@ class Backlog:
             first = last = self._waiting[0]
             while self.size > self.bytes_max:
                 last = self._pop()
-            gap = Frame(first.frame.at, first.frame.after, last.frame.revision, kind="break")
+            gap = _gap(first.frame, first.frame.after, last.frame.revision)
             self._waiting.appendleft(_Waiting(gap, first.since, 0))
 
     def drop(self, up_to: float = inf) -> None:
@@ -144,6 +155,10 @@ class Backlog:
     def _pop(self) -> _Waiting:
         self.size -= self._waiting[0].size
         return self._waiting.popleft()
+
+
+def _gap(first: Frame, after: int, revision: int, at: float = inf) -> Frame:
+    return Frame(min(at, first.at), after, revision, kind="break", is_undated=first.is_undated, since=first.since)
 
 
 class Shipping:
@@ -181,6 +196,8 @@ class Shipping:
         """The `log_from` of the latest good backup, and the least that would repair the last gap."""
         self._broken_at = inf
         self._before_gap = 0.0
+        self._complete_at = 0.0
+        """All that was committed by this time of day has been cut; 0 if no such time is known."""
 
     # --- what happens at this server ---
 
@@ -194,16 +211,27 @@ class Shipping:
             self._end = None
         if cut.differences > before.differences:
             self.mistrust("copies of the store have differed")
-        for frame in cut.frames:
-            self.backlog.add(replace(frame, is_undated=True) if before.is_loading or cut.is_loading else frame, now)
+        for frame in self._dated(before, cut):
+            self.backlog.add(frame, now)
             self.revision = frame.revision
         if cut.doubt and self.revision is not None:
-            self._replace_backlog(now, Frame(min(cut.at, self.backlog.first_at()), 0, self.revision, kind="break"))
+            self._replace_backlog(now, self.backlog.gap(cut.at, 0, self.revision))
             self._sending = self._recalled = None
         self.backlog.drop(self._shipped)
         if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
             # Cuts do not come exactly on time, and one that is a little early must not wait for the next.
             self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
+
+    def _dated(self, before: Cut, cut: Cut) -> list[Frame]:
+        """The frames of a cut, marked if their changes may be older than they seem (rule 1)."""
+        since = self._complete_at
+        # Right after a pause or a partition, heartbeats that were held up make a server look up to date.
+        is_steady = cut.at - before.at + before.lag_s <= LATE_S
+        if cut.serves and (is_steady or not since):
+            self._complete_at = max(0.0, cut.at - cut.lag_s)
+        if before.is_loading or cut.is_loading or cut.at - since > LATE_S:
+            return [replace(frame, is_undated=True, since=since) for frame in cut.frames]
+        return cut.frames
 
     def _has_caught_up(self, before: Cut) -> bool:
         """Whether the last cut has reached what another server has shipped in this term (rule 7)."""
@@ -253,7 +281,7 @@ class Shipping:
             if end.revision >= self._wanted:
                 return None
             if frames := self.backlog.following(end.revision) or self._recalled:
-                index = server.applied_index if server.leads and frames[-1].revision == server.revision else 0
+                index = server.applied_index if server.is_in_term and frames[-1].revision == server.revision else 0
                 self._sending = Segment(
                     end.number + 1, server.cluster_id, server.term, frames, self._awaits_base, index
                 )
@@ -298,13 +326,13 @@ class Shipping:
         """Prepare the gap; returns False if none is due any more."""
         end, server = self._end, self.server
         if end is not None and not server.doubt:
-            at, after = server.at, 0
+            # After a recovery the gap hides what the survivor had not shipped, of any age.
+            frame = Frame(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
             if end.cluster_id == server.cluster_id:
-                # It is dated at the first change that it hides, so that a restore to any later time warns.
-                at, after = min(at, self.backlog.first_at()), max(end.revision, 0)
-                at, self._before_gap = max(at, end.at + GAP_APART_S), end.at
-            frame = Frame(at, after, server.revision, kind="break")
-            self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2)
+                frame = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
+                frame, self._before_gap = replace(frame, at=max(frame.at, end.at + GAP_APART_S)), end.at
+            index = server.applied_index if server.is_in_term else 0
+            self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2, index)
             self._gap = End.of(self._sending)
         return self._sending is not None
 
@@ -327,13 +355,16 @@ class Shipping:
 
     # --- how it stands ---
 
-    def is_outrun(self, end: End, last_term: int, last_index: int) -> bool:
-        """Whether the target has all that is committed in a Raft log with this last entry, and more."""
+    def is_outrun(self, reach: Reach, last_term: int, last_index: int) -> bool | None:
+        """Like `Reach.is_beyond` for this server's Raft log. The store's revision settles more cases."""
         server = self.server
-        if end.cluster_id != server.cluster_id or end.awaits_base > self._base or end.revision <= server.revision:
-            return False
+        if server.serves and reach.revision is not None:
+            if reach.revision <= server.revision:
+                return False
+            if server.applied_index == last_index:
+                return True
         # The changes may be among the entries that this server has not applied.
-        return server.applied_index == last_index or (end.entry > 0 and (last_term, last_index) < (end.term, end.entry))
+        return reach.is_beyond(last_term, last_index)
 
     def has_shipped(self, revision: int) -> bool:
         """Whether the log has got to a revision."""
@@ -352,7 +383,8 @@ class Shipping:
             needs_base |= not (is_shipped or why_not)
             why_not = NO_BASE if needs_base else "" if is_shipped else why_not
         shipped, age_s = max(self._shipped, 0), max(0.0, now - self._unshipped_since)
-        return Tail(True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_gap)
+        tail = Tail(True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_gap)
+        return tail if self._awaits_base else replace(tail, lacks_from=min(self.server.at, self.backlog.earliest_at()))
 
     @property
     def _awaits_base(self) -> int:

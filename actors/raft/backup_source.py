@@ -75,12 +75,13 @@ class BackupSource:
         if not ships or keys is None or self._applier.holds_reads or self._restoring.refuses_clients():
             return Cut(ships, is_loading=self._applier.holds_reads)
         term = state.engine.term
+        is_in_term = state.journal.term_at(self._applier.applied) == term
         return Cut(
             ships=True,
             serves=True,
             cluster_id=self._identity.cluster_id,
             term=term,
-            leads=self._core.leader.is_established and state.journal.term_at(self._applier.applied) == term,
+            leads=self._core.leader.is_established and is_in_term,
             is_sealed=bool(state.configuration.seal),
             doubt=self._comparison.doubt or state.why_no_reads,
             differences=self._tap.differences,
@@ -90,4 +91,6 @@ class BackupSource:
             applied_index=self._applier.applied,
             is_behind=state.engine.is_leader and self._core.leader.announcements.floor() > self._applier.applied,
             is_loading=is_loading or bool(state.loads_until),
+            lag_s=self._now() - self._core.leader.fresh_at(),
+            is_in_term=is_in_term,
         )

@@ -25,9 +25,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from msgspec import ValidationError, convert
 
 from actors.backups.messages import IsOutrun
+from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_ON
 from actors.gossip.member import Status
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
-from actors.runtime.actor import AskError
+from actors.runtime.actor import AskError, Timeout
 from actors.verdict import Orphaned, OwnershipVerdict, VerdictRequest
 from storage.disk.data_dir import begin_anew
 from storage.disk.recovery import move_empty_server, read_sound
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
     from transport.keys import ClusterKey
 
 ASK_TIMEOUT_S: Final = 2.0
+GATHER_S: Final = 8.0
+"""So much of the caller's timeout is kept for asking the other servers and checking the files."""
 ASKED_AT_ONCE: Final = 16
 FOLLOW_S: Final = 1.0
 """How often an empty server looks for a recovered member."""
@@ -98,8 +101,11 @@ class Survivor:
 
     # --- the survivor ---
 
-    async def examine(self) -> dict[str, Any]:
-        """What a recovery here would do.  Raises RecoveryError if it must not be done."""
+    async def examine(self, timeout_s: float = 0.0, *, force: bool = False) -> dict[str, Any]:
+        """What a recovery here would do.  Raises RecoveryError if it must not be done.
+
+        timeout_s: how long the caller waits.  force: later writes at the backup target only draw a warning.
+        """
         if self.is_recovering:
             raise RecoveryError(f"{self._host.identity.name} is being recovered already")
         evidence = await self._gather()
@@ -107,18 +113,21 @@ class Survivor:
         others = [one for one in evidence.answers.values() if one.cluster_id in ("", own.cluster_id)]
         return {
             "own": own,
+            "warning": await self._check_target(own, timeout_s, force=force),
             "lost": [peer for peer in evidence.peers if peer.id != own.id],
             "left_behind": sorted({one.node for one in others if not one.follows_recovery}),
             "empty": sorted({one.node for one in others if one.follows_recovery}),
         }
 
-    async def recover(self, cluster_id: str, last_index: int) -> None:
+    async def recover(self, cluster_id: str, last_index: int, timeout_s: float = 0.0, *, force: bool = False) -> None:
         """Begin the recovery of the log that the operator has seen.  Raises RecoveryError or StorageError."""
         if self.is_recovering:
             raise RecoveryError(f"{self._host.identity.name} is being recovered already")
         # Before the others are asked: of two survivors that begin at once, at least one sees the other's mark.
         self.is_recovering, self.error = True, ""
         try:
+            if not force:  # This may take long, so the other servers are asked after it.
+                await self._check_target(convert(await self._host._ask("status"), Standing), timeout_s, force=False)
             own = (await self._gather()).own
             if (own.cluster_id, own.last_index) != (cluster_id, last_index):
                 raise RecoveryError(f"the log of {own.node} has changed meanwhile: run the command again")
@@ -142,21 +151,33 @@ class Survivor:
             answers={address: one for address, one in heard.items() if one is not None and one.id != own.id},
             silent={address for address, one in heard.items() if one is None},
         )
-        if why := why_not_recover(evidence) or await self._why_target_is_better(own):
+        if why := why_not_recover(evidence):
             raise RecoveryError(f"{own.node} is not recovered: {why}")
         return evidence
 
-    async def _why_target_is_better(self, own: Standing) -> str:
-        """A recovery would drop shipped writes.  A target that does not answer holds no recovery back."""
+    async def _check_target(self, own: Standing, timeout_s: float, *, force: bool) -> str:
+        """Raise RecoveryError if a recovery would drop writes that the backup target has.  Returns a warning, or ""."""
+        if not self._host.config.backup_to:
+            return ""
         shipper = self._host.system.ref("shipper", owner="node")
-        question = IsOutrun(own.last_term or 0, own.last_index)
-        with suppress(AskError):
-            if self._host.config.backup_to and (await shipper.ask(question, timeout_s=ASK_TIMEOUT_S)).value:
-                return (
-                    "the backup target has later writes than this server. Stop it, keep its data directory, and start "
-                    "the servers on empty ones: they restore those writes. To give them up, run `recover --data-dir`"
-                )
-        return ""
+        patience_s = max(ASK_TIMEOUT_S, timeout_s - GATHER_S)
+        question = IsOutrun(own.last_term or 0, own.last_index, patience_s)
+        try:
+            answer = (await shipper.ask(question, timeout_s=patience_s + ASK_TIMEOUT_S / 2)).value
+        except Timeout:
+            answer = "it answers too slowly"
+            if not force:
+                raise RecoveryError(
+                    f"{own.node} is not recovered: the backup target may have later writes, and {answer}. Raise "
+                    "--timeout, or add --force to give such writes up"
+                ) from None
+        except AskError as error:
+            answer = str(error)
+        if isinstance(answer, str):
+            return f"{MAY_BE_OUTRUN}: {answer}"
+        if answer and not force:
+            raise RecoveryError(f"{own.node} is not recovered: {OUTRUN}. Stop it. {WAYS_ON}")
+        return GIVEN_UP if answer else ""
 
     async def _recover(self, own: Standing) -> None:
         outcome = UNKNOWN

@@ -17,6 +17,7 @@ from attrs import evolve
 
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, OwnershipLease, decode
+from commands.backups.restore_upload import Saved
 from commands.common.printing import say
 from quorate.settings.option_types import LOCATION, STDIO, NonEmptyPath, OutputPath
 from storage.backup.bucket_target import BucketTarget
@@ -25,14 +26,16 @@ from storage.backup.chain import bases_until, moment_text
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket, is_url, parse_location
-from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, replayed
+from storage.backup.replay import SAME_MOMENT_S, BrokenLogError, DamagedBaseError, Found, replayed
 from storage.backup.segments import FOLDER
-from storage.backup.target import Target, TargetError
+from storage.backup.target import Entry, Target, TargetError
 from transport.system.disk import temporary_file
 from transport.util.text import escaped
 
 SUFFIX: Final = ".backup"
 """A URL that ends so names one backup. Any other names a target."""
+SILENCE_S: Final = 10.0
+"""A leader that reaches its target renews the ownership lease twice in this time."""
 
 
 class InputLocation(NonEmptyPath):
@@ -115,12 +118,14 @@ def why_latest_is_gone(lease: OwnershipLease | None, backups: Sequence[Backup]) 
 
 
 @contextmanager
-def state_at(target: Target, at: float | None) -> Iterator[tuple[str, BinaryIO | None]]:
+def state_at(target: Target, at: float | None, saved: Saved | None = None) -> Iterator[tuple[str, BinaryIO | None]]:
     """The latest state at a target, or the last one up to a time. It is announced on stderr.
 
     Gives the name of a backup, and a file if the state was fetched. The name is "" if the log has added to it.
+    saved: what the cluster has shipped there, if this state is to overwrite its own.
     """
-    lease, backups = lease_at(target), backups_at(target)
+    lease, entries = lease_at(target), asyncio.run(target.entries())
+    backups = backups_in(entries)
     reaches = lease.shipped if lease else 0
     if why := why_latest_is_gone(lease, backups):
         say(f"warning: {why}", err=True)
@@ -131,10 +136,38 @@ def state_at(target: Target, at: float | None) -> Iterator[tuple[str, BinaryIO |
         _check_good(target, backups[-1], backups)
     with _replayed(target, backups, at, reaches) as found:
         if by_hand := _later_by_hand(target, backups, found.head.cluster_id, lambda: found.head.revision, at):
+            # A name has only the whole seconds of its time.
+            _check_shipped(saved, found, at, by_hand.made_at + 1)
             yield _announced(target, by_hand), None
             return
+        _check_shipped(saved, found, at, found.head.made_at)
         _announce_moment(target, found)
+        if at is not None and lease and not lease.ended and found.next_at is None and not found.lacks:
+            _warn_of_silence(entries, found, at)
         yield found.base.name if found.base and not found.is_replayed else "", found.file
+
+
+def _check_shipped(saved: Saved | None, found: Found, at: float | None, moment: float) -> None:
+    """Refuse a state that lacks writes which were asked for, and which only the cluster has. moment: its time."""
+    if saved is None or not saved.why_not or (found.next_at is not None and not found.lacks):
+        return
+    if at is None or (at >= saved.lacks_from and at > moment + SAME_MOMENT_S):
+        raise BackupError(
+            f"nothing was restored, since writes after {moment_text(moment)} would be lost: the cluster cannot ship "
+            f"them ({escaped(saved.why_not)}). Fix that and try again. To give them up, use --at "
+            f"{moment_text(moment)}; `quorate backup FILE` saves a copy first"
+        )
+
+
+def _warn_of_silence(entries: Sequence[Entry], found: Found, at: float) -> None:
+    """The log of an idle store ends in the past too, but its leader goes on renewing the ownership lease."""
+    heard_at = max([found.head.made_at, *(one.modified_at for one in entries if one.name == LEASE_NAME)])
+    if min(at, time.time()) > heard_at + SILENCE_S:
+        say(
+            f"warning: no server has written to the target since {moment_text(heard_at)}, so this state lacks any "
+            "writes after that",
+            err=True,
+        )
 
 
 @contextmanager
@@ -149,6 +182,8 @@ def _replayed(target: Target, backups: list[Backup], at: float | None, reaches: 
         except DamagedBaseError as error:
             raise BackupError(f"{error}; move this one away, and the one before is taken with the log") from None
         except BrokenLogError as error:
+            if error.is_spare:
+                raise BackupError(f"{error}: move it away, since other files there have the same changes") from None
             if not error.moment:
                 raise (_nothing(target, backups, None) if backups else error) from None
             raise BackupError(

@@ -20,7 +20,7 @@ from commands.backups.moment import Moment
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
-from commands.backups.restore_upload import ClusterConnection
+from commands.backups.restore_upload import ClusterConnection, Saved, current_status
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import STDIO
@@ -60,6 +60,7 @@ def restore(
 
     Of a folder, or of s3://BUCKET/PREFIX, it takes the latest backup and the changes that were shipped since.  A URL
     that ends in .backup names the file.  If the cluster ships its changes, it says how to undo the restore.
+    It has the cluster ship them first, and refuses a time whose writes cannot be shipped.
 
     FILE can be - for stdin.  It is checked first, and then restored all at once or not at all.  Below level 3, with a
     key file for some prefixes, or into a subclass of the store, the keys arrive in batches: if that is interrupted, run
@@ -67,7 +68,8 @@ def restore(
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
-    with backup_at(location, at, backup_key) as (file, wanted):
+    saved = _ship_to(location, remote) if force or replace else None
+    with backup_at(location, at, backup_key, saved) as (file, wanted):
         owner = _owner_of(location) if replace and at is not None and not force else ""
         try:
             checked = BackupReader(wanted, _shown(file))
@@ -91,6 +93,20 @@ def restore(
     remote.show(report, lambda _: line, err=file == STDIO)
 
 
+def _ship_to(location: str | Bucket, remote: Remote) -> Saved | None:
+    """Have the cluster ship its latest writes before its target is read.  None if it does not ship there."""
+    target = target_at(location)
+    lease = lease_at(target) if target else None
+    if lease is None or not lease.ships:
+        return None
+    with closing(ClusterConnection(remote)) as cluster:
+        if cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] != lease.cluster_id:
+            return None
+        cluster.find_others()
+        cluster.ask(current_status, 0)  # Without a leader that is the error, and not the target.
+        return cluster.ship()
+
+
 def _owner_of(location: str | Bucket) -> str:
     """The cluster that backs up to a target; "" if that is not known."""
     lease = lease_at(split(location)[0] if isinstance(location, Bucket) else FolderTarget(Path(location)))
@@ -106,12 +122,14 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 
 
 @contextmanager
-def backup_at(location: str | Bucket, at: float | None, key: BackupKey | None) -> Iterator[tuple[str, BinaryIO]]:
-    """The name of the backup that is meant, and its content."""
+def backup_at(
+    location: str | Bucket, at: float | None, key: BackupKey | None, saved: Saved | None = None
+) -> Iterator[tuple[str, BinaryIO]]:
+    """The name of the backup that is meant, and its content.  saved: as for `state_at`."""
     with ExitStack() as opened:
         if target := target_at(location):
             target = with_key(target, key)
-            name, file = opened.enter_context(state_at(target, at))
+            name, file = opened.enter_context(state_at(target, at, saved))
             path = os.path.join(location, name) if isinstance(location, str) else f"{target}/{name}"
             is_plain_file = isinstance(location, str) and not key
             yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))

@@ -45,6 +45,8 @@ LOAD_S: Final = 600.0
 """How long the commit is tried beyond --timeout.  It waits for the class's `restore`."""
 BASE_S: Final = 300.0
 """How long it waits for a whole backup.  Servers drop an upload after twice as long without a step."""
+SLOW_S: Final = 40.0
+"""How long beyond --timeout it waits for a target that neither answers nor fails."""
 
 _SILENT_STEPS_MAX: Final = 200
 """They take a few seconds."""
@@ -55,6 +57,8 @@ class Saved(Struct, frozen=True):
 
     is_coming: it only lacks a whole backup, which is being made.
     before_break: the time of the last change before the log's last gap, if this leader knows it.
+    lacks_from: the target has all changes that are dated before this time; 0 if no such time is known.
+    is_slow: the target has neither answered nor failed.
     """
 
     why_not: str
@@ -62,6 +66,8 @@ class Saved(Struct, frozen=True):
     target: str = ""
     at: float = 0.0
     before_break: float = 0.0
+    lacks_from: float = 0.0
+    is_slow: bool = False
 
 
 class ClusterConnection:
@@ -149,18 +155,18 @@ class ClusterConnection:
     @contextmanager
     def shipping_around(self, *, is_atomic: bool) -> Iterator[None]:
         """Have a cluster that ships its changes save its state before a restore, and the result after it."""
-        before = self._ship() if self.ask(lambda client: client.call("status")).get("backups") else None
+        before = self.ship() if self.ask(lambda client: client.call("status")).get("backups") else None
         if before is not None and before.why_not:
             why = escaped(before.why_not)
             say(f"warning: the latest writes are not at the target, so an undo may lack them: {why}", err=True)
         yield
         if before is None:
             return
-        after = self._ship(base_s=0.0)
+        after = self.ship(base_s=0.0, slow_s=0.0 if before.why_not else SLOW_S)
         if not before.why_not:
             self._say_undo(before, after or before, is_atomic=is_atomic)
         if after and after.is_coming:
-            after = self._ship()
+            after = self.ship()
         if after and after.why_not:
             why = escaped(after.why_not)
             say(f"warning: the result is not at the target yet, so the loss of all disks undoes it: {why}", err=True)
@@ -176,7 +182,7 @@ class ClusterConnection:
                 words += option, str(file)
         say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
 
-    def _ship(self, base_s: float = BASE_S) -> Saved | None:
+    def ship(self, base_s: float = BASE_S, slow_s: float = SLOW_S) -> Saved | None:
         """Wait until the target has all writes, or fails.  None if the cluster ships nothing."""
         began = time.monotonic()
         while True:
@@ -190,7 +196,8 @@ class ClusterConnection:
                 if answer is None:
                     return None
                 saved = convert(answer, Saved)
-            if not saved.why_not or time.monotonic() - began > (base_s if saved.is_coming else self.server.timeout_s):
+            patience_s = self.server.timeout_s + (slow_s if saved.is_slow else 0.0)
+            if not saved.why_not or time.monotonic() - began > (base_s if saved.is_coming else patience_s):
                 return saved
             time.sleep(0.2)
 

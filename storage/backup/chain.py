@@ -60,7 +60,7 @@ class Walk:
         if not (self._is_placed or self.has_moved or is_own or is_successor) and frame.at < self._head.made_at:
             return False  # the log of an earlier cluster than this one, which shipped nothing
         if frame.at > self._until:
-            self.next_at, self.is_next_undated = frame.at, frame.is_undated
+            self.next_at, self.is_next_undated = frame.at, frame.is_undated and frame.since < self._until
             return False
         if is_successor or (is_own and frame.kind == "changes" and frame.after <= self.revision):
             self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)

@@ -46,11 +46,15 @@ class BrokenLogError(BackupError):
     """A part that the restore needs is missing or damaged.
 
     number: the first segment that cannot be read. moment: the last one that can be restored; 0 if there is none.
+    part: the damaged object, with the last moment that can be restored without it; None if a part is missing.
+    is_spare: other objects have all of its segments that are needed.
     """
 
-    def __init__(self, text: str, number: int, moment: float) -> None:
+    def __init__(
+        self, text: str, number: int, moment: float, part: tuple[Part, float] | None = None, *, is_spare: bool = False
+    ) -> None:
         super().__init__(text)
-        self.number, self.moment = number, moment
+        self.number, self.moment, self.part, self.is_spare = number, moment, part, is_spare
 
 
 @frozen
@@ -272,19 +276,31 @@ class _Replay:
                             return
                     number += 1
 
+        reading: tuple[Part, float] | None = None
+        first = number
         try:
             async with aclosing(self._log.read(number, self._last)) as parts:
                 async for part, data in parts:
+                    reading, first = (part, walk.moment), number
                     await in_thread(partial(take, part, data))
+                    reading = None
                     if walk.next_at is not None:
                         break
         except LogError as error:
             if self._until > walk.moment + SAME_MOMENT_S:
                 may_be_pruned = self._until < inf and await self._log.begins_after(number)
                 hint = ", perhaps as older than --backup-retain" if may_be_pruned else ""
-                raise BrokenLogError(f"at {self._target}, {error}{hint}", number, walk.moment) from None
+                is_spare = reading is not None and _is_spare(reading[0], first, self._log.parts)
+                text = f"at {self._target}, {error}{hint}"
+                raise BrokenLogError(text, number, walk.moment, reading, is_spare=is_spare) from None
             return f"later changes cannot be restored: {error}", number
         return _lacks(walk), number
+
+
+def _is_spare(part: Part, first: int, parts: Sequence[Part]) -> bool:
+    """Whether other parts have its segments from a number on, as they do until a merge has deleted them."""
+    _, hole = route([one for one in parts if one.name != part.name], first, part.last)
+    return hole is None
 
 
 def _lacks(walk: Walk) -> str:

@@ -51,6 +51,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
         says that founders restored revision `after` of the cluster `parent`, beginning with the backup `base`, and so
         got to `revision`. Without a parent they began with an empty store.
     is_undated: the times of its changes were lost, so they may be much older than `at`.
+    since: the changes of an undated frame are no older than this; 0 if that is not known.
     """
 
     at: float
@@ -64,6 +65,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     parent: str = ""
     base: str = ""
     is_undated: bool = False
+    since: float = 0.0
 
 
 class Segment(msgspec.Struct, array_like=True, frozen=True):

@@ -128,11 +128,12 @@ class Timeline:
         """Look at a frame; returns False if it is too late."""
         walk = self._walk
         repeated = [ALL_KEYS] if frame.after < walk.revision else [(one.start, one.end) for one in walk.sweeps]
-        start = walk.moment
+        start = max(walk.moment, frame.since)
         if is_taken := walk.takes(segment.cluster_id, frame):
             self._observer.apply(frame, repeated)
             self._taken = segment.number
-        if frame.is_undated and frame.at > start and walk.broken_at is None and (is_taken or walk.next_at):
+        is_in_span = is_taken or (walk.next_at is not None and walk.is_next_undated)
+        if frame.is_undated and frame.at > start and walk.broken_at is None and is_in_span:
             self._add_gap(start, frame.at, "they were shipped late, without their times")
         if walk.next_at is not None:
             return False

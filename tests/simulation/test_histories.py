@@ -1,6 +1,5 @@
 """Any retained moment of a random history comes back from a failing bucket.  Mutants show that the check can fail."""
 
-from math import inf
 from pkgutil import resolve_name
 
 import pytest
@@ -43,7 +42,10 @@ MUTANTS = {
     "frames lack the time of claims": cut_with(lambda _: {"time_ms": 0}),
     "frames are dated at their beginning": cut_with(lambda one: {"at": one.at - 1}),
     "a restore makes no gap": cut_with(lambda _: {"kind": "changes"}),
-    "a gap is dated when it is put": ("actors.backups.shipping.Backlog.first_at", lambda *_: inf),
+    "a gap is dated when it is put": (
+        "actors.backups.shipping.Backlog.gap",
+        lambda real, backlog, at, *span: replace(real(backlog, at, *span), at=at),
+    ),
     "a failed put counts as stored": (SHIPPING + "failed", take_failure_for_success),
     "a replay passes over a gap": walk_with(lambda one: {"kind": one.kind.replace("break", "changes")}),
     "a replay stops at a takeover": walk_with(lambda one: {"parent": one.parent[::-1]}),

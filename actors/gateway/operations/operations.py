@@ -142,11 +142,18 @@ class ReportArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replace: bool = False
 
 
+class RecoverPlanArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Whether later writes at the backup target are given up."""
+
+    force: bool = False
+
+
 class RecoverArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The log whose recovery the operator has confirmed."""
 
     cluster_id: str
     last_index: int
+    force: bool = False
 
 
 class CutArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -221,7 +228,7 @@ class Operations:
             "backup": (BackupRequest, self._backup),
             "backup.done": (NoArguments, self._backup_done),
             "backup.ship": (NoArguments, self._backup_ship),
-            "recover.plan": (NoArguments, self._recover_plan),
+            "recover.plan": (RecoverPlanArguments, self._recover_plan),
             "recover.begin": (RecoverArguments, self._recover_begin),
             "actors.list": (NoArguments, _report(server.system.actors)),
             "actors.tree": (NoArguments, _report(server.system.tree)),
@@ -469,7 +476,7 @@ class Operations:
         if not place or backups is None:
             return None
         tail = await _or_none(self._context.ref("shipper").ask(ShipTail(catches_up=True), timeout_s=timeout_s / 2))
-        tail = tail or Tail(backups.ships, f"{backups.target} has not answered yet")
+        tail = tail or Tail(backups.ships, f"{backups.target} has not answered yet", is_slow=True)
         if not tail.ships:
             return None
         error = backups.ship_error or backups.error
@@ -479,6 +486,8 @@ class Operations:
             "target": place if is_url(place) else backups.target,
             "at": self._server.identity.time_of_day(),
             "before_break": tail.before_gap,
+            "lacks_from": tail.lacks_from,
+            "is_slow": tail.is_slow,
         }
 
     async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:
@@ -486,11 +495,13 @@ class Operations:
         self._backed_up_at = time.time()
         return {}
 
-    async def _recover_plan(self, _arguments: NoArguments, _timeout_s: float) -> Any:
-        return await self._server.survivor.examine()
+    async def _recover_plan(self, arguments: RecoverPlanArguments, timeout_s: float) -> Any:
+        return await self._server.survivor.examine(timeout_s, force=arguments.force)
 
-    async def _recover_begin(self, confirmed: RecoverArguments, _timeout_s: float) -> Any:
-        await self._server.survivor.recover(confirmed.cluster_id, confirmed.last_index)
+    async def _recover_begin(self, confirmed: RecoverArguments, timeout_s: float) -> Any:
+        await self._server.survivor.recover(
+            confirmed.cluster_id, confirmed.last_index, timeout_s, force=confirmed.force
+        )
         return {}
 
     async def _actors_kill(self, arguments: KillArguments, _timeout_s: float) -> Any:

@@ -49,6 +49,8 @@ class Cut(Struct, frozen=True):
     leads: it has applied an entry of its own term. is_behind: it leads, and a follower may have applied more.
     doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
     is_loading: it applies old changes, from its disk or from a leader's snapshot.
+    lag_s: how long ago it last had all that was committed; inf if it never had.
+    is_in_term: the entry at `applied_index` is of `term`.
     """
 
     ships: bool = False
@@ -65,6 +67,8 @@ class Cut(Struct, frozen=True):
     applied_index: int = 0
     is_behind: bool = False
     is_loading: bool = False
+    lag_s: float = 0.0
+    is_in_term: bool = False
 
 
 class Tap:

@@ -1,0 +1,98 @@
+"""How far a target reaches into a cluster's history, so that `recover` knows whether it would drop writes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import BinaryIO, Final, TypeAlias
+
+from attrs import frozen
+
+from actors.backups.lease import NAME as LEASE_NAME
+from actors.backups.lease import LeaseRefusedError, decode
+from storage.backup.catalog import Backup, backups_in
+from storage.backup.file_format import BackupReader
+from storage.backup.segments import FOLDER, Part, Segment, cover, missing, part_name, parts_in, segments_in
+from storage.backup.target import Target, hedged, in_thread
+
+LOOK_BACK: Final = 64
+"""So many of the log's last objects are searched for a segment that names its entry of Raft's log."""
+
+OUTRUN: Final = "the backup target has later writes than this server"
+WAYS_ON: Final = (
+    "Keep its data directory, and start the servers on empty ones: they restore those writes. To give them up, add "
+    "--force"
+)
+GIVEN_UP: Final = f"{OUTRUN}, and the recovery gives them up"
+MAY_BE_OUTRUN: Final = "the backup target may have later writes, which the recovery gives up"
+NOT_COMPARABLE: Final = "its last changes do not name their place in this server's log"
+
+_Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]
+
+
+@frozen
+class Reach:
+    """What a target can restore of one cluster. By default that is nothing.
+
+    revision: of the store; None if it is not known.
+    term, index: an entry of Raft's log, up to which the target has all changes. Each is 0 if it is not known.
+    has_more: it may also have changes after that entry.
+    """
+
+    revision: int | None = 0
+    term: int = 0
+    index: int = 0
+    has_more: bool = False
+
+    def is_beyond(self, last_term: int, last_index: int) -> bool | None:
+        """Whether it has all that is committed in a Raft log with this last entry, and more; None if it may have."""
+        if (last_term, last_index) < (self.term or last_term, self.index):
+            return True
+        return None if self.has_more else False
+
+
+async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> Reach:
+    """Ask the target. Raises BackupError. patience_s: for its first answer; a target that answers is waited for."""
+    async with target.within(patience_s):
+        entries, stored = await asyncio.gather(hedged(target.entries), hedged(partial(target.read, LEASE_NAME)))
+    backups, folder = backups_in(entries), target.below(FOLDER)
+    own = [one for one in backups if one.is_good and one.number and one.is_of(cluster_id)]
+    number = max((one.log_from for one in backups), default=0)
+    with suppress(LeaseRefusedError):  # It only shortens the listing.
+        number = max(number, decode(stored.data, str(target)).shipped if stored else 0)
+    parts = parts_in(await hedged(partial(folder.entries, after=part_name(max(number - LOOK_BACK, 0)))))
+    reach = await _of_log(folder, cover(parts)[-LOOK_BACK:], cluster_id, own[-1].log_from if own else 0)
+    return reach or (await _of_base(target, own[-1], scratch) if own else Reach())
+
+
+async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_from: int) -> Reach | None:
+    """None if the log has nothing of this cluster. log_from: of its latest base."""
+    revision, has_more = None, False
+    for part in reversed(parts):
+        for segment in reversed(await _segments(folder, part)):
+            if segment.cluster_id != cluster_id:
+                return None if revision is None else Reach(revision, has_more=has_more)
+            if segment.awaits_base > log_from or not segment.frames:
+                continue  # Nothing after a gap can be restored without its base.
+            revision = segment.frames[-1].revision if revision is None else revision
+            if segment.index or segment.frames[-1].kind == "takeover":
+                return Reach(revision, segment.term, segment.index, has_more)
+            has_more = True
+    return Reach(revision, has_more=True) if parts else None
+
+
+async def _segments(folder: Target, part: Part) -> list[Segment]:
+    stored = await folder.read(part.name, part.entry.size)
+    if stored is None:
+        raise missing(part.first, part.last)
+    return await in_thread(lambda: [*segments_in(part.name, stored.data)])
+
+
+async def _of_base(target: Target, base: Backup, scratch: _Scratch) -> Reach:
+    async with scratch() as file:
+        await target.download(base.name, file)
+        head = BackupReader(file, f"{base.name} at {target}").head
+    # The revision of a program's own state is an index of Raft's log.
+    return Reach(None, index=head.revision) if head.app else Reach(head.revision, has_more=True)

@@ -24,6 +24,8 @@ from transport.wire import Json
 
 STEP_TIMEOUT_S = 6.0
 ASK_TIMEOUT_S = 2.0
+ANNOUNCE_S = 0.5
+"""How long step 2 waits for acknowledgements.  The announcement goes on after that."""
 POLL_S = 0.05
 
 _log = logger("quorate.node")
@@ -41,6 +43,8 @@ class Leaving:
     def __init__(self, system: System, identity: Identity) -> None:
         self._system = system
         self._identity = identity
+        self.is_removed = False
+        """Whether a leader has taken this server out of the configuration."""
 
     async def leave(self) -> dict[str, Any]:
         """Leave Raft, then gossip; returns who has acknowledged it.  Raises LeaveError when the server stays."""
@@ -51,8 +55,11 @@ class Leaving:
                     f"cannot leave: {self._identity.name} leads and no other voter could take over within "
                     f"{STEP_TIMEOUT_S:g} s; see `raft peers`"
                 )
-            await self._ask("gossip", LeaveRequest("leaving"))
-            if not await self._until(self._is_out_of_raft):
+            # A member that has just died acknowledges nothing, and a leader that stops too does not stay so long.
+            announcing = asyncio.create_task(self._announce(), name="announce the leave")
+            await asyncio.wait([announcing], timeout=ANNOUNCE_S)
+            self.is_removed = await self._until(self._is_out_of_raft)
+            if not self.is_removed:
                 # First, since the leader's reconciler forgets its reason once this server stays.
                 why = await self._why_still_in()
                 await self._ask("gossip", LeaveRequest("stay"))
@@ -60,6 +67,12 @@ class Leaving:
         answer = await self._ask("gossip", LeaveRequest("left"))
         _log.info("left the cluster")
         return {"left": True, "name": self._identity.name, **answer}
+
+    async def _announce(self) -> None:
+        try:
+            await self._ask("gossip", LeaveRequest("leaving"))
+        except AskError as error:
+            _log.debug("while leaving: %s", error)
 
     async def _status_unless_leader(self) -> RaftStatus | None:
         """Raft's status on this server; None while this server leads, which is told to transfer leadership."""
@@ -77,7 +90,10 @@ class Leaving:
         # A removed server does not hear of the next leader: all are asked if the one that removed it has handed over.
         others = [peer.address for peer in status.peers if peer.id != self._identity.id]
         addresses = [status.leader_address] if status.leader_address else others
-        return any(await asyncio.gather(*map(self._has_removed_us, addresses)))
+        for answer in asyncio.as_completed([asyncio.create_task(self._has_removed_us(one)) for one in addresses]):
+            if await answer:
+                return True
+        return False
 
     async def _has_removed_us(self, address: str) -> bool:
         """Whether the server at `address` leads, and its committed configuration is without this server."""

@@ -28,6 +28,10 @@ class ForceLeaveError(LookupError):
     """An operator named a member that is not there, or not one that can be declared left; the text says so."""
 
 
+SILENT_AFTER = 3
+"""A member that has missed so many notices has probably died, though no probe has shown that yet."""
+
+
 class LeaveAnnouncement:
     """The announcement under way, if there is one, and the members that have yet to acknowledge it."""
 
@@ -38,6 +42,9 @@ class LeaveAnnouncement:
         self._sequence = 0
         self._missing: set[str] = set()
         self._acknowledged: set[str] = set()
+        self._notices = 0
+        self._silent: set[str] = set()
+        """Those that have not acknowledged "leaving". "left" does not wait for them if another can pass it on."""
         self._until = inf
         self._again_at = inf
 
@@ -70,6 +77,7 @@ class LeaveAnnouncement:
             self._end_if_done()
 
     def _send_notices(self, now: float) -> None:
+        self._notices += 1
         self._again_at = now + self._shared.config.gossip_interval_s
         for record in self._awaited():
             self._shared.send(record.address, Notice(self._sequence, self._local.record))
@@ -80,7 +88,7 @@ class LeaveAnnouncement:
         return [record for record in missing if record is not None and record.is_live]
 
     def _end_if_done(self) -> None:
-        if not self._awaited():
+        if all(self._acknowledged and record.id in self._silent for record in self._awaited()):
             self._end()
 
     def _end(self) -> None:
@@ -88,6 +96,8 @@ class LeaveAnnouncement:
             return
         names_of = self._shared.roster.names_of
         self._shared.out.append(LeaveDone(self._phase, names_of(self._acknowledged), names_of(self._missing)))
+        self._silent = self._missing if self._phase == "leaving" and self._notices >= SILENT_AFTER else set()
+        self._notices = 0
         self._phase = None
         self._missing = set()
         self._acknowledged = set()

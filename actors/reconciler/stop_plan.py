@@ -245,8 +245,8 @@ class Ending:
         if not view.is_leader:
             return False
         others = [one for one in view.servers if one.id != self.server_id and statuses.get(one.id) in _RUNNING]
-        if any(statuses[one.id] == Status.LEAVING for one in others):
-            return True
+        if any(status == Status.LEAVING for one, status in statuses.items() if one != self.server_id):
+            return True  # also one that is removed already, since only the leader can tell it so
         if others and view.seal == "held":
             return True  # the seal does not say that all is saved, so they have to ask the leader
         heard = [one for one in others if is_working(one, LINGER_S)]

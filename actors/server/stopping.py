@@ -148,8 +148,12 @@ class Stopping:
             if step.successor is None or not (await self._transfer(step.successor.name))["ok"]:
                 await asyncio.sleep(STEP_S)
         if step.kind == "leave":
-            await Leaving(self._system, self._identity).leave()
-            self._has_left = True
+            leaving = Leaving(self._system, self._identity)
+            try:
+                await leaving.leave()
+                self._has_left = True
+            finally:
+                self._has_left |= leaving.is_removed  # The time may run out while gossip waits for a dead member.
         elif leaves and self._verdict == "go":
             _log.info("stopping without leaving: no other server stays, or they have no quorum")
 

@@ -14,6 +14,8 @@ from typing import Final
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, decode
 from actors.backups.messages import BackupKeys, BackupKeysRequest, KeyNews
+from actors.gossip.member import Status
+from actors.gossip.messages import MembersRequest, MembersView
 from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.status import RaftStatus
@@ -173,9 +175,14 @@ class BackupKeyActor(Actor):
                 keys = await self.context.ref(self.context.name, address).ask(BackupKeysRequest(), timeout_s=ANSWER_S)
             return keys
 
-        peers = raft.peers if raft.level >= SHIPS_FROM_LEVEL else ()
-        addresses = [peer.address for peer in peers if peer.id != self._identity.id]
+        addresses = await self._other_servers(raft) if raft.level >= SHIPS_FROM_LEVEL else []
         return dict(zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True))
+
+    async def _other_servers(self, raft: RaftStatus) -> list[str]:
+        """The addresses of the voters and of the living standbys. A replaced replica stays a standby for days."""
+        view: MembersView = await self.context.ref("gossip").ask(MembersRequest(), timeout_s=RAFT_TIMEOUT_S)
+        living = {member.id for member in view.members if member.status not in (Status.FAILED, Status.LEFT)}
+        return [one.address for one in raft.peers if one.id != self._identity.id and (one.voter or one.id in living)]
 
     async def _raft_status(self) -> RaftStatus:
         status: RaftStatus = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)

@@ -228,3 +228,22 @@ async def test_damaged_segments_bring_a_base_wherever_the_damage_is(world):
         world.bucket.objects[name] = bytes(data)
         await asyncio.sleep(65)
         assert await restored(world, key) == world.written
+
+
+@pytest.mark.slow
+@story
+async def test_a_dead_voter_holds_a_new_key_back_only_until_it_is_replaced(world):
+    key = new_key(world, "key")
+    await world.found()
+    dead = world.servers.pop()
+    dead.host.switch_off()
+    for server in [*world.servers]:
+        await restart(world, server, backup_key=key)
+    assert f"it waits for an answer from {dead.host.address}" in await warnings(world)
+
+    world.servers.append(world.add_host("app0", backup_key=key).start())
+    await asyncio.sleep(20)
+    before = data_of(world)
+    await world.write("card")
+    await asyncio.sleep(2)
+    assert keys_used(world, since=before) == {keys.load(key).fingerprint}

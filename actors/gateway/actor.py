@@ -21,7 +21,7 @@ from actors.gateway.admission.admission import Admission, Denied, Reason
 from actors.gateway.admission.pacing import DecodeThrottle, ThrottledWork
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
-from actors.gateway.data.leaderless import Leaderless
+from actors.gateway.data.leaderless import SEAL_CHECK_S, Leaderless
 from actors.gateway.data.messages import (
     Continue,
     Finish,
@@ -129,6 +129,16 @@ class Gateway(Actor):
         """Ask Raft who leads: it may have said so before this incarnation began."""
         self.context.watch("raft")
         self._raft.tell(WhoLeads())
+        if self._leaderless.has_target:
+            self.context.spawn(self._follow_seal(), name="follow the seal")
+
+    async def _follow_seal(self) -> None:
+        """A cluster that stays sealed may have a successor, of which a silent target cannot tell it."""
+        while True:
+            await asyncio.sleep(SEAL_CHECK_S)
+            if self._watches.count or self._leaderless.is_sealed:
+                await self._leaderless.check_seal()
+                self._watches.refuse_all(self._leaderless.why_no_watches())
 
     # --- data -------------------------------------------------------------------------------------------------------
 
@@ -235,9 +245,10 @@ class Gateway(Actor):
 
     @handles(OwnershipVerdict)
     def on_verdict(self, msg: OwnershipVerdict, sender: Sender) -> None:
-        """Keep what the backup target says, for errors and reports."""
+        """Keep what the backup target says, for errors, reports and watches."""
         if sender.is_local:
             self._leaderless.verdict = msg
+            self._watches.refuse_all(self._leaderless.why_no_watches())
 
     @handles(LeaderChanged)
     def on_leader_changed(self, msg: LeaderChanged, sender: Sender) -> None:

@@ -5,6 +5,8 @@ Requests that fail together share one question to each of the two actors.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 ASK_TIMEOUT_S: Final = 0.15
 """Short, since the client has waited until its deadline."""
 
+SEAL_CHECK_S: Final = 1.0
+LONG_SEAL_S: Final = 10.0
+"""A seal ends the watches after so long.  That of a restart is lifted sooner."""
+
 SHOWN_MAX: Final = 3
 """At most so many servers are named."""
 
@@ -52,7 +58,8 @@ class Leaderless:
     """Answers requests that found no leader, with the reason."""
 
     def __init__(self, context: Context, identity: Identity, *, has_target: bool = False) -> None:
-        self._has_target = has_target
+        self.has_target = has_target
+        self._sealed_since = inf
         self.verdict = OwnershipVerdict()
         self._context = context
         self._identity = identity
@@ -73,6 +80,22 @@ class Leaderless:
             message = f"{no_leader}: {why}{outcome}{rest}"
             self._context.reply(answer.sender, replace(answer.response, message=message))
 
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the cluster was sealed at the last `check_seal`."""
+        return self._sealed_since < inf
+
+    async def check_seal(self) -> None:
+        """Ask Raft whether the cluster is sealed."""
+        with suppress(AskError):
+            raft: RaftStatus = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=LONG_SEAL_S)
+            self._sealed_since = min(self._sealed_since, self._context.now()) if raft.sealed else inf
+
+    def why_no_watches(self) -> str:
+        """Why the data may be changing in another cluster, or ""."""
+        is_long_sealed = self._context.now() >= self._sealed_since + LONG_SEAL_S
+        return self.verdict.why_replaced or (SEALED if is_long_sealed else "")
+
     async def why(self) -> str:
         """The reason, in one line."""
         try:
@@ -87,7 +110,7 @@ class Leaderless:
             return f"the cluster is sealed: {replaced}" if raft.sealed else replaced
         if raft.quorum and not raft.serves and raft.voters:
             return f"{NOT_RESTORED}: `health` says how that stands"
-        may_serve = not self._has_target or self.verdict.may_serve(self._context.boot_now())
+        may_serve = not self.has_target or self.verdict.may_serve(self._context.boot_now())
         if raft.quorum and not (may_serve or raft.sealed):
             return ASKS_TARGET
         return why_no_quorum(self._identity.name, raft, view)

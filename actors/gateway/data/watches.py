@@ -19,6 +19,7 @@ store is told "compacted", but only if it has missed a change of its own keys.
    its own, since the store can tell whether any of them were in that span.
 7. Small answers leave before large ones.  Few different large answers wait at a time: further watches are put off,
    and search again together.
+8. A server whose cluster may have a successor refuses all watches.  They would be silent while the data changes there.
 """
 
 from __future__ import annotations
@@ -114,6 +115,7 @@ class Watches:
         """Watches whose answer has not been sent."""
         self.raw_count = 0
         """How many of them stand for the watchers of etcd's API."""
+        self._why_refused = ""
         self._slots = Slots()
         self._reader = _ChangeReader()
         self._waiting = PendingWatches()
@@ -178,7 +180,9 @@ class Watches:
         else:
             span = span_of(query.key, query.range_end)
             pending = PendingWatch(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
-        if is_full:
+        if self._why_refused:
+            self._refuse([pending], Code.NO_LEADER, self._why_refused)
+        elif is_full:
             self._refuse(
                 [pending], Code.OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later"
             )
@@ -219,6 +223,13 @@ class Watches:
                 self._reader.query_key = 0
             elif key in self._searches:
                 self._refused_searches.append(self._searches.pop(key))
+
+    def refuse_all(self, why: str) -> None:
+        """End the open watches, and refuse new ones until this is called with ""."""
+        self._why_refused = why
+        if why:
+            self._refuse((pending for _, _, pending in self._deadlines), Code.NO_LEADER, why)
+            self._deadlines, self._waiting = [], PendingWatches()
 
     def raft_died(self) -> None:
         """Raft's actor died, and its answers are lost: all queries are sent again."""

@@ -8,7 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from os import PathLike
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from quorate.hosting.client_only import ClientOnly, refuse_stray_store
 from quorate.hosting.django_tests import store_of_tests
 from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.host_key import HostKey
+from quorate.hosting.manager import GunicornWorker, find_gunicorn_worker
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
@@ -86,7 +87,7 @@ class Hosted:
             # Two threads that come first at once get a client each.  A lock would block other greenlets.
             started = _Started(settings, self, self.__enter__(), WeakSet())
             _started.append(started)
-            atexit.register(self._end_with_process)
+            atexit.register(self._end_with_process, find_gunicorn_worker())
         self._worker = self._worker or started.hosted._worker
         self._key = self._key or started.hosted._key
         return SharingClient(started.client, started.sharers)
@@ -174,8 +175,11 @@ class Hosted:
         return self._worker
 
     def _outlast_restore(self, *causes: object) -> Iterator[float]:
+        causes += tuple(getattr(one, "__cause__", None) for one in causes)
         is_unanswered = any(isinstance(one, NoLeader | OutcomeUnknown | Unreachable) for one in causes)
-        if is_unanswered and isinstance(self._worker, Worker):
+        if is_unanswered and isinstance(self._worker, Worker) and self._worker.config.backup_to:
+            if gunicorn := find_gunicorn_worker():
+                atexit.register(_restart_after_restore, gunicorn, self._worker)
             yield from self._worker.outlast_restore()
 
     def _leave(self) -> Iterator[float]:
@@ -183,8 +187,12 @@ class Hosted:
         if worker is not None:
             yield from worker.leave()
 
-    def _end_with_process(self) -> None:
+    def _end_with_process(self, gunicorn: GunicornWorker | None) -> None:
         give_back()  # Locks and leases need the server for their end.
+        if gunicorn and isinstance(worker := self._worker, Worker) and gunicorn.has_failed(is_ready=worker.is_ready()):
+            with suppress(SystemExit):  # gunicorn's timeout.  The server stays for the next worker.
+                _run(worker.outlast_restore())
+            _restart_after_restore(gunicorn, worker)
         _run(self._outlast_restore(getattr(sys, "last_value", None)))  # It has the exception that nobody caught.
         _run(self._leave())
 
@@ -198,6 +206,12 @@ class _Started(NamedTuple):
 
 _started: list[_Started] = []
 """What `start()` has begun in this process.  Streamlit runs its script again at each click."""
+
+
+def _restart_after_restore(gunicorn: GunicornWorker, worker: Worker) -> None:
+    """If gunicorn halted, the platform might give the next start a new disk, and the wait would begin anew."""
+    if worker.has_waited_for_restore():
+        gunicorn.end_to_be_replaced()
 
 
 def _working_directory() -> str:

@@ -12,8 +12,9 @@ import multiprocessing
 import os
 import signal
 import sys
+import traceback
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, NoReturn
 
 from transport.system.forks import is_uwsgi_master
 from transport.system.processes import facts_of, is_forked, own_listeners, sockets_of
@@ -54,6 +55,35 @@ def find_manager() -> Manager | None:
         # A daemon is forked too, but has left the session of its parent.
         if is_spawned or (is_forked() and os.getsid(parent) == os.getsid(0)):
             return Manager(parent)
+    return None
+
+
+class GunicornWorker:
+    """This process as a worker of gunicorn, which catches the error of a failed start and then halts the program."""
+
+    def __init__(self, worker: Any) -> None:
+        self._worker = worker
+
+    def has_failed(self, *, is_ready: bool) -> bool:
+        """At the exit: whether it ends unasked, before it has served.  An ASGI lifespan runs after `booted` is set."""
+        worker = self._worker
+        return bool(worker.pid == os.getpid() and worker.alive and not (worker.booted and is_ready))
+
+    @staticmethod
+    def end_to_be_replaced() -> NoReturn:
+        """Exit with a code on which gunicorn starts another worker.  An exit handler has no other way to set one."""
+        for stream in sys.stdout, sys.stderr:
+            with suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(1)
+
+
+def find_gunicorn_worker() -> GunicornWorker | None:
+    """The worker of gunicorn that has called this, if any.  gunicorn keeps it in no global."""
+    if base := sys.modules.get("gunicorn.workers.base"):
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            if frame.f_code.co_name == "init_process" and isinstance(worker := frame.f_locals.get("self"), base.Worker):
+                return GunicornWorker(worker)
     return None
 
 

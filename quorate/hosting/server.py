@@ -25,7 +25,7 @@ from actors.server.process import Chore, ServerProcess, audit_stop
 from actors.server.systemd import Systemd
 from quorate.hosting.advice import advise, as_variables
 from quorate.hosting.comeback import Comeback
-from quorate.hosting.folder import ACCEPTED, ERROR, FAILED, NEW, Flag, Folder, Locks
+from quorate.hosting.folder import ACCEPTED, ERROR, FAILED, NEW, RETURNING, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import read_settings
@@ -51,8 +51,8 @@ _NO_DATA: Final = (
     "path of that"
 )
 _STAYS: Final = (
-    "the program has failed while the cluster comes back from its backup: it ends after the restore. If each start "
-    "gets a new disk, start it with `quorate run -- COMMAND`"
+    "the program has failed while the cluster comes back from its backup: it ends after the restore. If its next "
+    "start fails too, give its first call a longer timeout_s, or start it with `quorate run -- COMMAND`"
 )
 
 _log = logger("quorate.hosted")
@@ -137,6 +137,7 @@ class _Hosted(ApplicationServer):
         if self._is_new:
             self.folder.write(NEW, "yes")  # This start may make the files, and then fail.
         self.folder.remove(FAILED)
+        self.folder.remove(RETURNING)
         self._signalled_at = inf
         self._is_stopped = False
         self.why_it_ended = "it was stopped"
@@ -172,7 +173,12 @@ class _Hosted(ApplicationServer):
             await asyncio.sleep(_HEALTH_POLL_S)
             if not self.folder.read(FAILED):
                 continue
-            if self._signalled_at < inf or await self.comeback.look() != "returning":
+            outlook = "no" if self._signalled_at < inf else await self.comeback.look()
+            if outlook == "no":
+                self.folder.remove(RETURNING)
+            elif not self.folder.read(RETURNING):
+                self.folder.write(RETURNING, "yes")
+            if outlook != "returning":
                 self.folder.remove(FAILED)
             elif not has_warned:
                 has_warned = True

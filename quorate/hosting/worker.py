@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +20,7 @@ from attrs import asdict, evolve
 
 from actors.config import ConfigError, NodeConfig
 from quorate.hosting.advice import advise
-from quorate.hosting.folder import CHILD, ERROR, FAILED, MANAGER, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.folder import CHILD, ERROR, FAILED, MANAGER, RETURNING, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager, process_name
 from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
 from storage.disk.data_dir import make_folder
@@ -43,6 +44,8 @@ _LEAVE_S: Final = 16.0
 """Longer than a server may take to stop, beyond its `stop_timeout`."""
 _RESTORE_S: Final = 600.0
 """A failed program ends after so long at the latest: the other founders may never come."""
+_EXIT_S: Final = 10.0
+"""A program that runs for longer after that wait has got over its failure."""
 _NO_HANDOVER: Final = (
     "this program has no handler for SIGTERM, so the end of its container will kill the server without a handover: "
     "start it with `quorate run -- COMMAND`, or call hosted() in the main thread"
@@ -87,6 +90,7 @@ class Worker:
         self._restart_at: float | None = None
         self._restarts = 0
         self._down_at = 0.0
+        self._returning_at = -inf
         try:
             make_folder(config.data_dir)
             # A link to the data may be removed with its release's folder while the server runs.
@@ -129,10 +133,19 @@ class Worker:
             return
         self._folder.write(FAILED, "yes")
         deadline = time.monotonic() + _RESTORE_S
-        while self._folder.read(FAILED) and self._sees(Flag.SERVING) and time.monotonic() < deadline:
+        while self._sees(Flag.SERVING) and time.monotonic() < deadline:
             if self._manager and self._manager.is_stopping():
+                break
+            is_over = not self._folder.read(FAILED)
+            self._returning_at = time.monotonic() if self._folder.read(RETURNING) else -inf
+            if is_over:
                 return
             yield _WATCH_S
+        self._returning_at = -inf
+
+    def has_waited_for_restore(self) -> bool:
+        """Whether `outlast_restore` has just met a restore, so that another start on this disk may succeed."""
+        return time.monotonic() < self._returning_at + _EXIT_S
 
     def leave(self) -> Iterator[float]:
         """Let go of the server.  If that ends it, wait until it has stopped."""

@@ -166,3 +166,43 @@ def test_a_failed_program_without_run_ends_after_the_restore(target, form):
     with host.running("-c", READERS[form].format(60)) as program:
         assert program.wait(DEADLINE_S) == 0
     assert host.log.count("restored 1 key") == 1
+
+
+WSGI = READERS["start"].format(2) + "\ndef app(*_): ..."
+ASGI = f"""
+import contextlib, fastapi, quorate
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    with quorate.hosted(timeout_s=2) as client:
+        {SHOW}
+        yield
+app = fastapi.FastAPI(lifespan=lifespan)
+"""
+
+
+def gunicorn(host, program, *options):
+    (host.folder / "web.py").write_text(program)
+    return host.running("-m", "gunicorn", "--bind", f"127.0.0.1:{host.port}", *options, "web:app")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("program", "kind"),
+    [(WSGI, "sync"), (WSGI, "gevent"), (ASGI, "uvicorn.workers.UvicornWorker")],
+    ids=["sync", "gevent", "lifespan"],
+)
+def test_gunicorn_without_run_replaces_workers_that_have_failed_during_the_restore(target, program, kind):
+    host = host_of(target)
+    with ExitStack() as stack:
+        with held_back(target):
+            master = stack.enter_context(gunicorn(host, program, "--workers", "2", "--worker-class", kind))
+            logged(host, "it ends after the restore")
+        logged(host, "b'ann'", 2)
+        assert master.poll() is None
+        assert host.log.count("restored 1 key") == 1
+
+
+@pytest.mark.long
+def test_gunicorn_still_halts_on_a_broken_program(target):
+    with gunicorn(host_of(target), "import quorate; quorate.hosted().start(); 1 / 0") as master:
+        assert master.wait(DEADLINE_S) == 3

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.backups.compaction import Compaction, policy_of
 from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
-from actors.backups.lease_messages import Hold, Permit, Record
+from actors.backups.lease_messages import Hold, LeaseStatusRequest, Permit, Record
 from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, KeyNews, ShipTail, Tail
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
@@ -35,6 +35,7 @@ from transport.util.text import amount
 from transport.wire import Json
 
 ASK_LEADER_EVERY_S: Final = 2.0
+OUTAGE_CHECK_S: Final = 1.0
 HELD_BACK_S: Final = 0.25
 """How soon a leader looks again whether its cluster is still being restored, or sealed."""
 
@@ -75,6 +76,7 @@ class BackupsActor(Actor):
         self.context.watch("raft")
         self.context.ref("raft").tell(WhoLeads(subscribe=True))
         self.context.spawn(self._follow(), name="follow")
+        self.context.spawn(self._retry_after_outages(), name="retry after outages")
 
     @handles(Died)
     def _on_raft_died(self, msg: Died, sender: Sender) -> None:
@@ -159,6 +161,27 @@ class BackupsActor(Actor):
                     status = await there.ask(BackupStatusRequest(), timeout_s=ASK_LEADER_EVERY_S)
                     self._status = status if self._leader == leader else self._status
                 self._is_leader_silent = status is None
+
+    async def _retry_after_outages(self) -> None:
+        """Retry at once when renewals and shipping work again. Else a warning would stay for a whole pause."""
+        was_away = False
+        while True:
+            await asyncio.sleep(OUTAGE_CHECK_S)
+            if not (self._compaction and (self._status.error or self._status.upkeep_error)):
+                was_away = False
+                continue
+            with suppress(AskError):
+                lease = await self.context.ref("mark").ask(LeaseStatusRequest(), timeout_s=LEASE_TIMEOUT_S)
+                is_away = bool(lease.error or self._status.ship_error)
+                if was_away and not is_away:
+                    self._retry_now()
+                was_away = is_away
+
+    def _retry_now(self) -> None:
+        if self._status.error:
+            self._is_due.set()
+        if self._compaction:
+            self._compaction[0].wake()
 
     # --- the schedule ---
 

@@ -84,6 +84,10 @@ class Compaction:
             self._latest = name
             self._woken.set()
 
+    def wake(self) -> None:
+        """Begin a round now."""
+        self._woken.set()
+
     async def run(self) -> None:
         """Work until cancelled. An idle cluster has one round a day, since files go on ageing."""
         wait_s, retry_s, due_at, shipped = FIRST_ROUND_S, ROUND_S, 0.0, 0

@@ -44,6 +44,10 @@ class LeaseReport:
         self._note(replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning)))
         self._current_until = now + self._stale_s
 
+    def leader_has_no_error(self) -> None:
+        """Drop a former leader's error.  The present one may never have heard it, and then does not take it back."""
+        self.latest = replace(self.latest, error="", cannot_restore=False)
+
     def stepped_down(self, *, until: float) -> None:
         """Let the lines run out that this server has made as the leader."""
         if self._current_until == inf:

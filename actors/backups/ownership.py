@@ -1,15 +1,16 @@
 """Who owns the backup target, and who may serve: a pure state machine, one for each server.
 
 The owner holds the *ownership lease*, a small object that its leader renews by conditional puts (lease.py).  Raft's
-status, the time, and the answers of the target and of other servers go in.  Requests and one verdict come out.
-Times below are for an expiry of 30 s.
+status, the time, and the answers of the target and of other servers go in.  Requests come out, and the *verdict*:
+until when this server may serve.  Times below are for an expiry of 30 s.
 
 When does a cluster stop serving?
     - When it finds the ownership lease with a successor, a cluster that goes on from its data (`_found_other_owner`).
-      `State.RIVAL` is the one exception.
+      It goes on only if it has never paused and the successor is of another deployment (`State.RIVAL`).
     - When its verdict runs out.  A verdict is valid for 15 s, and is extended while the server has a leader (`tick`).
-      So an election costs nothing, but after a start, a freeze or 15 s without a leader the cluster has to ask.
-    - When its quorum stops in order, and seals it (`final_steps`).  `seal_after_claim` says when it serves again.
+      So an election costs nothing.  A start, or 15 s frozen or without a leader, is a *pause*: the cluster then has to
+      ask the target whether it has a successor.
+    - When its quorum shuts down, which *seals* the cluster (`final_steps`).  `seal_after_claim` lifts the seal.
 
 When may new servers restore?
     When the ownership lease is free: it is released, or they have seen it unchanged for 30 s (`read_for_claim`).
@@ -267,6 +268,8 @@ class Ownership:
         """Take over the leader's verdict."""
         if address != self._leader_address:
             return
+        if answer.may_serve and not answer.error:
+            self.report.leader_has_no_error()
         self._asks_since = inf
         if answer.may_serve:
             self._serve_like(answer, asked_at, now)

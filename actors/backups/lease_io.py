@@ -91,6 +91,7 @@ class LeaseClient:
 
     async def put(self, lease: OwnershipLease, replaces: str | None) -> str:
         """Put an ownership lease without claiming it; returns its version.  Raises LostRaceError and TargetError."""
+        await self._await_turn()
         return await self.retry(partial(self._target.put, NAME, lease.encode(), replaces=replaces))
 
     async def claim(
@@ -100,6 +101,7 @@ class LeaseClient:
         async with self.writing:
             try:
                 for _ in range(RACES_MAX):
+                    await self._await_turn()
                     with suppress(LostRaceError):
                         return await self.retry(partial(self._try_claim, me, change, keeps_release=keeps_release))
             except TargetError:
@@ -115,6 +117,7 @@ class LeaseClient:
         """
 
         async def is_taken(data: bytes, version: str | None) -> bool:
+            await self._await_turn()
             try:
                 async with self._target.within(self._answer_s):
                     await self._target.put(NAME, data, replaces=version)
@@ -143,6 +146,11 @@ class LeaseClient:
             else:
                 self._answer_s = max(ANSWER_S, 4 * (self._context.now() - began))
                 return outcome
+
+    async def _await_turn(self) -> None:
+        """Wait until the target takes another write, so that this time does not count as a lost answer."""
+        if delay_s := self._target.write_delay_s(NAME):
+            await asyncio.sleep(delay_s)
 
     async def _try_claim(
         self, me: Claimant, change: Change | None, *, keeps_release: bool

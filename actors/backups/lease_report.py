@@ -68,7 +68,7 @@ class LeaseReport:
             warning = (
                 f"the target {self._location} ignores the conditions of a put: backups go on, but two clusters can "
                 f"take it at once, and a former leader can overwrite later changes there; use a service that honours "
-                "If-Match and If-None-Match"
+                "If-Match and If-None-Match, or gs:// at Google"
             )
         error, cannot_restore = self.lease_error or self.restore_error, self._cannot_restore and self.restore_error
         self._note(replace(restored or before, error=error, warning=warning, cannot_restore=bool(cannot_restore)))

@@ -278,8 +278,8 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "--backup-to",
         type=LOCATION,
         metavar="DIR|URL",
-        help="Back up to this folder, which all servers share, or to s3://BUCKET/PREFIX.  A bucket needs the extra s3, "
-        "and takes its credentials from the AWS_* variables.",
+        help="Back up to this folder, which all servers share, to s3://BUCKET/PREFIX or to gs://BUCKET/PREFIX.  A "
+        "bucket needs the extra s3, and takes its credentials from QUORATE_BUCKET_*, or else AWS_* or GOOGLE_*.",
     ),
     _option(
         "--ship-every",

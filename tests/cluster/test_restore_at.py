@@ -1,6 +1,7 @@
 """Going back to a moment of the target's log, and forth again, on real servers."""
 
 import shlex
+import shutil
 import time
 from dataclasses import dataclass
 
@@ -17,6 +18,7 @@ from storage.backup.file_format import BackupReader
 from storage.backup.segments import FOLDER, part_name
 from storage.backup.staging import Commit
 from storage.backup.upload import Survey
+from storage.kv.messages.protocol import put
 from tests.support.command import PROGRAM, run
 from tests.support.guests import APP
 from tests.support.pages import commands
@@ -235,3 +237,53 @@ def test_an_own_state_machine_comes_back_from_encrypted_backups(cluster, target,
     assert add(heir, b"Bob") == b"2"
     assert heir.cli("restore", str(target), "--at", before, "--replace", *key, *PATIENTLY).code == 0
     assert add(heir, b"Cid") == b"2"
+
+
+@pytest.mark.long
+def test_a_restore_keeps_the_unshipped_writes_before_its_time_or_refuses(cluster, target):
+    server = founder(cluster, target, "--ship-every", "1h")
+    wait_ready(server)
+    shipped(server)
+
+    def restore_to_after(value, place):
+        server.put("seat", value)
+        wait_until("the write is dated", lambda: server.ask("status")["backups"]["unshipped_s"])
+        return server.cli("restore", str(place), "--at", "now", "--replace")
+
+    assert (restore_to_after("Ann", target).code, server.get("seat")) == (0, b"Ann")
+    away = target.rename(target.with_name("away"))
+    refused = restore_to_after("Bob", away)
+    assert (refused.code, server.get("seat")) == (1, b"Bob"), refused
+    advised = refused.err.partition("use --at ")[2].partition(";")[0]
+    assert (server.cli("restore", str(away), "--at", advised, "--replace").code, server.get("seat")) == (0, b"Ann")
+    away.rename(target)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("app", [(), APP], ids=["store", "own state machine"])
+def test_a_stopped_server_that_is_behind_its_target_is_recovered_only_by_force(cluster, target, tmp_path, app):
+    key = "--backup-key", str(tmp_path / "backup.key")
+    run("keys", "generate", key[1])
+    server = founder(cluster, target, *app, *key)
+
+    def write_and_stop(guest):
+        wait_ready(server)
+        with server.client(DEADLINE_S) as client:
+            client.propose(guest if app else put("seat", guest))
+        assert server.stop() == 0
+
+    def recover(folder, place, *options):
+        return run("recover", "--data-dir", str(folder), "--backup-to", str(place), *key, "--yes", *options)
+
+    write_and_stop(b"Ann")
+    behind, also_behind = (shutil.copytree(server.data_dir, tmp_path / name) for name in ("one", "two"))
+    server.start()
+    write_and_stop(b"Bob")
+    for done, code, words in [
+        (recover(behind, target), 2, "add --force"),
+        (recover(behind, target, "--force"), 0, "warning: the backup target has later writes"),
+        (recover(also_behind, tmp_path / "unmounted"), 0, "warning: the backup target may have later writes"),
+    ]:
+        assert (done.code, words in done.err) == (code, True), done
+    done = recover(server.data_dir, target)
+    assert (done.code, done.err) == (0, "")

@@ -97,7 +97,7 @@ def _ship_to(location: str | Bucket, remote: Remote) -> Saved | None:
     """Have the cluster ship its latest writes before its target is read.  None if it does not ship there."""
     target = target_at(location)
     lease = lease_at(target) if target else None
-    if lease is None or not lease.ships:
+    if lease is None:
         return None
     with closing(ClusterConnection(remote)) as cluster:
         if cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] != lease.cluster_id:

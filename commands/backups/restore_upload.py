@@ -184,7 +184,7 @@ class ClusterConnection:
 
     def ship(self, base_s: float = BASE_S, slow_s: float = SLOW_S) -> Saved | None:
         """Wait until the target has all writes, or fails.  None if the cluster ships nothing."""
-        began = time.monotonic()
+        began, patience_s = time.monotonic(), self.server.timeout_s
         while True:
             try:
                 answer = self.ask(lambda client: client.call("backup.ship"), 0)
@@ -196,7 +196,8 @@ class ClusterConnection:
                 if answer is None:
                     return None
                 saved = convert(answer, Saved)
-            patience_s = self.server.timeout_s + (slow_s if saved.is_slow else 0.0)
+            if saved.is_slow:
+                patience_s = self.server.timeout_s + slow_s
             if not saved.why_not or time.monotonic() - began > (base_s if saved.is_coming else patience_s):
                 return saved
             time.sleep(0.2)

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from actors.backups import lease_messages
 from actors.backups.lease_messages import Hold, Permit, Release, Sealed
-from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail
+from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail, Throttled
 from actors.backups.ownership import FinalStep, final_steps, first_seal, needs_target, seal_after_claim
 from actors.gossip.member import GossipMember, Status
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
@@ -126,6 +126,7 @@ class FinalActor(Actor):
         self._is_lifting = self._is_shipped = False
         self._backup: tuple[int, int, asyncio.Task[str]] | None = None
         """The final backup that was begun last, with the term and the configuration index of its seal."""
+        self._throttled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._said = ""
 
     async def on_start(self) -> None:
@@ -151,6 +152,11 @@ class FinalActor(Actor):
             self._wanted_until = self.context.now() + WANTED_S
             self._limit_to(0.0 if self._is_lifting else WANTED_S)
         return self._progress
+
+    @handles(Throttled)
+    def _on_throttled(self, msg: Throttled, sender: Sender) -> None:
+        if not self._throttled.done():
+            self._throttled.set_result(None)
 
     @handles(Sealed)
     def _on_sealed(self, msg: Sealed, sender: Sender) -> None:
@@ -255,9 +261,10 @@ class FinalActor(Actor):
         """Make a whole backup unless that endangers the ownership lease's release; returns why there is none."""
         size = (await self._applied()).store_bytes
         spare_s = self._ends_at - RELEASE_S - self.context.now()
-        if size < spare_s * BACKUP_BYTES_PER_S:
+        # A backup writes the ownership lease twice.  A new leader may only learn meanwhile that this is slow.
+        if size < spare_s * BACKUP_BYTES_PER_S and not self._throttled.done():
             backup = await self._sealed_backup()
-            await asyncio.wait([backup], timeout=spare_s)
+            await asyncio.wait([backup, self._throttled], timeout=spare_s, return_when=asyncio.FIRST_COMPLETED)
             if backup.done():
                 return backup.result()
         if self._backup is not None:
@@ -265,7 +272,7 @@ class FinalActor(Actor):
             self.context.ref("backups").tell(BreakOff())
             await asyncio.wait([self._backup[2]])
             self._backup = None
-        return "it does not fit into --stop-timeout"
+        return "the target limits writes" if self._throttled.done() else "it does not fit into --stop-timeout"
 
     async def _sealed_backup(self) -> asyncio.Task[str]:
         """Begin the final backup, unless an earlier attempt has done so under this very seal.

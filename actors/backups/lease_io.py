@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -22,7 +22,7 @@ from actors.backups.lease import (
     needs_listing,
     needs_put,
 )
-from actors.backups.messages import Mistrust
+from actors.backups.messages import Mistrust, Throttled
 from actors.backups.ownership import Ownership, Reading, Time
 from actors.runtime.actor import Context
 from storage.backup.catalog import Backup, recent_backups
@@ -73,6 +73,8 @@ class LeaseClient:
         self._written: Stored | None = None
         """The ownership lease as this server has last written it; None if it may have changed."""
         self._answer_s = ANSWER_S
+        self._claims = 0
+        """How many are under way or waiting."""
 
     async def read(self) -> Reading:
         """Read the ownership lease.  Raises TargetError, and LeaseRefusedError if it is damaged."""
@@ -98,7 +100,12 @@ class LeaseClient:
         self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False
     ) -> tuple[OwnershipLease, list[Backup]]:
         """Claim or renew the ownership lease, with a change.  Returns it, and the backups if they were listed."""
-        async with self.writing:
+        async with self._claiming():
+            if keeps_release and self._written and self._target.write_delay_s(NAME):
+                # It was renewed within this second, and a sealed cluster needs the next turn for its release.
+                lease = decode(self._written.data, str(self._target))
+                if lease.term == me.term:
+                    return lease, []
             try:
                 for _ in range(RACES_MAX):
                     await self._await_turn()
@@ -117,7 +124,8 @@ class LeaseClient:
         """
 
         async def is_taken(data: bytes, version: str | None) -> bool:
-            await self._await_turn()
+            if await self._await_turn() and self._claims:
+                raise TargetError("a claim needs this turn")  # the probe follows the next renewal
             try:
                 async with self._target.within(self._answer_s):
                     await self._target.put(NAME, data, replaces=version)
@@ -147,10 +155,21 @@ class LeaseClient:
                 self._answer_s = max(ANSWER_S, 4 * (self._context.now() - began))
                 return outcome
 
-    async def _await_turn(self) -> None:
-        """Wait until the target takes another write, so that this time does not count as a lost answer."""
+    @asynccontextmanager
+    async def _claiming(self) -> AsyncIterator[None]:
+        self._claims += 1
+        try:
+            async with self.writing:
+                yield
+        finally:
+            self._claims -= 1
+
+    async def _await_turn(self) -> bool:
+        """Wait until the target takes another write, outside of an answer's limit.  Returns whether it had to."""
         if delay_s := self._target.write_delay_s(NAME):
+            self._context.ref("final").tell(Throttled())
             await asyncio.sleep(delay_s)
+        return bool(delay_s)
 
     async def _try_claim(
         self, me: Claimant, change: Change | None, *, keeps_release: bool

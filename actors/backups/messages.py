@@ -137,3 +137,8 @@ class IsOutrun(Struct, frozen=True):
     last_term: int
     last_index: int
     patience_s: float = 2.0
+
+
+@message("final.throttled", retry=False)
+class Throttled(Struct, frozen=True):
+    """The target takes one write of the ownership lease a second, so a stop has few to spend."""

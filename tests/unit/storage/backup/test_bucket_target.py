@@ -1,4 +1,4 @@
-"""A bucket on imitations of hosted services, and its own credentials.  tests/buckets runs servers on them."""
+"""A bucket on imitations of hosted services, and its own credentials.  tests/cluster runs servers on them."""
 
 import os
 from io import BytesIO

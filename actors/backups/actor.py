@@ -7,8 +7,10 @@ leader how it goes, so that `health` tells the same everywhere. No write of a cl
 from __future__ import annotations
 
 import asyncio
+import tempfile
 import time
 from contextlib import suppress
+from functools import partial
 from io import BytesIO
 from typing import Final
 
@@ -19,13 +21,14 @@ from actors.backups.compaction import Compaction, policy_of
 from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
 from actors.backups.lease_messages import Hold, LeaseStatusRequest, Permit, Record
 from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, KeyNews, ShipTail, Tail
+from actors.backups.restorable import why_not_restorable
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
-from storage.backup.catalog import Backup, backups_in, name_of
+from storage.backup.catalog import Backup, name_of, recent_backups
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.backup.target import HEDGE_S, SMALL_BYTES_MAX, Target, TargetError, hedged, in_thread
@@ -38,6 +41,8 @@ ASK_LEADER_EVERY_S: Final = 2.0
 OUTAGE_CHECK_S: Final = 1.0
 HELD_BACK_S: Final = 0.25
 """How soon a leader looks again whether its cluster is still being restored, or sealed."""
+UNCHANGED_SEGMENTS_MAX: Final = 4096
+"""Locks lengthen the log of a store that counts as unchanged. After so many segments it gets a new base anyway."""
 
 _log = logger("quorate.backups")
 
@@ -68,8 +73,8 @@ class BackupsActor(Actor):
         self._compaction: tuple[Compaction, asyncio.Task[None]] | None = None
         self._outdated = ""
         """A base that is not under the backup key in use."""
-        self._sound_from = 0
-        """The segment after the last hole that was found in the log."""
+        self._unsound = 0
+        """The number of the last base from which the target did not restore."""
 
     async def on_start(self) -> None:
         """Ask who leads."""
@@ -248,15 +253,24 @@ class BackupsActor(Actor):
         """The last revision in the target's log."""
         return self._status.shipped_revision
 
-    def need_base(self, log_from: int) -> None:
-        """Back up now, even an unchanged store, since the log has a hole below this segment."""
-        if self._ships and log_from > self._sound_from:
-            self._sound_from = log_from
-            self._is_due.set()
+    async def rehearse(self) -> str:
+        """Why the target does not restore, or ""."""
+        folder = self._config.data_dir
+        try:
+            return await why_not_restorable(self._target, lambda: tempfile.TemporaryFile(dir=folder))
+        except OSError as error:
+            _log.warning("cannot rehearse a restore in %s: %s", folder, error.strerror or error)
+            return ""
+
+    def need_base(self, above: int) -> None:
+        """Back up now, even an unchanged store, unless there is a base with a higher number than this."""
+        self._unsound = above
+        self._is_due.set()
 
     def warn(self, warning: str) -> None:
         """Show the compaction's warning in `health`; "" ends it."""
-        if warning and not self._status.upkeep_error:
+        # The words after the colon may differ with each try.
+        if warning and warning.partition(": ")[0] != self._status.upkeep_error.partition(": ")[0]:
             _log.warning("%s", warning)
         self._status = replace(self._status, upkeep_error=warning)
 
@@ -307,7 +321,7 @@ class BackupsActor(Actor):
         self._target.check_key()
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
-        needed = max(tail.awaits_base, min(self._sound_from, tail.number + 1))
+        needed = max(tail.awaits_base, tail.number - UNCHANGED_SEGMENTS_MAX)
         latest = backups[-1] if backups and not final and backups[-1].log_from >= needed else None
         if not (latest and self._saved and self._saved[0] == position and await self._holds(latest, *self._saved)):
             self._is_storing = True
@@ -324,7 +338,7 @@ class BackupsActor(Actor):
 
     async def _holds(self, backup: Backup, position: Position, digest: str) -> bool:
         """Whether a new backup would add nothing to this one."""
-        if backup.name == self._outdated:
+        if backup.name == self._outdated or backup.number <= self._unsound:
             return False
         digest = await self._target.digest_for_name(digest)
         is_alike = (backup.digest, backup.is_in_doubt, backup.is_final) == (digest, bool(position.doubt), False)
@@ -370,14 +384,15 @@ class BackupsActor(Actor):
         try:
             while not (await asyncio.wait([upload], timeout=HEDGE_S))[0]:
                 with suppress(TargetError):
-                    if any(one.name == name for one in await hedged(self._target.entries)):
+                    if any(one.name == name for one in await hedged(partial(recent_backups, self._target))):
                         return
             upload.result()
         finally:
             upload.cancel()
 
     async def _list(self, *, final: bool = False) -> list[Backup]:
-        backups = backups_in(await (hedged(self._target.entries) if final else self._target.entries()))
+        listing = partial(recent_backups, self._target)
+        backups = await (hedged(listing) if final else listing())
         name, made_at = (backups[-1].name, backups[-1].made_at) if backups else ("", 0.0)
         self._status = replace(self._status, target=str(self._target), latest=name, latest_at=made_at)
         if backups and backups[-1].is_good and not self._status.current_at:

@@ -1,7 +1,10 @@
 """Compaction and retention: the leader merges and prunes the target's files, by storage/backup/retention.py.
 
 Each round begins with a listing, so any leader can take over at any step. Nothing here fails a backup or holds up
-shipping: a failure is only a warning.
+shipping: a failure is only a warning. Each round also tests that the target restores (restorable.py).
+
+A target that refuses deletes has a *backlog*, which grows without end. A round then lists only the log since the latest
+base, and tries one delete. Once that works, the backlog is cleared a piece at a time, and pruning goes on.
 """
 
 from __future__ import annotations
@@ -16,19 +19,35 @@ from typing import Final, Protocol
 from attrs import evolve
 
 from actors.backups.lease import NAME as LEASE_NAME
-from actors.backups.lease import LeaseRefusedError, decode
+from actors.backups.lease import LeaseRefusedError, OwnershipLease, decode
+from actors.backups.restorable import why_no_plan
 from actors.config import BACKUP_KEEP_DEFAULT, BACKUP_RETAIN_DEFAULT_S, NodeConfig
 from actors.runtime.actor import AskError
-from storage.backup.catalog import Backup, backups_in, surplus
-from storage.backup.retention import DAY_S, LEVELS, SMALL_BYTES, Clocks, Content, Log, Policy, merges, prune
-from storage.backup.segments import FOLDER, LogError, Part, cover, merge, missing, parts_in, segments_in
-from storage.backup.target import Entry, LostRaceError, Target, TargetError, in_thread
+from storage.backup.catalog import Backup, backups_in, recent_entries, surplus
+from storage.backup.chain import tail_number
+from storage.backup.replay import TRIES, list_window
+from storage.backup.retention import (
+    DAY_S,
+    LEVELS,
+    SMALL_BYTES,
+    Clocks,
+    Content,
+    Log,
+    Policy,
+    merges,
+    prune,
+    with_holders,
+)
+from storage.backup.segments import FOLDER, LogError, Part, cover, merge, missing, part_name, parts_in, segments_in
+from storage.backup.target import PAGE_NAMES, Entry, LostRaceError, Target, TargetError, in_thread
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 
 FIRST_ROUND_S: Final = 5.0
 ROUND_S: Final = 60.0
-RETRY_MAX_S: Final = 3600.0
+IDLE_ROUND_S: Final = 600.0
+REPAIR_PAUSE_MAX_S: Final = 3600.0
+WINDOWS_PER_ROUND: Final = 16
 GRACE_S: Final = 120.0
 """How long a needless part stays. A restore may be reading it, and a writer relies on its number being taken."""
 READS_AT_ONCE: Final = 8
@@ -46,8 +65,11 @@ class Leader(Protocol):
     def shipped_revision(self) -> int:
         """A number that changes when the log grows."""
 
-    def need_base(self, log_from: int) -> None:
-        """Have a base made that needs no segment below this number."""
+    async def rehearse(self) -> str:
+        """Run `why_not_restorable`."""
+
+    def need_base(self, above: int) -> None:
+        """Have a base made with a higher number than this, even of an unchanged store."""
 
     def warn(self, warning: str) -> None:
         """Take the warning of the last round, or ""."""
@@ -76,7 +98,17 @@ class Compaction:
         self._unmerged: dict[str, bytes] = {}
         """Small segments that were read before their merge is due, so that each costs one request."""
         self._needless_since: dict[str, float] = {}
-        self._is_refused = False
+        self._is_listed = False
+        self._backlog_from: int | None = None
+        """The segment from which the backlog has yet to be cleared; None without a backlog."""
+        self._trial: tuple[Target, str] | None = self._folder, part_name(0)
+        """What to delete to learn whether deletes work: the last that was refused, or a name that no segment has."""
+        self._flaw = ""
+        """Why the target does not restore."""
+        self._base: Backup | None = None
+        self._rehearsal_flaw, self._rehearse_at = "", now() + DAY_S
+        self._failed_reads = 0
+        self._repair_at, self._repair_pause_s = 0.0, ROUND_S
 
     def note_base(self, name: str) -> None:
         """Begin a round if the latest base is a new one."""
@@ -89,7 +121,7 @@ class Compaction:
         self._woken.set()
 
     async def run(self) -> None:
-        """Work until cancelled. An idle cluster has one round a day, since files go on ageing."""
+        """Work until cancelled. An idle cluster has rounds too, since files go on ageing, and may be removed."""
         wait_s, retry_s, due_at, shipped = FIRST_ROUND_S, ROUND_S, 0.0, 0
         while True:
             with suppress(TimeoutError):
@@ -101,26 +133,35 @@ class Compaction:
                 before, shipped = shipped, self._leader.shipped_revision()
                 if shipped == before and self._now() < due_at:
                     continue
-                self._leader.warn(await self._round())
-                retry_s, due_at = ROUND_S, self._now() + (0.0 if self._needless_since else DAY_S)
+                self._warn(await self._round())
+                retry_s, due_at = ROUND_S, self._now() + (0.0 if self._has_work else IDLE_ROUND_S)
                 continue
             except (QuorateError, LeaseRefusedError, AskError) as error:
-                self._leader.warn(f"old backups are not pruned: {error}")
+                self._warn(f"old backups are not pruned: {error}")
             except Exception as error:
                 # Crashes would add up and end the server.
                 _log.exception("pruning has failed unexpectedly")
-                self._leader.warn(f"old backups are not pruned: {type(error).__name__}; see the leader's log")
-            retry_s, due_at = min(2 * retry_s, RETRY_MAX_S), self._now() + retry_s
+                self._warn(f"old backups are not pruned: {type(error).__name__}; see the leader's log")
+            retry_s, due_at = min(2 * retry_s, IDLE_ROUND_S), self._now() + retry_s
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self._needless_since or self._flaw or (self._backlog_from and not self._trial))
+
+    def _warn(self, warning: str) -> None:
+        """Show a warning, unless there is the graver one."""
+        if self._flaw:
+            warning = f"{self._target} cannot be restored until a new backup is stored: {self._flaw}"
+        self._leader.warn(warning)
 
     async def _round(self) -> str:
-        """Merge, then prune. Returns what is wrong with the log, or ""."""
-        entries = await self._target.entries()
-        await self._list_log()
+        """Test, merge and prune. Returns what is wrong with the older log, or ""."""
+        entries = await self._list()
         # The ownership lease is read last: if it is still this cluster's, the listings have nothing of a successor.
         stored = await self._target.read(LEASE_NAME)
         lease = decode(stored.data, str(self._target)) if stored else None
         if lease is None or lease.cluster_id != self._cluster_id or lease.released or lease.restoring:
-            self._needless_since = {}
+            self._needless_since, self._flaw = {}, ""
             return ""
         backups = [one for one in backups_in(entries) if 0 < one.number <= lease.latest_number]
         if await self._leader.is_in_doubt():
@@ -128,29 +169,53 @@ class Compaction:
             await self._target.delete(*(one.name for one in beyond_count if one.is_in_doubt))
             return ""
 
+        await self._test(lease, backups_in(entries))
         while runs := await in_thread(lambda: merges(self._view())):
             for run in runs:
                 await self._merge(run)
         # The ownership lease is renewed all the time, so its date is the target's clock.
         clocks = Clocks(time.time(), next((one.modified_at for one in entries if one.name == LEASE_NAME), 0.0))
+        if self._backlog_from:
+            await self._clear_backlog(clocks.target)
+            return ""
         log = await in_thread(self._view)
         while (plan := await in_thread(partial(prune, backups, log, self._cluster_id, self._policy, clocks))).to_read:
             for part in plan.to_read:
                 await self._read(part)
-        warning = self._repair(log, backups)
-        await self._delete(plan.bases, plan.parts)
-        return warning
+        damage = next((one.damage for one in self._contents.values() if one.damage), "")
+        if damage and not self._flaw:
+            await self._test(lease, backups_in(entries))
+        if not self._flaw:  # Else the older files may be all that restores.
+            await self._delete(plan.bases, plan.parts)
+        return damage and f"at {self._target}, {damage}; `quorate check` shows what can be restored"
 
     def _view(self) -> Log:
         return Log(self._parts, self._contents)
 
-    async def _list_log(self) -> None:
-        """While deletes are refused the folder grows without end, so then only its new names are listed."""
-        waiting = (one for one in self._parts if one.name in self._needless_since)
-        known = [*cover(self._parts), *waiting] if self._is_refused else []
-        entries = await self._folder.entries(after=max((one.name for one in known), default=""))
+    async def _list(self) -> list[Entry]:
+        """List the target, and then its log. A new leader takes more than a page of either for a backlog."""
+        if not self._backlog_from:
+            limit = None if self._is_listed else PAGE_NAMES
+            entries, in_log = await self._target.entries(limit=limit), await self._folder.entries(limit=limit)
+            self._is_listed = True
+            if limit not in (len(entries), len(in_log)):
+                self._note_parts(await in_thread(partial(parts_in, in_log)))
+                return entries
+            self._backlog_from = 1
+        entries = await recent_entries(self._target)
+        first = tail_number(backups_in(entries))
+        # The widest merge waits for the end of its range, so it needs parts from before the base.
+        floor = max(first // LEVELS[-1] - 1, 0) * LEVELS[-1]
+        known = await in_thread(partial(cover, self._parts, floor))
+        if known and known[-1].last - first < PAGE_NAMES // 2:  # So few cost no further request.
+            known = [one for one in known if one.last < first]
+        in_log = await self._folder.entries(known[-1].name if known else part_name(max(floor - 1, 0)))
+        self._note_parts(await in_thread(lambda: cover([*known, *parts_in(in_log)])))
+        return entries
+
+    def _note_parts(self, parts: list[Part]) -> None:
         dated = {one.name: one for one in self._parts if one.entry.modified_at}
-        self._parts = [*dict.fromkeys(known), *await in_thread(partial(parts_in, entries))]
+        self._parts = parts
         names = {one.name for one in self._parts if dated.get(one.name, one) == one}  # A changed file is read again.
         self._contents = {name: content for name, content in self._contents.items() if name in names}
 
@@ -160,7 +225,7 @@ class Compaction:
             return self._unmerged.pop(part.name)
         stored = await self._folder.read(part.name, part.entry.size + SMALL_BYTES)
         if stored is None:
-            self._is_refused = False
+            self._parts = []  # The next round lists them all again.
             raise missing(part.first, part.last)
         try:
             self._contents[part.name] = await in_thread(lambda: Content.of(segments_in(part.name, stored.data)))
@@ -186,31 +251,82 @@ class Compaction:
                 await self._folder.put(name, data, replaces=None)
             self._parts.append(Part(Entry(name, len(data), 0.0), run[0].first, run[-1].last))
 
-    def _repair(self, log: Log, backups: Iterable[Backup]) -> str:
-        """Ask for a base if the log after the latest has a hole. Returns what is wrong with the log, or ""."""
-        first = max((one.log_from for one in backups if one.is_good), default=0)
-        hole = log.hole(first or 1, log.last + 1)
-        if hole:
-            self._leader.need_base(hole + 1)
-        damage = next((one.damage for one in self._contents.values() if one.damage), "")
-        warning = damage or (str(missing(hole, hole)) if hole else "")
-        return warning and f"at {self._target}, {warning}; `quorate check` shows what can be restored"
+    # --- whether the target restores ---
+
+    async def _test(self, lease: OwnershipLease, backups: list[Backup]) -> None:
+        """Note why the target does not restore, and then ask for a base."""
+        flaw = await in_thread(lambda: why_no_plan(lease, backups, self._view()))
+        if flaw and flaw != self._flaw:
+            # The ownership lease may name files that are newer than the listings.
+            backups = backups_in(await recent_entries(self._target))
+            in_log = await self._folder.entries(part_name(tail_number(backups) - 1))
+            flaw = await in_thread(lambda: why_no_plan(lease, backups, Log(parts_in(in_log), self._contents)))
+            if not flaw and self._backlog_from:
+                self._parts += await in_thread(partial(parts_in, in_log))
+        self._flaw = flaw or await self._rehearse(backups[-1] if backups else None)
+        if not self._flaw:
+            self._repair_at, self._repair_pause_s = 0.0, ROUND_S
+            return
+        self._warn("")
+        if self._now() >= self._repair_at:
+            self._leader.need_base(max(lease.latest_number, backups[-1].number if backups else 0))
+            # A flaw that no base repairs must not cause uploads without a pause.
+            self._repair_at = self._now() + self._repair_pause_s
+            self._repair_pause_s = min(2 * self._repair_pause_s, REPAIR_PAUSE_MAX_S)
+
+    async def _rehearse(self, base: Backup | None) -> str:
+        """What the last rehearsal found. One is due daily, when the base's file has changed, and after a repair."""
+        before, self._base = self._base, base
+        if base != before and (self._rehearsal_flaw or (base and before and base.name == before.name)):
+            self._rehearse_at = 0.0
+        if self._now() >= self._rehearse_at:
+            try:
+                self._rehearsal_flaw, self._failed_reads = await self._leader.rehearse(), 0
+            except TargetError as error:
+                # A file that was moved to an archive is listed, but can never be read.
+                self._failed_reads += 1
+                if self._failed_reads < TRIES:
+                    return self._rehearsal_flaw
+                self._rehearsal_flaw = str(error)
+            self._rehearse_at = self._now() + (REPAIR_PAUSE_MAX_S if self._rehearsal_flaw else DAY_S)
+        return self._rehearsal_flaw
+
+    # --- deletes ---
 
     async def _delete(self, bases: Iterable[Backup], parts: Iterable[Part]) -> None:
         now = self._now()
         self._needless_since = {one.name: self._needless_since.get(one.name, now) for one in parts}
         due = [name for name, since in self._needless_since.items() if now - since >= GRACE_S]
+        await self._remove(self._target, [one.name for one in bases])
+        await self._remove(self._folder, due)
+        for name in due:
+            del self._needless_since[name]
+
+    async def _remove(self, place: Target, names: Sequence[str]) -> None:
         try:
-            await self._target.delete(*(one.name for one in bases))
-            await self._folder.delete(*due)
+            await place.delete(*names)
         except TargetError:
-            # One is enough to try again. A whole listing finds the others once that works.
-            self._is_refused, due = True, due[1:]
+            self._trial, self._backlog_from, self._needless_since = (place, names[0]), self._backlog_from or 1, {}
             raise
-        else:
-            if self._is_refused:
-                self._is_refused = False
+
+    async def _clear_backlog(self, target_time: float) -> None:
+        """Delete parts that merged ones hold, until the rest can be listed whole. Raises TargetError if refused."""
+        if self._flaw:
+            return
+        if self._trial:
+            await self._trial[0].delete(self._trial[1])
+            self._trial = None
+        for _ in range(WINDOWS_PER_ROUND):
+            parts, end = await list_window(self._folder, self._backlog_from or 1)
+            if end is None:
+                self._backlog_from = None
                 self._woken.set()
-        finally:
-            for name in due:
-                del self._needless_since[name]
+                return
+            held = []
+            for part, holder in with_holders(Log(parts, {})):
+                if holder is not part and target_time - holder.entry.modified_at >= GRACE_S:
+                    if holder.name not in self._contents:
+                        await self._read(holder)
+                    held += [part.name] if self._contents[holder.name].is_plain else []
+            await self._remove(self._folder, held)
+            self._backlog_from = end

@@ -20,12 +20,12 @@ from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
-from storage.backup.catalog import backups_in
+from storage.backup.catalog import backups_in, number_of, recent_entries
 from storage.backup.encrypted_target import EncryptedTarget
 from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupError
 from storage.backup.segments import FOLDER, SHIPS_FROM_LEVEL
-from storage.backup.target import Entry, TargetError
+from storage.backup.target import PAGE_NAMES, Entry, TargetError
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
@@ -144,13 +144,16 @@ class BackupKeyActor(Actor):
     async def _has_record(self) -> bool:
         name = self._keys.records[-1].name
         if name not in self._keys.names[""]:
-            await self._target.entries()  # The last listing may have begun before the record was written.
+            await recent_entries(self._target)  # The last listing may have begun before the record was written.
         return name in self._keys.names[""]
 
     async def _survey(self) -> tuple[str, str]:
         """A plain file, and the start of the latest state if that is not under the key in use. Each may be ""."""
         names = self._keys.names
         bases = sorted(name for name in names[""] if name.endswith(".backup"))
+        # Encryption never ends, so the ends of the series speak for all of it.
+        middle = {*[name for name in bases if number_of(name)][1:-1]}
+        bases = [name for name in bases if name not in middle]
         # Plain segments are never merged into encrypted ones, so the log's oldest part speaks for all.
         oldest = min((name for name in names[f"{FOLDER}/"] if name[0].isdigit()), default="")
         files = dict.fromkeys(bases, self._target) | ({oldest: self._folder} if oldest else {})
@@ -165,8 +168,10 @@ class BackupKeyActor(Actor):
         return escaped(shown), latest if latest and found[latest] != self._keys.in_use else ""
 
     async def _list(self) -> None:
-        await self._target.entries()
-        await self._folder.entries()
+        """Learn the latest names and the first ones."""
+        await recent_entries(self._target)
+        await self._target.entries(limit=PAGE_NAMES)
+        await self._folder.entries(limit=PAGE_NAMES)
 
     async def _ask_servers(self, raft: RaftStatus) -> Servers:
         async def ask(address: str) -> BackupKeys | None:

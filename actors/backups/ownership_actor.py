@@ -33,7 +33,7 @@ from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLea
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict, VerdictRequest
-from storage.backup.catalog import Backup, backups_in
+from storage.backup.catalog import Backup, recent_backups
 from storage.backup.file_format import BackupError
 from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.backup.target import LostRaceError, Target, TargetError
@@ -116,7 +116,7 @@ class OwnershipActor(Actor):
     @handles(DryRunRequest)
     async def _on_dry_run(self, msg: DryRunRequest, sender: Sender) -> DryRun:
         try:
-            reading, backups = await self._lease.peek(), backups_in(await self._target.entries())
+            reading, backups = await self._lease.peek(), await recent_backups(self._target)
             self._target.check_key()
             await self._ask_raft()
             return self._core.dry_run(self._as_founder(), self._identity.cluster_id, reading, backups)

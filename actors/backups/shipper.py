@@ -24,10 +24,10 @@ from actors.identity import Identity
 from actors.raft.apply.changes import Cut, CutNow, CutRequest
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
-from storage.backup.catalog import backups_in
+from storage.backup.catalog import listing_hints, recent_backups
 from storage.backup.file_format import BackupError
-from storage.backup.segments import FOLDER, LogError, Segment, part_name, parts_in, segments_in
-from storage.backup.target import LostRaceError, Target, TargetError, in_thread
+from storage.backup.segments import FOLDER, LogError, Part, Segment, part_name, parts_in, segments_in
+from storage.backup.target import PAGE_NAMES, LostRaceError, Target, TargetError, in_thread
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 from transport.wire import Json
@@ -221,11 +221,11 @@ class ShipperActor(Actor):
     async def _find(self, number: int, stored: End | None) -> End:
         """Where the log ends. stored: the segment that this server has just created, which it need not read."""
         async with self._patience():
-            for backup in () if stored else backups_in(await self._target.entries()):
+            for backup in () if stored else await recent_backups(self._target):
                 number = max(number, backup.log_from - 1)
                 if backup.is_good and backup.is_of(self._core.server.cluster_id):
                     self._core.based(backup.log_from)
-            parts = parts_in(await self._folder.entries(after=part_name(max(number - 1, 0))))
+            parts = await self._last_parts(number)
         if not parts or parts[-1].last < number:
             return End(number)
         last = parts[-1]
@@ -240,6 +240,15 @@ class ShipperActor(Actor):
         except LogError as error:
             _log.warning("%s at %s", error, self._target)
             return End(last.last)
+
+    async def _last_parts(self, number: int) -> list[Part]:
+        """The end of the log from a segment on. If that is many pages away, the ownership lease names a nearer one."""
+        after = part_name(max(number - 1, 0))
+        entries = await self._folder.entries(after, PAGE_NAMES)
+        if len(entries) < PAGE_NAMES:
+            return parts_in(entries)
+        nearer = max(after, part_name((await listing_hints(self._target)).shipped - 1))
+        return parts_in(await self._folder.entries(nearer)) or parts_in(await self._folder.entries(after))
 
     async def _confirm(self, why: str) -> None:
         await self._copy.catch_up(final=False)

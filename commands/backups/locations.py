@@ -21,7 +21,7 @@ from commands.backups.restore_upload import Saved
 from commands.common.printing import say
 from quorate.settings.option_types import LOCATION, STDIO, NonEmptyPath, OutputPath
 from storage.backup.bucket_target import BucketTarget
-from storage.backup.catalog import Backup, backups_in
+from storage.backup.catalog import Backup, backups_in, recent_backups, recent_entries
 from storage.backup.chain import bases_until, moment_text
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.folder_target import FolderTarget
@@ -75,9 +75,9 @@ def downloaded(target: Target, name: str) -> Iterator[BinaryIO]:
         yield file
 
 
-def backups_at(target: Target) -> list[Backup]:
-    """The backups at a target, the latest last."""
-    return backups_in(asyncio.run(target.entries()))
+def backups_at(target: Target, since: float | None = None) -> list[Backup]:
+    """The backups at a target, the latest last. Of a long series, only those that times from `since` on need."""
+    return asyncio.run(recent_backups(target, since))
 
 
 @contextmanager
@@ -124,12 +124,12 @@ def state_at(target: Target, at: float | None, saved: Saved | None = None) -> It
     Gives the name of a backup, and a file if the state was fetched. The name is "" if the log has added to it.
     saved: what the cluster has shipped there, if this state is to overwrite its own.
     """
-    lease, entries = lease_at(target), asyncio.run(target.entries())
+    lease, entries = lease_at(target), asyncio.run(recent_entries(target, at))
     backups = backups_in(entries)
     reaches = lease.shipped if lease else 0
     if why := why_latest_is_gone(lease, backups):
         say(f"warning: {why}", err=True)
-    if at is None and not (reaches or asyncio.run(target.below(FOLDER).entries())):
+    if at is None and not (reaches or asyncio.run(target.below(FOLDER).entries(limit=1))):
         yield _latest(target, backups), None
         return
     if at is None and backups and backups[-1].number:

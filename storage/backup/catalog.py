@@ -85,7 +85,7 @@ async def recent_entries(target: Target, since: float | None = None) -> list[Ent
     entries = await target.entries(SERIES, PAGE_NAMES)
     if len(entries) < PAGE_NAMES:
         return entries
-    latest, count = await _recorded_number(target), RECENT_NUMBERS
+    latest, count = (await listing_hints(target)).latest_number, RECENT_NUMBERS
     before = inf if since is None else since - 1  # A name has only the whole seconds of its time.
     while count < latest:
         entries = await target.entries(f"{SERIES}{latest - count:08d}")
@@ -101,17 +101,20 @@ async def recent_backups(target: Target, since: float | None = None) -> list[Bac
     return backups_in(await recent_entries(target, since))
 
 
-class _Recorded(msgspec.Struct):
+class ListingHints(msgspec.Struct):
+    """The ownership lease's latest backup and segment, or 0. They are unchecked, and only say where to list."""
+
     latest_number: int = 0
+    shipped: int = 0
 
 
-async def _recorded_number(target: Target) -> int:
-    """That of the latest backup in the ownership lease, or 0. It only says where to begin a listing."""
+async def listing_hints(target: Target) -> ListingHints:
+    """Read the hints from the ownership lease."""
     stored = await target.read(LEASE_NAME)
     try:
-        return msgspec.json.decode(stored.data.partition(b"\n")[0], type=_Recorded).latest_number if stored else 0
+        return msgspec.json.decode(stored.data.partition(b"\n")[0] if stored else b"{}", type=ListingHints)
     except (msgspec.DecodeError, UnicodeError):
-        return 0
+        return ListingHints()
 
 
 def number_of(name: str) -> int:

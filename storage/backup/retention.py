@@ -151,7 +151,7 @@ def prune(backups: Sequence[Backup], log: Log, cluster_id: str, policy: Policy, 
             to_read += log.unread_singles(log.between(before.log_from, base.log_from))
 
     parts = []
-    for part, holder in _with_holders(log):
+    for part, holder in with_holders(log):
         if part.last < min(floor, log.last):
             parts.append(part)
         elif holder is not part and holder.name not in log.contents:
@@ -190,7 +190,7 @@ def _follows(before: Backup, base: Backup, log: Log, policy: Policy, clocks: Clo
     return is_joined and all(map(log.may_be_plain, log.between(first, end)))
 
 
-def _with_holders(log: Log) -> Iterator[tuple[Part, Part]]:
+def with_holders(log: Log) -> Iterator[tuple[Part, Part]]:
     """Each part with the one that a restore reads in its place, which may be itself."""
     holder = None
     for part in sorted(log.parts, key=lambda one: (one.first, -one.last)):

@@ -16,7 +16,7 @@ from storage.backup.catalog import name_of
 from storage.backup.file_format import Head
 from storage.backup.retention import DAY_S, Policy
 from storage.backup.segments import Frame, Segment, cover, part_name, parts_in, segments_in
-from storage.backup.target import TargetError
+from storage.backup.target import PAGE_NAMES, TargetError
 from tests.simulation.life.bucket import Bucket
 from tests.simulation.life.loops import Time
 
@@ -58,7 +58,7 @@ class Leader:
             if verb == self.refused:
                 raise TargetError("403 Forbidden")
             result = await run(what, *more)
-            self.requests["listed names"] += len(result) if verb == "list" else 0
+            self.requests[verb] += len(result) // PAGE_NAMES if verb == "list" else 0
             return result
 
         target._run = count
@@ -70,7 +70,10 @@ class Leader:
     def warn(self, warning):
         self.warning = warning
 
-    def need_base(self, log_from):
+    async def rehearse(self):
+        return ""
+
+    def need_base(self, above):
         self.back_up()
 
     async def is_in_doubt(self):
@@ -123,15 +126,15 @@ async def test_merging_keeps_every_frame_through_failures_and_elections(seed):
 
 
 @simulated
-async def test_a_segment_is_read_once_and_an_idle_cluster_makes_no_request():
+async def test_a_segment_is_read_once_and_an_idle_cluster_only_tests_its_target():
     leader = Leader()
     await leader.ship(640)
     await asyncio.sleep(600)
     assert leader.requests["write"] == 10
     assert leader.requests["read"] < 640 * 1.05
     leader.requests.clear()
-    await asyncio.sleep(DAY_S / 2)
-    assert not leader.requests
+    await asyncio.sleep(3600)
+    assert leader.requests <= Counter(list=12, read=6)
 
 
 @simulated
@@ -157,6 +160,33 @@ async def test_refused_deletes_warn_and_multiply_no_request():
     refused.refused = ""
     await asyncio.sleep(7200)
     assert (refused.parts(), refused.warning) == (allowed.parts(), "")
+
+
+@simulated
+async def test_a_new_leader_clears_a_backlog_in_pieces_once_deletes_are_allowed(monkeypatch):
+    monkeypatch.setattr("storage.backup.replay.WINDOW_NAMES", 300)
+    monkeypatch.setattr("storage.backup.replay.LEVELS", (64,))
+    leader = Leader()
+    leader.refused = "delete"
+    await leader.ship(1280, pause_s=0.2)
+    await asyncio.sleep(300)
+    leader.refused = ""
+    leader.elect()
+    await asyncio.sleep(ROUND_S)
+    assert len(leader.parts()) < 320
+    await asyncio.sleep(300)
+    assert (len(leader.parts()), leader.stored_segments(), leader.warning) == (21, leader.segments, "")
+
+
+@simulated
+async def test_refused_deletes_do_not_hide_a_missing_segment():
+    leader = Leader()
+    leader.refused, leader.need_base = "delete", lambda _: None
+    await leader.ship(300)
+    await asyncio.sleep(ROUND_S)
+    del leader.bucket.objects[f"log/{part_name(290)}"]
+    await asyncio.sleep(700)
+    assert leader.warning.endswith(f"until a new backup is stored: log/{part_name(290)} is missing")
 
 
 @simulated

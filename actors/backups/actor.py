@@ -64,6 +64,7 @@ class BackupsActor(Actor):
         """The backup that this server has last written, or read through."""
         self._saved: tuple[Position, str] | None = None
         """Where the state was when it was last read, and its digest."""
+        self._recorded = ""
         self._awaited_base = 0
         self._is_due = asyncio.Event()
         """Set by a gap in the log."""
@@ -287,7 +288,10 @@ class BackupsActor(Actor):
         try:
             async with self._one_at_a_time:
                 latest = await self._store(final=final)
-                await self._ask_lease(Record(latest.name))
+                # Where changes are shipped, a new base follows the loss of the ownership lease. So once is enough.
+                if latest.name != self._recorded or not self._ships:
+                    await self._ask_lease(Record(latest.name))
+                    self._recorded = latest.name
                 if self._compaction and not final:
                     self._compaction[0].note_base(latest.name)
                 if final and latest.is_in_doubt:

@@ -20,6 +20,7 @@ from attrs import evolve
 
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, OwnershipLease, decode
+from actors.backups.messages import NOT_RESTORABLE
 from actors.backups.restorable import why_no_plan
 from actors.config import BACKUP_KEEP_DEFAULT, BACKUP_RETAIN_DEFAULT_S, NodeConfig
 from actors.runtime.actor import AskError
@@ -151,7 +152,7 @@ class Compaction:
     def _warn(self, warning: str) -> None:
         """Show a warning, unless there is the graver one."""
         if self._flaw:
-            warning = f"{self._target} cannot be restored until a new backup is stored: {self._flaw}"
+            warning = f"{self._target} {NOT_RESTORABLE}: {self._flaw}"
         self._leader.warn(warning)
 
     async def _round(self) -> str:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct, field
 
 from transport.wire import message
+
+NOT_RESTORABLE: Final = "cannot be restored until a new backup is stored"
 
 
 @message("backups.back_up", retry=False)
@@ -34,7 +38,7 @@ class BackupStatus(Struct, frozen=True):
     ships: whether changes are shipped between backups. shipped_revision: the last one in the target's log.
     unshipped_s: the age of the oldest write that the target could not restore; 0 if there is none.
     ship_error: why shipping fails; "" if it does not.
-    upkeep_error: a warning that old files are not merged or deleted, or that one is damaged.
+    upkeep_error: a warning that the target is NOT_RESTORABLE, that old files are not pruned, or that one is damaged.
     """
 
     target: str

@@ -12,7 +12,7 @@ from attrs import frozen
 
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, decode
-from storage.backup.catalog import Backup, backups_in
+from storage.backup.catalog import Backup, backups_in, recent_entries
 from storage.backup.file_format import BackupReader
 from storage.backup.segments import FOLDER, Part, Segment, cover, missing, part_name, parts_in, segments_in
 from storage.backup.target import Target, hedged, in_thread
@@ -56,7 +56,9 @@ class Reach:
 async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> Reach:
     """Ask the target. Raises BackupError. patience_s: for its first answer; a target that answers is waited for."""
     async with target.within(patience_s):
-        entries, stored = await asyncio.gather(hedged(target.entries), hedged(partial(target.read, LEASE_NAME)))
+        entries, stored = await asyncio.gather(
+            hedged(partial(recent_entries, target)), hedged(partial(target.read, LEASE_NAME))
+        )
     backups, folder = backups_in(entries), target.below(FOLDER)
     own = [one for one in backups if one.is_good and one.number and one.is_of(cluster_id)]
     number = max((one.log_from for one in backups), default=0)

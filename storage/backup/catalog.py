@@ -17,8 +17,8 @@ import re
 import time
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from math import inf
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import msgspec
 from attrs import frozen
@@ -39,6 +39,9 @@ _NAME: Final = re.compile(
     r"(?P<final>-final)?(?P<stale>-stale)?(?P<doubt>-doubt)?\.backup",
     re.ASCII,
 )
+
+_recent_after: Final[WeakKeyDictionary[Target, str]] = WeakKeyDictionary()
+"""Where each target's last `recent_entries` began, so that the next takes one request."""
 
 
 @frozen
@@ -82,18 +85,27 @@ async def recent_entries(target: Target, since: float | None = None) -> list[Ent
 
     Of a series that fills a page it has only the end, back to a good backup from before `since`.
     """
-    entries = await target.entries(SERIES, PAGE_NAMES)
-    if len(entries) < PAGE_NAMES:
-        return entries
+    after = _recent_after.get(target, SERIES)
+    entries = await target.entries(after, PAGE_NAMES)
+    if len(entries) == PAGE_NAMES or not (after == SERIES or _reaches_back(entries, since)):
+        after, entries = await _list_series_end(target, since)
+    _recent_after[target] = after
+    return entries
+
+
+async def _list_series_end(target: Target, since: float | None) -> tuple[str, list[Entry]]:
     latest, count = (await listing_hints(target)).latest_number, RECENT_NUMBERS
-    before = inf if since is None else since - 1  # A name has only the whole seconds of its time.
     while count < latest:
-        entries = await target.entries(f"{SERIES}{latest - count:08d}")
-        oldest = next((one for one in map(_parse, entries) if one and one.number and one.is_good), None)
-        if oldest and oldest.made_at <= before:
-            return entries
+        entries = await target.entries(after := f"{SERIES}{latest - count:08d}")
+        if _reaches_back(entries, since):
+            return after, entries
         count *= 3
-    return await target.entries(SERIES)
+    return SERIES, await target.entries(SERIES)
+
+
+def _reaches_back(entries: Iterable[Entry], since: float | None) -> bool:
+    oldest = next((one for one in map(_parse, entries) if one and one.number and one.is_good), None)
+    return oldest is not None and (since is None or oldest.made_at + 1 <= since)  # A name has only whole seconds.
 
 
 async def recent_backups(target: Target, since: float | None = None) -> list[Backup]:

@@ -3,6 +3,8 @@
 import asyncio
 import io
 
+import pytest
+
 from actors.backups.lease import NAME, decode
 from actors.backups.ownership import STALE_S
 from actors.backups.restorable import why_not_restorable
@@ -100,11 +102,12 @@ async def test_a_state_is_restorable_once_it_is_shipped(world):
     assert "not of this cluster" in await why_not(world, ("other", revision))
 
 
+@pytest.mark.long
 @story
 async def test_an_idle_hour_takes_under_800_requests(world):
     """With the default settings, and the renewals of the profiles `lan` and `wan`."""
     world.patch("actors.backups.ownership_actor.STALE_S", {"local": STALE_S["lan"]})
-    await world.found(1)
+    await world.found(3)
     await asyncio.sleep(10)
     before = world.bucket.fates.total()
     await asyncio.sleep(3600)

@@ -243,19 +243,20 @@ def test_an_own_state_machine_comes_back_from_encrypted_backups(cluster, target,
 def test_a_restore_keeps_the_unshipped_writes_before_its_time_or_refuses(cluster, target):
     server = founder(cluster, target, "--ship-every", "1h")
     wait_ready(server)
-    shipped(server)
+    wait_until("the first base, which ships too, is made", lambda: server.ask("status")["backups"]["latest"])
 
     def restore_to_after(value, place):
         server.put("seat", value)
         wait_until("the write is dated", lambda: server.ask("status")["backups"]["unshipped_s"])
-        return server.cli("restore", str(place), "--at", "now", "--replace")
+        return server.cli("restore", str(place), "--at", "now", "--replace", "--timeout", "3")
 
     assert (restore_to_after("Ann", target).code, server.get("seat")) == (0, b"Ann")
     away = target.rename(target.with_name("away"))
     refused = restore_to_after("Bob", away)
     assert (refused.code, server.get("seat")) == (1, b"Bob"), refused
     advised = refused.err.partition("use --at ")[2].partition(";")[0]
-    assert (server.cli("restore", str(away), "--at", advised, "--replace").code, server.get("seat")) == (0, b"Ann")
+    done = server.cli("restore", str(away), "--at", advised, "--replace", "--timeout", "3")
+    assert (done.code, server.get("seat")) == (0, b"Ann")
     away.rename(target)
 
 

@@ -8,10 +8,9 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import BinaryIO, Final, TypeAlias
 
-from attrs import frozen
-
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, decode
+from actors.backups.shipping import Reach
 from storage.backup.catalog import Backup, backups_in, recent_entries
 from storage.backup.file_format import BackupReader
 from storage.backup.segments import FOLDER, Part, Segment, cover, missing, part_name, parts_in, segments_in
@@ -30,27 +29,6 @@ MAY_BE_OUTRUN: Final = "the backup target may have later writes, which the recov
 NOT_COMPARABLE: Final = "its last changes do not name their place in this server's log"
 
 _Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]
-
-
-@frozen
-class Reach:
-    """What a target can restore of one cluster. By default that is nothing.
-
-    revision: of the store; None if it is not known.
-    term, index: an entry of Raft's log, up to which the target has all changes. Each is 0 if it is not known.
-    has_more: it may also have changes after that entry.
-    """
-
-    revision: int | None = 0
-    term: int = 0
-    index: int = 0
-    has_more: bool = False
-
-    def is_beyond(self, last_term: int, last_index: int) -> bool | None:
-        """Whether it has all that is committed in a Raft log with this last entry, and more; None if it may have."""
-        if (last_term, last_index) < (self.term or last_term, self.index):
-            return True
-        return None if self.has_more else False
 
 
 async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> Reach:

@@ -26,7 +26,6 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from actors.backups.messages import Tail
-from actors.backups.reach import Reach
 from actors.raft.apply.changes import Cut, size_of
 from storage.backup.segments import Frame, Segment
 
@@ -89,6 +88,27 @@ class End(NamedTuple):
         """The end of a log with this last segment."""
         revision, at = (last.frames[-1].revision, last.frames[-1].at) if last.frames else (-1, 0.0)
         return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index, at)
+
+
+@frozen
+class Reach:
+    """What a target can restore of one cluster. By default that is nothing.
+
+    revision: of the store; None if it is not known.
+    term, index: an entry of Raft's log, up to which the target has all changes. Each is 0 if it is not known.
+    has_more: it may also have changes after that entry.
+    """
+
+    revision: int | None = 0
+    term: int = 0
+    index: int = 0
+    has_more: bool = False
+
+    def is_beyond(self, last_term: int, last_index: int) -> bool | None:
+        """Whether it has all that is committed in a Raft log with this last entry, and more; None if it may have."""
+        if (last_term, last_index) < (self.term or last_term, self.index):
+            return True
+        return None if self.has_more else False
 
 
 class _Waiting(NamedTuple):

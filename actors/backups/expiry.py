@@ -36,11 +36,14 @@ class ExpiryWatch(LeaseWatch):
         self._living = self.kept.living
         self.is_replaced = self.kept.is_replaced
         self._is_first = True
+        self.expiry_s = stale_s
+        """After how long the ownership lease that was read last is free."""
 
     def see(
         self, me: Claimant, found: OwnershipLease | None, version: str | None, asked_at: float, answered_at: float
     ) -> bool:
         """Record a read; returns whether the ownership lease is stale."""
+        self.expiry_s = max(self._stale_s, found.expiry_s if found else 0.0)
         if found is None or me.cluster_id in filter(None, (found.cluster_id, found.served)) or not are_apart(me, found):
             self._living = ()
         elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
@@ -51,7 +54,7 @@ class ExpiryWatch(LeaseWatch):
         self._is_first = False
         if me.is_empty or self._living != self.kept.living:
             self._keep()
-        return self.unchanged_s >= self._stale_s
+        return self.unchanged_s >= self.expiry_s
 
     def why_not_found(self, me: Claimant, found: OwnershipLease | None) -> str:
         """Why founders, or a recovered copy of the owner, must leave even a free ownership lease alone, or ""."""
@@ -76,6 +79,6 @@ class ExpiryWatch(LeaseWatch):
             self._keep()
 
     def _keep(self) -> None:
-        unchanged_s = min(self.unchanged_s, KEPT_SHARE * self._stale_s) if self._version else 0.0
+        unchanged_s = min(self.unchanged_s, KEPT_SHARE * self.expiry_s) if self._version else 0.0
         version = self._version if unchanged_s else None
         self.kept = Seen(self._location, version, unchanged_s, self._living, self.is_replaced)

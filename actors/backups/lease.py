@@ -71,6 +71,7 @@ class OwnershipLease(Struct, frozen=True):
     served_term: that cluster's term.
     peers: the DNS names by which the owner's servers find each other.
     leaderless_s: for how long survivors have seen no leader renew it.  Each heartbeat adds to it.
+    expiry_s: the owner's, if it is known.  Its verdicts rely on that, so a watcher of a faster profile waits as long.
     previous_owners: the ids of the latest owners before, each with the revision of it that was restored, if that is
         known.
     """
@@ -96,6 +97,7 @@ class OwnershipLease(Struct, frozen=True):
     peers: tuple[str, ...] = ()
     leaderless_s: float = 0.0
     previous_owners: dict[str, int | None] = msgspec.field(default_factory=dict, name="formers")
+    expiry_s: float = 0.0
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""

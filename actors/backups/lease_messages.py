@@ -66,6 +66,31 @@ class DryRun(Struct, frozen=True):
     owner_version: str | None = None
 
 
+@message("mark.prospect_request", retry=False)
+class ProspectRequest(Struct, frozen=True):
+    """Could the target stand in for this server's data?  Answered with `Prospect`.
+
+    tries_restore: download and verify all that founders would restore first.
+    """
+
+    tries_restore: bool = False
+
+
+@message("mark.prospect", retry=False)
+class Prospect(Struct, frozen=True):
+    """The target's side of --auto-recover (auto_recovery.py).
+
+    is_lost: the server has had no quorum for longer than an election takes.
+    why_needed: why its data must stay, or "".
+    is_free: whether the ownership lease is.  has_successor: a cluster has been restored from this one.
+    """
+
+    is_lost: bool = False
+    why_needed: str = "the quorum is not lost"
+    is_free: bool = False
+    has_successor: bool = False
+
+
 @message("mark.news_request", retry=False)
 class LeaseStatusRequest(Struct, frozen=True):
     """For `status` and `health`, and from a follower that may not serve.  Answered with `LeaseStatus`."""

@@ -16,6 +16,7 @@ When may new servers restore?
     When the ownership lease is free: it is released, or they have seen it unchanged for 30 s (`read_for_claim`).
     A server with data and no leader keeps changing it, so they wait for that one too (`observed`).  Name, key and app
     must match, and the latest backup must be there (`next_lease`).  They serve once the restore is committed.
+    With --auto-recover such a server stops changing it once its writes are shipped (auto_recovery.py).
 
 What happens while the target is silent?
     A cluster that serves goes on, and one that has to ask serves after 3.5 s (`_has_waited`): an outage of the target
@@ -34,6 +35,7 @@ from typing import Final, NamedTuple
 from attrs import evolve
 from msgspec.structs import replace
 
+from actors.backups.auto_recovery import Remainder
 from actors.backups.expiry import ExpiryWatch
 from actors.backups.lease import (
     NAME,
@@ -49,7 +51,7 @@ from actors.backups.lease import (
     why_replaced,
     with_previous_owners,
 )
-from actors.backups.lease_messages import DryRun, LeaseStatus, Permit
+from actors.backups.lease_messages import DryRun, LeaseStatus, Permit, Prospect
 from actors.backups.lease_report import LeaseReport
 from actors.gossip.messages import LeaseOwner
 from actors.origin import descends
@@ -107,6 +109,10 @@ class Request(Enum):
 
     OBSERVE = auto()
     """Read the ownership lease in the background: `observed`."""
+    SHIP = auto()
+    """Without a quorum, ship what is applied, in the background: `Remainder.shipped`."""
+    TRY_RESTORE = auto()
+    """Repeat a trial restore in the background: `Remainder.tried`."""
     CANCEL_RESTORE = auto()
     ASK_VOTERS = auto()
     """Ask whether they may still serve, since a leader's own restart is no pause of its cluster: `voter_answered`."""
@@ -143,10 +149,14 @@ class Reading(NamedTuple):
 class Ownership:
     """One server's state machine.  location: the target's.  watch: it has what earlier processes have seen."""
 
-    def __init__(self, server_id: str, location: str, stale_s: float, watch: ExpiryWatch) -> None:
+    def __init__(
+        self, server_id: str, location: str, stale_s: float, watch: ExpiryWatch, *, auto_recovers: bool = False
+    ) -> None:
         self._server_id, self._location = server_id, location
         self.stale_s, self.renew_s = stale_s, stale_s / RENEWALS
         self.watch = watch
+        self._auto_recovers = auto_recovers
+        self.remainder = Remainder()
         self.report = LeaseReport(server_id, location, stale_s)
         self.verdict = OwnershipVerdict()
         self.fences: bool | None = None
@@ -314,6 +324,8 @@ class Ownership:
     def begin_round(self, me: Claimant, raft: RaftStatus, now: Time) -> None:
         """Begin a round of requests.  One is due every `TICK_S`, and at each change of leader."""
         self._rounds_without_quorum = 0 if raft.quorum or not me.cluster_id else self._rounds_without_quorum + 1
+        if raft.quorum:
+            self.remainder = Remainder()
         if raft.quorum and not self._is_restore_stuck(raft, now):
             self._set_orphaned("")
         if not (raft.established and raft.restoring):
@@ -329,6 +341,8 @@ class Ownership:
         due = {
             # One round without a quorum is an election, which costs no request.
             Request.OBSERVE: self._rounds_without_quorum > 1 or is_failing or self._is_restore_stuck(raft, now),
+            Request.SHIP: self.remainder.must_ship(raft, now.boot),
+            Request.TRY_RESTORE: self.remainder.must_try_again(now.boot),
             Request.CANCEL_RESTORE: not raft.established,
         }
         if raft.established:
@@ -373,7 +387,7 @@ class Ownership:
             if found.cluster_id != me.cluster_id:
                 self._found_other_owner(me, found, reading.asked_at, reading.answered_at)
             # The heartbeats of survivors hold back new servers, but no recovered cluster.
-            is_stale = found.leaderless_s + self.watch.unchanged_s >= self.stale_s
+            is_stale = found.leaderless_s + self.watch.unchanged_s >= self.watch.expiry_s
         if (me.is_empty or recovers_owner(me, found)) and (why := self.watch.why_not_found(me, found)):
             raise LeaseRefusedError(why)
         return is_stale
@@ -382,7 +396,10 @@ class Ownership:
         self, me: Claimant, found: OwnershipLease | None, backups: Sequence[Backup], *, is_stale: bool
     ) -> OwnershipLease:
         """The ownership lease to put in place of the one that was read.  Raises LeaseRefusedError."""
-        lease = claim(me, found, backups, self._location, is_stale=is_stale, stale_s=self.stale_s)
+        lease = claim(me, found, backups, self._location, is_stale=is_stale, stale_s=self.watch.expiry_s)
+        # An earlier leader of this cluster may have a slower profile, and lead again.
+        is_own = found is not None and found.cluster_id == me.cluster_id
+        lease = replace(lease, expiry_s=max(self.stale_s, lease.expiry_s if is_own else 0.0))
         lease = replace(lease, shipped=self._shipped or lease.shipped)
         if self.fences is not None:
             lease = replace(lease, fences=self._expiry_proves_death)
@@ -436,7 +453,7 @@ class Ownership:
 
     def _owner_is_gone(self, lease: OwnershipLease | None) -> bool:
         """Whether the ownership lease that was read last is released or expired, and that proves its owner gone."""
-        return bool(lease and lease.fences and (lease.released or self.watch.unchanged_s >= self.stale_s))
+        return bool(lease and lease.fences and (lease.released or self.watch.unchanged_s >= self.watch.expiry_s))
 
     def read_for_founder(self, me: Claimant, reading: Reading) -> LeaseOwner:
         """Say whose the target is.  If the ownership lease is free, new servers need not wait for silent addresses."""
@@ -460,6 +477,9 @@ class Ownership:
         if self.watch.why_not_found(me, found) or self.report.latest.cannot_restore:
             return DryRun(is_refused=True)
         if served and served == cluster_id:
+            if self._auto_recovers and found and found.fences and not self._raft.quorum:
+                is_empty = self._raft.is_newcomer or self._raft.restoring
+                return DryRun(is_returning=is_empty or self.remainder.is_dispensable(self._raft))
             return DryRun(is_returning=self._raft.restoring and bool(backups))
         version = reading.version if found and not (found.restoring or found.released) else None
         return DryRun(is_returning=bool(served or backups) and not self._raft.serves, owner_version=version)
@@ -469,24 +489,38 @@ class Ownership:
     def observed(self, me: Claimant, raft: RaftStatus, reading: Reading) -> OwnershipLease | None:
         """Take the answer to `OBSERVE`.  Returns a heartbeat to put in place of the ownership lease, if one is due."""
         found, now = reading.lease, reading.answered_at
-        self._see(me, reading)
+        # A survivor that may step aside keeps its count across restarts, as an empty server does.
+        keeps_count = self._auto_recovers and found and found.cluster_id == me.cluster_id
+        self._see(evolve(me, is_empty=True) if keeps_count else me, reading)
         self._set_orphaned("")
         if found and found.ships and self._server_id not in me.servers and raft.is_newcomer:
             me = evolve(me, is_empty=True)  # it was still catching up, and `recover` refuses it
+        if self._rounds_without_quorum:
+            self.remainder.observed(me, found, reading.asked_at.boot, is_free=self._owner_is_gone(found))
         if self._rounds_without_quorum and not self._may_serve(now):
             self._check_for_successor(me, found, now)
         if found is None or self.watch.why_not_found(me, found):
             return None
         is_survivor = not raft.established if found.cluster_id == me.cluster_id else recovers_owner(me, found)
         if is_survivor and not me.is_empty:
-            return self._heartbeat(found)
+            return None if self._auto_recovers and self.remainder.is_dispensable(raft) else self._heartbeat(found)
         has_lost_lease = self._is_restore_stuck(raft, now) and not (self._owner_is_gone(found) or found.restoring)
         if self._rounds_without_quorum or has_lost_lease:
             self._set_orphaned(self._how_orphaned(me, found))
         return None
 
-    def observation_failed(self) -> None:
+    def prospect(self, revision: int, now: Time) -> Prospect:
+        """The answer for --auto-recover.  revision: the store's."""
+        return self.remainder.prospect(self._raft, revision, now.boot) if self.has_lost_quorum else Prospect()
+
+    @property
+    def has_lost_quorum(self) -> bool:
+        """Whether this server has had none for longer than an election takes."""
+        return self._rounds_without_quorum > 1 and not self._raft.quorum
+
+    def observation_failed(self, why: str = "") -> None:
         """No server gives up its cluster on an old answer."""
+        self.remainder.observation_failed(why)
         self._set_orphaned("")
 
     def heartbeat_written(self, version: str, now: Time) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -12,23 +13,28 @@ from attrs import evolve
 from msgspec.structs import replace
 
 from actors.app import STORE
+from actors.backups.auto_recovery import why_never
 from actors.backups.expiry import ExpiryWatch
 from actors.backups.founding import Restorer
 from actors.backups.lease import Claimant, LeaseRefusedError, OwnershipLease, dns_names, numbered, recorded, released
 from actors.backups.lease_io import Change, LeaseClient, load_seen, save_seen, time_of
 from actors.backups.lease_messages import (
+    ASK_TIMEOUT_S,
     DryRun,
     DryRunRequest,
     Hold,
     LeaseStatus,
     LeaseStatusRequest,
     Permit,
+    Prospect,
+    ProspectRequest,
     Record,
     Release,
     Sealed,
 )
-from actors.backups.messages import Tail
+from actors.backups.messages import ShipTail, Tail
 from actors.backups.ownership import STALE_S, TICK_S, Ownership, Request
+from actors.backups.restorable import why_not_restorable
 from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLease
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
@@ -62,12 +68,16 @@ class OwnershipActor(Actor):
         self._saved = load_seen(config.data_dir, str(target))
         self._sent: OwnershipVerdict | None = None
         stale_s = STALE_S[config.timing_profile]
-        self._core = Ownership(identity.id, str(target), stale_s, ExpiryWatch(stale_s, self._saved))
+        auto_recovers = config.auto_recover and not why_never(config, identity.app)
+        watch = ExpiryWatch(stale_s, self._saved)
+        self._core = Ownership(identity.id, str(target), stale_s, watch, auto_recovers=auto_recovers)
         self._lease = LeaseClient(context, target, self._core, self._flush)
         self._restorer = Restorer(context.ref("raft"), target, self._lease, self._core, config.data_dir)
         self._tick_due, self._round_due = asyncio.Event(), asyncio.Event()
         self._observing: asyncio.Task[None] | None = None
         self._restoring: asyncio.Task[None] | None = None
+        self._shipping: asyncio.Task[None] | None = None
+        self._trying: asyncio.Task[str] | None = None
 
     async def on_start(self) -> None:
         """Begin to follow Raft.  Ticks have a task of their own, since a round may hang at the target."""
@@ -124,6 +134,19 @@ class OwnershipActor(Actor):
             return DryRun()
         except (LeaseRefusedError, BackupError):
             return DryRun(is_refused=True)
+
+    @handles(ProspectRequest)
+    async def _on_prospect_request(self, msg: ProspectRequest, sender: Sender) -> Prospect:
+        if not (sender.is_local and self._core.has_lost_quorum):
+            return Prospect()
+        if msg.tries_restore and (why := await self._try_restore()):
+            return Prospect(is_lost=True, why_needed=why)
+        try:
+            revision = await self._revision()
+            await self._ask_raft()
+        except AskError as error:
+            return Prospect(is_lost=True, why_needed=str(error))
+        return self._core.prospect(revision or 0, self._now())
 
     @handles(Hold)
     async def _on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -224,6 +247,10 @@ class OwnershipActor(Actor):
         match request:
             case Request.OBSERVE if self._observing is None or self._observing.done():
                 self._observing = self.context.spawn(self._observe(me, raft), name="observe")
+            case Request.SHIP if self._shipping is None or self._shipping.done():
+                self._shipping = self.context.spawn(self._ship(raft), name="ship")
+            case Request.TRY_RESTORE if self._trying is None or self._trying.done():
+                self._trying = self.context.spawn(self._try_restore(), name="trial restore")
             case Request.CANCEL_RESTORE if self._restoring is not None:
                 self._restoring.cancel()
             case Request.ASK_VOTERS:
@@ -233,9 +260,9 @@ class OwnershipActor(Actor):
             case Request.PROBE:
                 self._core.probed(await self._lease.probe())
             case Request.READ_REVISION:
-                store = (await self.context.ref("raft").ask(StoreRequest(), timeout_s=RAFT_TIMEOUT_S)).value
+                revision = await self._revision()
                 await self._ask_raft()  # a stop may have sealed the cluster meanwhile
-                self._core.revision_read(me, store["revision"] if store else None)
+                self._core.revision_read(me, revision)
             case Request.SEAL:
                 await self._seal(me.term)
             case Request.RESTORE if self._restoring is None or self._restoring.done():
@@ -249,9 +276,40 @@ class OwnershipActor(Actor):
             if heartbeat := self._core.observed(me, raft, reading):
                 self._flush()
                 self._core.heartbeat_written(await self._lease.put(heartbeat, reading.version), self._now())
-        except (LeaseRefusedError, BackupError, LostRaceError):
-            self._core.observation_failed()
+        except LostRaceError:
+            pass  # another survivor has written its heartbeat first
+        except (LeaseRefusedError, BackupError) as error:
+            self._core.observation_failed(str(error))
         self._flush()
+
+    async def _ship(self, raft: RaftStatus) -> None:
+        remainder = self._core.remainder
+        try:
+            tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=ASK_TIMEOUT_S)
+        except AskError as error:
+            tail = Tail(why_not=str(error))
+        remainder.shipped(raft, tail, self._now().boot)
+
+    async def _try_restore(self) -> str:
+        """Go the founders' way without changing anything.  Returns why that has given no outcome, or ""."""
+        remainder, cluster_id = self._core.remainder, self._identity.cluster_id
+        try:
+            raft, revision = await self._ask_raft(), await self._revision() or 0
+            reading, backups = await self._lease.peek(), await recent_backups(self._target)
+            self._target.check_key()
+            self._core.dry_run(self._as_founder(), cluster_id, reading, backups)
+            is_latest = raft.serves and not self._core.prospect(revision, self._now()).has_successor
+            why_not = await why_not_restorable(
+                self._target,
+                lambda: tempfile.TemporaryFile(dir=self._config.data_dir),  # noqa: SIM115
+                state=(cluster_id, revision) if is_latest else None,
+            )
+        except (TargetError, AskError) as error:
+            return str(error)
+        except (LeaseRefusedError, BackupError, OSError) as error:
+            why_not = str(error)
+        remainder.tried(why_not, self._now().boot)
+        return ""
 
     async def _ask_voters(self, raft: RaftStatus) -> None:
         async def ask(address: str) -> None:
@@ -296,6 +354,10 @@ class OwnershipActor(Actor):
         raft: RaftStatus = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
         self._core.raft_answered(raft)
         return raft
+
+    async def _revision(self) -> int | None:
+        store = (await self.context.ref("raft").ask(StoreRequest(), timeout_s=RAFT_TIMEOUT_S)).value
+        return store["revision"] if store else None
 
     async def _ask_server(self, address: str, timeout_s: float) -> LeaseStatus:
         status: LeaseStatus = await self.context.ref(self.context.name, address).ask(

@@ -158,6 +158,11 @@ class Standing(Struct, frozen=True):
     """No majority is known to have added it.  A leader that has just lost its majority still sends it the log."""
     standbys: tuple[str, ...] = ()
     is_replaced: bool = False
+    known_level: int = 1
+    unshipped_max_s: float | None = None
+    """None without --backup-to."""
+    auto_recover_fault: str | None = None
+    """Why it could not be a founder of its cluster's successor; None without --auto-recover."""
 
     @property
     def has_data(self) -> bool:
@@ -213,7 +218,7 @@ class Evidence(Struct, frozen=True):
 
 def why_not_recover(evidence: Evidence) -> str:
     """Why a running server must not be recovered, and what to do instead; "" if nothing speaks against it."""
-    return _life(evidence) or _better_survivor(evidence) or _unfitness(evidence) or _doubt(evidence)
+    return _life(evidence) or _better_survivor(evidence) or _unfitness(evidence) or why_in_doubt(evidence)
 
 
 def _life(evidence: Evidence) -> str:
@@ -237,6 +242,12 @@ def _life(evidence: Evidence) -> str:
                 f"--address {other.address}` or `kv list`. If it has your data, join it with an empty --data-dir. "
                 "Only if it began without them, keep that backup, stop its servers and try again"
             )
+    return why_majority_runs(evidence)
+
+
+def why_majority_runs(evidence: Evidence) -> str:
+    """Enough voters answer to elect a leader."""
+    own = evidence.own
     voters = {peer.id for peer in evidence.peers if peer.voter}
     living = {one.id: one.node for one in (own, *evidence.answers.values()) if one.id in voters}
     if len(living) > len(voters) // 2:
@@ -270,7 +281,7 @@ def _unfitness(evidence: Evidence) -> str:
     return ""
 
 
-def _doubt(evidence: Evidence) -> str:
+def why_in_doubt(evidence: Evidence) -> str:
     """A server that shows life, and does not tell what it has."""
     for peer in evidence.peers:
         if peer.id == evidence.own.id or any(one.id == peer.id for one in evidence.answers.values()):

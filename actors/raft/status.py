@@ -49,6 +49,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
 
     role: str = "standby"
     term: int = 0
+    voted_for: str | None = None
     leader: str = ""
     leader_id: str = ""
     leader_address: str = ""
@@ -109,7 +110,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     def to_json(self) -> dict[str, Any]:
         """The fields that `status` shows.  The peers have a report of their own."""
         fields = asdict(self)
-        del fields["peers"]
+        del fields["peers"], fields["voted_for"]
         if not self.store_over_budget:
             del fields["store_over_budget"]
         return {name: value for name, value in fields.items() if self.has_keys or not name.startswith("store_")}
@@ -123,6 +124,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
     return RaftStatus(
         role=core.role,
         term=state.engine.term,
+        voted_for=state.engine.voted_for,
         leader=leader.name if leader else "",
         leader_id=state.leader or "",
         leader_address=leader.address if leader else "",

@@ -9,6 +9,8 @@ over, it begins anew, as at its first start.  So does a founder that has not res
 from a leader without a majority follows a recovery too, and one that got only a part of the log may begin anew.  Both
 keep a copy of their files.
 
+With --auto-recover a survivor *steps aside*, by the rules of actors/backups/auto_recovery.py.  It is then empty too.
+
 Other servers are asked as a client would: links carry nothing between two clusters.
 """
 
@@ -24,16 +26,22 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import ValidationError, convert
 
+from actors.backups.auto_recovery import NOT_ASKED, RETRIAL_S, why_never, why_stay
+from actors.backups.lease_io import FILE_NAME as WATCHED
+from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
 from actors.backups.messages import IsOutrun
 from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_ON
 from actors.gossip.member import Status
+from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
+from actors.raft.status import RaftStatus
 from actors.runtime.actor import AskError, Timeout
 from actors.verdict import Orphaned, OwnershipVerdict, VerdictRequest
 from storage.disk.data_dir import begin_anew
 from storage.disk.recovery import move_empty_server, read_sound
 from storage.disk.serf_db import KnownMember
 from transport.address import parse_address
+from transport.address_choice import servers_of
 from transport.client.errors import ClientError
 from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError
@@ -45,6 +53,7 @@ if TYPE_CHECKING:
     from actors.config import NodeConfig
     from actors.identity import Identity
     from actors.runtime.system import System
+    from storage.disk.raft_messages import RaftLoaded
     from transport.keys import ClusterKey
 
 ASK_TIMEOUT_S: Final = 2.0
@@ -55,6 +64,8 @@ FOLLOW_S: Final = 1.0
 """How often an empty server looks for a recovered member."""
 ORPHANED_S: Final = 5.0
 """How long it stays in a cluster that seems to be over: the others may be starting."""
+TARGET_TIMEOUT_S: Final = 10.0
+TRIAL_TIMEOUT_S: Final = 3_600.0
 
 _log = logger("quorate.node")
 
@@ -89,10 +100,29 @@ class Survivor:
         """Why the latest recovery has failed after it had begun."""
         self.copy = ""
         """The folder in which the latest recovery has kept the old data."""
+        self.auto_fault = NOT_ASKED if host.config.auto_recover else None
+        """As `Standing.auto_recover_fault`."""
+        self.warnings: list[str] = []
+        """For `health`: why --auto-recover does not act."""
+        self._following: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Follow a recovery for as long as this server is empty."""
-        self._tasks.add(asyncio.create_task(self._follow(), name="follow a recovery"))
+        """Follow a recovery for as long as this server is empty, and watch for a lost majority."""
+        self._start_following()
+        if not self._host.config.auto_recover:
+            return
+        if why := why_never(self._host.config, self._host.identity.app):
+            self.auto_fault = f"--auto-recover cannot act: {why}"
+            self._warn(self.auto_fault)
+        else:
+            self._tasks.add(asyncio.create_task(self._auto_recover(), name="auto-recover"))
+
+    def _start_following(self, left: str = "") -> None:
+        if self._following is not None:
+            self._following.cancel()
+            self._tasks.discard(self._following)
+        self._following = asyncio.create_task(self._follow(left), name="follow a recovery")
+        self._tasks.add(self._following)
 
     def cancel(self) -> None:
         """Give up what is under way."""
@@ -139,18 +169,8 @@ class Survivor:
         self._tasks.add(asyncio.create_task(self._recover(own), name="recover"))
 
     async def _gather(self) -> Evidence:
-        own = convert(await self._host._ask("status"), Standing)
-        peers = convert(await self._host._ask("raft.peers"), list[Peer])
-        members = await self._host._ask("members")
-        # Not the configuration alone: the cluster may have gone on with other servers while this one was cut off.
-        present = [row["address"] for row in members if row["status"] in (Status.ALIVE, Status.SUSPECT)]
-        heard = await self._ask_all({*(peer.address for peer in peers), *present, *self._host.config.peers})
-        evidence = Evidence(
-            own,
-            [peer for peer in peers if peer.role != "none"],
-            answers={address: one for address, one in heard.items() if one is not None and one.id != own.id},
-            silent={address for address, one in heard.items() if one is None},
-        )
+        evidence = await self._evidence(self._host.config.peers)
+        own = evidence.own
         if why := why_not_recover(evidence):
             raise RecoveryError(f"{own.node} is not recovered: {why}")
         return evidence
@@ -195,9 +215,105 @@ class Survivor:
     def _write(self, own: Standing, path: Path) -> None:
         self.copy = str(_write_recovery(own, path).absolute())
 
+    # --- with --auto-recover ---
+
+    async def _auto_recover(self) -> None:
+        logged: list[str] = []
+        while True:
+            with suppress(ClientError, AskError):  # An actor is being restarted.
+                before, why = self.warnings, await self._look()
+                self.warnings = [f"--auto-recover waits: {why}"] if why else []
+                if why and before == self.warnings != logged:  # A reason that passes at once is no news.
+                    _log.info("%s", *(logged := self.warnings))
+            await asyncio.sleep(FOLLOW_S)
+
+    async def _look(self) -> str:
+        """Step aside if that is due.  Returns what stands against it, if the quorum is lost."""
+        host = self._host
+        raft: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
+        if raft.quorum:
+            self.auto_fault = Prospect().why_needed
+            return ""
+        if not convert(await host._ask("status"), Standing).is_survivor:
+            dry_run: DryRun = await self._ask_actor("mark", DryRunRequest(), TARGET_TIMEOUT_S)
+            why = "the backup key, name or latest backup allows no restore" if dry_run.is_refused else NOT_ASKED
+            self.auto_fault = "" if dry_run.is_returning else why
+            return why if dry_run.is_refused and host.identity.cluster_id else ""
+        prospect = await self._prospect()
+        if prospect.why_needed:
+            return prospect.why_needed if prospect.is_lost else ""
+        # The trial takes its time, so all are asked again after it.
+        if why := await self._why_stay() or await self._why_trial_fails() or await self._why_stay():
+            return why
+        if not self.is_recovering:
+            await self._step_aside(raft, has_successor=prospect.has_successor)
+        return ""
+
+    async def _prospect(self) -> Prospect:
+        prospect: Prospect = await self._ask_actor("mark", ProspectRequest())
+        self.auto_fault = prospect.why_needed
+        return prospect
+
+    async def _why_trial_fails(self) -> str:
+        prospect: Prospect = await self._ask_actor("mark", ProspectRequest(tries_restore=True), TRIAL_TIMEOUT_S)
+        return prospect.why_needed
+
+    async def _why_stay(self) -> str:
+        config = self._host.config
+        # A sealed server lets no replacement into its gossip, so only DNS may know them.
+        seeds: list[str] = []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                for peer in config.peers:
+                    with suppress(OSError):
+                        seeds += map(str, await servers_of(parse_address(peer), parse_address(config.bind)))
+        evidence = await self._evidence(seeds)
+        return why_stay(await self._prospect(), evidence, config.bootstrap_expect)
+
+    async def _step_aside(self, raft: RaftStatus, *, has_successor: bool) -> None:
+        host, left = self._host, self._host.identity.cluster_id
+
+        def empty(path: Path) -> None:
+            stopped = read_sound(path)
+            if _has_gone_on(raft, stopped.raft):
+                raise RecoveryError("it has voted or stored entries meanwhile")
+            self.copy = str(stopped.back_up_once().absolute())
+            if has_successor:
+                with suppress(OSError):
+                    (path / WATCHED).unlink()  # It says that this server's cluster was replaced.
+            begin_anew(path)
+
+        try:
+            host._check_files()  # A server does not start on damaged files.
+            host._on_recovered(left, "")
+            await host._restart(empty)
+        except QuorateError as error:
+            self.auto_fault = f"the server cannot begin anew: {error}"
+            self._warn(f"--auto-recover waits: {self.auto_fault}")
+            if not isinstance(error, RecoveryError):
+                await asyncio.sleep(RETRIAL_S)
+            return
+        _log.warning(
+            "cluster %s has lost its majority, and the backup target has all that this server had applied: it begins "
+            "anew, and keeps its old files in %s",
+            left,
+            self.copy,
+        )
+        self._audit("recover.auto", left, OK)
+        self._start_following(left)
+
+    def _warn(self, line: str) -> None:
+        _log.warning("%s", line)
+        self.warnings = [line]
+
+    async def _ask_actor(self, name: str, question: object, timeout_s: float = ASK_TIMEOUT_S) -> Any:
+        return await self._host.system.ref(name, owner="node").ask(question, timeout_s=timeout_s)
+
     # --- an empty replacement ---
 
-    async def _follow(self) -> None:
+    async def _follow(self, left: str) -> None:
+        if self._host.config.auto_recover:  # It may have stepped aside, also in an earlier process.
+            await self._await_cluster(left)
         loop = asyncio.get_running_loop()
         hopeful_at = loop.time()
         while True:
@@ -243,14 +359,19 @@ class Survivor:
         except QuorateError as error:
             _log.error("cannot begin anew: %s", error)
             return
-        self._left = own.cluster_id
+        await self._await_cluster(own.cluster_id)
+
+    async def _await_cluster(self, left: str) -> None:
+        """Tell the host's clients which cluster follows the one that this server has left."""
+        host, self._left = self._host, left
         while True:
             if host.identity.cluster_id:
                 break
             await asyncio.sleep(FOLLOW_S / 10)
-        if host.identity.cluster_id != own.cluster_id:
-            host._on_recovered(own.cluster_id, host.identity.cluster_id)
-            self._audit("recover.follow", own.cluster_id, OK)
+        if host.identity.cluster_id != left:
+            host._on_recovered(left, host.identity.cluster_id)
+            if left:
+                self._audit("recover.follow", left, OK)
 
     async def _find_recovered(self, own: Standing) -> Standing | None:
         """A former member that serves another cluster under its old id.  To gossip it has failed, or left."""
@@ -277,7 +398,21 @@ class Survivor:
         else:
             self._audit("recover.follow", own.cluster_id, OK)
 
-    # --- both ---
+    # --- for all of these ---
+
+    async def _evidence(self, seeds: Collection[str]) -> Evidence:
+        own = convert(await self._host._ask("status"), Standing)
+        peers = convert(await self._host._ask("raft.peers"), list[Peer])
+        members = await self._host._ask("members")
+        # Not the configuration alone: the cluster may have gone on with other servers while this one was cut off.
+        present = [row["address"] for row in members if row["status"] in (Status.ALIVE, Status.SUSPECT)]
+        heard = await self._ask_all({*(peer.address for peer in peers), *present, *seeds})
+        return Evidence(
+            own,
+            [peer for peer in peers if peer.role != "none"],
+            answers={address: one for address, one in heard.items() if one is not None and one.id != own.id},
+            silent={address for address, one in heard.items() if one is None},
+        )
 
     async def _ask_all(self, addresses: Collection[str]) -> dict[str, Standing | None]:
         """What each address says; None where something listens and says nothing.  The others are left out."""
@@ -304,6 +439,17 @@ def _ask(address: str, key: ClusterKey | None) -> tuple[bool, Standing | None]:
             return True, convert(client.call("status"), Standing)
     except (ClientError, ValidationError):
         return True, None
+
+
+def _has_gone_on(before: RaftStatus, stored: RaftLoaded) -> bool:
+    """Whether a server has heard from a candidate or a leader since it had this status."""
+    state, last_index = stored.hard_state, stored.anchor_index + len(stored.entries)
+    last_term = stored.entries[-1][2] if stored.entries else stored.anchor_term
+    return (
+        (state.term, state.voted_for) != (before.term, before.voted_for)
+        or (last_term, last_index) != (before.last_term, before.last_index)
+        or stored.commit > before.applied_index
+    )
 
 
 def _empty(own: Standing, path: Path) -> None:

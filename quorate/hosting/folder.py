@@ -160,8 +160,13 @@ class Folder:
             (self.path / note).unlink()
 
     def note_recovery(self, old: str, new: str) -> None:
-        """Tell the program's clients of a recovery: they would take the new cluster for a stranger."""
-        self.write(RECOVERED, f"{self.read(RECOVERED)}{old}\n{new}\n")
+        """Tell the program's clients of a recovery: they would take the new cluster for a stranger.
+
+        An id is "" if it is not known: one process may leave the old cluster, and the next one find the new.
+        """
+        known = self.read(RECOVERED)
+        if old or known.split()[-1:] not in ([], [new]):
+            self.write(RECOVERED, f"{known}{old}\n{new}\n")
 
     def recovered_as(self, cluster_id: str) -> str:
         """The cluster that the server has moved to from this one by a recovery; "" if it has not."""

@@ -31,6 +31,7 @@ from transport.system.disk import sync
 
 BACKUP_PREFIX = "before-recovery-"
 UNDO_PREFIX = "before-undo-"
+AUTO_SUFFIX = ".auto"
 _FILES = (RAFT_DB, SERF_DB)
 
 
@@ -49,6 +50,13 @@ class Stopped:
     def back_up(self) -> Path:
         """Copy both files into a folder beside them; returns it. Raises StorageError."""
         return _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX))
+
+    def back_up_once(self) -> Path:
+        """Like `back_up`, in place of earlier copies of this kind: no operator is there to remove them."""
+        copy = _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX).with_suffix(AUTO_SUFFIX))
+        for earlier in {*self.path.glob(f"{BACKUP_PREFIX}*{AUTO_SUFFIX}*")} - {copy}:
+            shutil.rmtree(earlier, ignore_errors=True)
+        return copy
 
     def write(self, cluster_id: str, term: int, entry: bytes, others: list[KnownMember]) -> None:
         """Write the recovery. others: the servers that stay, beside this one; all further members are forgotten."""

@@ -91,6 +91,7 @@ def status_report(
         recovering=server.survivor.is_recovering,
         recovery_fault=server.survivor.error,
         recovery_copy=server.survivor.copy,
+        auto_recover_fault=server.survivor.auto_fault,
         monitor_port=server.config.monitor_port or None,
         data_dir=str(server.config.data_dir.absolute()),
         uptime_s=round(server.uptime_s(), 3),
@@ -270,7 +271,7 @@ def health_report(
         "differences": [*raft.differences] if raft else [],
         "other_clusters": view.other_clusters if view else [],
         # Problems that an operator should see, but that fail no probe and change no exit code.
-        "warnings": [*server.container_warnings(), *server.system.loop_warnings(), *of_raft],
+        "warnings": [*server.container_warnings(), *server.system.loop_warnings(), *of_raft, *server.survivor.warnings],
     }
 
 

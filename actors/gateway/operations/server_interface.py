@@ -62,6 +62,8 @@ class Survivor(Protocol):
     is_recovering: bool
     error: str
     copy: str
+    auto_fault: str | None
+    warnings: list[str]
 
     async def examine(self) -> dict[str, Any]:
         """What a recovery here would do.  Raises QuorateError if it must not be done."""

@@ -44,6 +44,7 @@ class ServerStatus(Struct, frozen=True, kw_only=True):
     recovering: bool = False
     recovery_fault: str = ""
     recovery_copy: str = ""
+    auto_recover_fault: str | None = None
     monitor_port: int | None = None
     data_dir: str | None = None
     uptime_s: float | None = None

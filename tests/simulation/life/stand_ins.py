@@ -81,6 +81,7 @@ def for_world(world):
         "actors.runtime.system.Cell.crash": _crash,
         "actors.links.Links": Links,
         "actors.gossip.actor.servers_of": world.look_up,
+        "actors.server.survivor.servers_of": world.look_up,
         "actors.server.survivor.Survivor._ask_all": _ask_all,
         "storage.backup.bucket_target.BucketTarget": lambda _: world.bucket.target(_process().fate_of_request),
         "storage.disk.raft_db.RaftDb.prepare_write": watched_write,

@@ -4,6 +4,7 @@ What lives here: the table of mutations.  What does not: running them (tests/sim
 """
 
 from tests.simulation.mutations import (
+    auto_recover,
     clients,
     disks,
     elections,
@@ -31,6 +32,7 @@ ALL: tuple[Mutation, ...] = tuple(
                 votes,
                 founding,
                 life,
+                auto_recover,
                 follower_commit,
             )
             for one in module.MUTATIONS

@@ -1,0 +1,132 @@
+"""Each condition of --auto-recover, switched off.  They count to row 15, like those of life.py."""
+
+from unittest.mock import ANY, patch
+
+from actors.backups import auto_recovery
+from actors.backups.auto_recovery import Remainder
+from actors.backups.lease import OwnershipLease
+from actors.config import NodeConfig
+from actors.server.survivor import Survivor
+from storage.disk.recovery import Stopped
+from tests.simulation.mutations.table import Patch, Table
+
+MUTATIONS = Table()
+UNIT = "actors/backups/test_auto_recovery.py"
+
+
+def _fails(story, file="../simulation/test_auto_recover.py"):
+    return MUTATIONS.row(15, story=f"{file}::test_{story}")
+
+
+@_fails("without_the_option_a_survivor_ships_and_waits")
+def a_survivor_ships_only_at_its_stop() -> Patch:
+    """a server without a quorum keeps its last writes"""
+    return patch.object(Remainder, "must_ship", return_value=False)
+
+
+@_fails("a_target_without_conditions_gets_nothing_from_a_follower")
+def a_survivor_ships_without_conditions() -> Patch:
+    """a follower ships where it can overwrite its leader's segment"""
+    return patch.object(auto_recovery, "_honours_conditions", return_value=True)
+
+
+@_fails("without_the_option_a_survivor_ships_and_waits")
+def auto_recover_is_always_on() -> Patch:
+    """a survivor steps aside without the option"""
+    return patch.object(NodeConfig, "auto_recover", property(lambda self: True, lambda self, _: None))
+
+
+@_fails("a_programs_own_state_machine_needs_a_person", UNIT)
+def any_state_machine_steps_aside() -> Patch:
+    """a program's own state machine counts as shipped"""
+    return patch.object(auto_recovery, "STORE", ANY)
+
+
+@_fails("a_later_commit_has_to_be_shipped_too", UNIT)
+def an_unshipped_survivor_counts_as_empty() -> Patch:
+    """a survivor does not wait for its writes to be shipped"""
+    return patch.object(Remainder, "_is_shipped", return_value=True)
+
+
+@_fails("a_hidden_survivor_that_cannot_ship_holds_founders_back_and_then_joins_them")
+def an_unshipped_survivor_shows_no_life() -> Patch:
+    """the option ends the heartbeats although shipping fails"""
+    return patch.object(Remainder, "is_dispensable", return_value=True)
+
+
+@_fails("a_copy_in_doubt_needs_a_person")
+def a_copy_in_doubt_steps_aside() -> Patch:
+    """a copy that may be the only right one is given up"""
+    return patch.object(auto_recovery, "_doubt", return_value="")
+
+
+@_fails("a_majority_that_reaches_the_bucket_is_not_replaced")
+def a_survivor_ignores_the_ownership_lease() -> Patch:
+    """a survivor steps aside while a leader renews the ownership lease"""
+    return patch.object(auto_recovery, "_why_held", return_value="")
+
+
+@_fails("a_read_from_before_a_freeze_proves_nothing", UNIT)
+def a_survivor_trusts_an_old_read() -> Patch:
+    """an ownership lease that was free before a freeze counts as free"""
+    return patch.object(Remainder, "_is_fresh", return_value=True)
+
+
+@_fails("a_majority_that_answers_is_not_replaced")
+def a_survivor_ignores_a_majority() -> Patch:
+    """a survivor steps aside although most voters answer"""
+    return patch.object(auto_recovery, "_why_alive", return_value="")
+
+
+@_fails("a_paused_voter_is_waited_for")
+def a_paused_voter_counts_as_lost() -> Patch:
+    """a voter that listens and says nothing holds nobody back"""
+    return patch.object(auto_recovery, "why_in_doubt", return_value="")
+
+
+@_fails("of_five_both_survivors_ship_before_either_steps_aside")
+def one_shipped_survivor_is_enough() -> Patch:
+    """a survivor steps aside before the other has shipped"""
+    return patch.object(auto_recovery, "_why_others_stay", return_value="")
+
+
+@_fails("a_survivor_waits_for_enough_founders")
+def a_survivor_counts_no_founders() -> Patch:
+    """a survivor steps aside although too few could found a cluster"""
+    return patch.object(auto_recovery, "_why_too_few", return_value="")
+
+
+@_fails("servers_that_restart_slowly_find_their_cluster_despite_a_surge")
+def restarting_voters_count_as_replaced() -> Patch:
+    """--bootstrap-expect servers are enough in a larger cluster too"""
+    return patch.object(auto_recovery, "_why_not_replaced", return_value="")
+
+
+@_fails("the_copy_stays_until_the_target_restores")
+def a_survivor_tries_no_restore() -> Patch:
+    """a survivor trusts that what was shipped is still there"""
+    return patch.object(Survivor, "_why_trial_fails", return_value="")
+
+
+@_fails("a_vote_at_the_last_moment_keeps_the_survivor")
+def a_vote_cancels_nothing() -> Patch:
+    """a survivor steps aside after it has helped to elect a leader"""
+    return patch("actors.server.survivor._has_gone_on", return_value=False)
+
+
+@_fails("a_late_survivor_keeps_writes_that_the_successor_lacks")
+def any_successor_will_do() -> Patch:
+    """a late survivor gives up writes that were not restored"""
+    return patch.object(Remainder, "_successor_lacks", return_value=False)
+
+
+@_fails("a_lost_majority_comes_back_twice_and_one_copy_is_kept")
+def copies_pile_up() -> Patch:
+    """each automatic recovery leaves one more copy"""
+    return patch.object(Stopped, "back_up_once", Stopped.back_up)
+
+
+@_fails("founders_of_a_faster_profile_wait_for_the_owners_expiry")
+def founders_go_by_their_own_expiry() -> Patch:
+    """the ownership lease does not say how long it lasts"""
+    return patch.object(OwnershipLease, "expiry_s", 0.0)

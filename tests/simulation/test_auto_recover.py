@@ -1,0 +1,289 @@
+"""A server without a quorum ships its writes, and with --auto-recover it steps aside only when it may."""
+
+import asyncio
+from math import inf
+
+import pytest
+from attrs import evolve
+
+from actors.backups.lease_io import LeaseClient
+from actors.backups.messages import Mistrust
+from actors.backups.ownership import STALE_S
+from actors.server.survivor import Survivor
+from storage.kv.messages.protocol import put
+from tests.simulation.life.service import cluster_of, until
+from tests.simulation.life.story import refuse, story
+from tests.simulation.test_founders import come_back, lose, serve, start, stay_out
+
+pytestmark = pytest.mark.slow
+
+AUTO = {"auto_recover": True}
+BEYOND_RETURN_S = 35.0
+
+
+def copies(server):
+    return [*server.host.config.data_dir.glob("before-recovery-*")]
+
+
+async def stays(server, why):
+    assert not await until(lambda: copies(server), BEYOND_RETURN_S)
+    assert why in str((await server.ask("health"))["warnings"])
+
+
+async def write_unshipped(world, servers):
+    """One more write, which all apply and these servers cannot ship."""
+    for server in servers:
+        server.host.reaches_bucket = False
+    await world.write(f"unshipped at {world.now}")
+    assert not await world.is_shipped_after(1)
+
+
+async def lose_two(world, **settings):
+    *lost, survivor = await serve(world, **settings)
+    await write_unshipped(world, lost)
+    lose(world, lost)
+    return survivor
+
+
+async def grow_to_five(world):
+    await serve(world, **AUTO)
+    world.servers += start(world, 2, **AUTO)
+    assert await until(lambda: len(world.leader.raft.state.configuration.voters) == 5, 60)
+    await asyncio.sleep(1)
+    return sorted(world.servers, key=lambda server: server is not world.leader)
+
+
+@story
+async def test_without_the_option_a_survivor_ships_and_waits(world):
+    survivor = await lose_two(world)
+    assert await world.is_shipped_after(8)
+    start(world, 2, **AUTO)
+    await stays(survivor, "")
+
+
+@story
+async def test_a_lost_majority_comes_back_twice_and_one_copy_is_kept(world):
+    survivor, *others = await serve(world, **AUTO)
+    for _ in range(2):
+        await write_unshipped(world, world.servers)
+        lose(world, others)
+        survivor.host.reaches_bucket = True
+        began, others = world.now, start(world, 2, **AUTO)
+        await asyncio.sleep(5)
+        await come_back(world, [survivor, *others])
+        assert world.now - began < 45
+        assert len(copies(survivor)) == 1
+    assert "auto-recover" not in str(await survivor.ask("health"))
+
+
+@story
+async def test_an_entry_that_is_only_stored_is_not_shipped(world):
+    leader, *lost = await serve(world, **AUTO)
+    lose(world, lost)
+    assert not await leader.call(lambda node: node.propose(put("never committed", b"x")), 10)
+    await come_back(world, [leader, *start(world, 2, **AUTO)])
+
+
+@story
+async def test_a_restart_after_stepping_aside_brings_no_vote_back(world):
+    survivor = await lose_two(world, **AUTO)
+    old_id, new = survivor.node.identity.id, start(world, 2, **AUTO)
+    assert await until(lambda: copies(survivor), 40)
+    survivor.kill()
+    await come_back(world, [survivor := survivor.host.start(), *new])
+    assert survivor.node.identity.id != old_id
+
+
+@story
+async def test_a_survivor_in_a_crash_loop_steps_aside(world):
+    survivor = await lose_two(world, **AUTO)
+    new = start(world, 2, **AUTO)
+    for _ in range(5):
+        await asyncio.sleep(10)
+        survivor.kill()
+        survivor = survivor.host.start()
+    assert copies(survivor)
+    await come_back(world, [survivor, *new])
+
+
+@story
+async def test_servers_that_restart_slowly_find_their_cluster_despite_a_surge(world):
+    *down, other, survivor = await grow_to_five(world)
+    cluster = cluster_of(survivor.host)
+    for server in down:
+        server.kill()
+    start(world, 1, **AUTO)
+    await stays(survivor, "may only be restarting")
+    await come_back(world, [survivor, other, *(server.host.start() for server in down)])
+    assert cluster_of(survivor.host) == cluster
+
+
+@story
+async def test_a_survivor_waits_for_enough_founders(world):
+    survivor = await lose_two(world, **AUTO)
+    survivor.node.config = evolve(survivor.node.config, bootstrap_expect=4)
+    start(world, 2, **AUTO)
+    await stays(survivor, "takes 4 servers, and it finds 3")
+
+
+@story
+async def test_a_majority_that_reaches_the_bucket_is_not_replaced(world):
+    *_, survivor = await serve(world, **AUTO)
+    for server in (survivor, *start(world, 2, **AUTO)):
+        server.host.island = 1
+    await stays(survivor, "has not expired")
+
+
+@story
+async def test_a_majority_that_answers_is_not_replaced(world):
+    leader, other, survivor = await serve(world, **AUTO)
+    for server in (other, survivor):  # as if they could elect no leader
+        links = server.host.links
+        links.send = lambda to, letter, *, urgent, send=links.send: (
+            letter.to == "raft" or send(to, letter, urgent=urgent)
+        )
+    lose(world, [leader])
+    start(world, 2, **AUTO)
+    await stays(survivor, "a majority of the voters runs")
+
+
+@story
+async def test_a_paused_voter_is_waited_for(world):
+    leader, paused, survivor = await serve(world, **AUTO)
+    paused.loop.pause()
+    lose(world, [leader])
+    start(world, 2, **AUTO)
+    await stays(survivor, "may be starting, paused")
+
+
+@story
+async def test_of_five_both_survivors_ship_before_either_steps_aside(world):
+    *lost, ahead, behind = await grow_to_five(world)
+    behind.host.island = 1
+    await write_unshipped(world, [*lost, ahead])
+    lose(world, lost)
+    behind.host.island = 0
+    new = start(world, 3, **AUTO)
+    await stays(behind, f"at {ahead.host.name}")
+    ahead.host.reaches_bucket = True
+    await come_back(world, [ahead, behind, *new])
+
+
+@story
+async def test_a_survivor_without_the_option_holds_the_other_back(world):
+    *lost, other, survivor = await grow_to_five(world)
+    lose(world, lost)
+    other.kill()
+    other.host.config = evolve(other.host.config, auto_recover=False)
+    other.host.start()
+    start(world, 3, **AUTO)
+    await stays(survivor, "runs without --auto-recover")
+
+
+@story
+async def test_replacements_that_cannot_reach_the_bucket_do_not_count(world):
+    survivor = await lose_two(world, **AUTO)
+    for server in start(world, 2, **AUTO):
+        server.host.reaches_bucket = False
+    await stays(survivor, "has not answered")
+
+
+@story
+async def test_a_hidden_survivor_that_cannot_ship_holds_founders_back_and_then_joins_them(world):
+    survivor = await lose_two(world, **AUTO)
+    survivor.host.island = 1
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("actors.backups.shipper.ShipperActor._put", refuse)
+        await stay_out(new := start(world, **AUTO))
+        assert "not shipped yet: uploads are refused" in str(await survivor.ask("health"))
+    await come_back(world, new)
+    survivor.host.island = 0
+    await come_back(world, [survivor, *new])
+
+
+@story
+async def test_a_late_survivor_keeps_writes_that_the_successor_lacks(world):
+    survivor = await lose_two(world, **AUTO)
+    survivor.host.island, survivor.host.reaches_bucket = 1, False
+    world.written.popitem()
+    await come_back(world, start(world, **AUTO))
+    survivor.host.island, survivor.host.reaches_bucket = 0, True
+    await stays(survivor, "the successor lacks writes")
+
+
+@story
+async def test_a_target_without_conditions_gets_nothing_from_a_follower(world):
+    world.patch(LeaseClient, "probe", lambda _: asyncio.sleep(0, False))
+    survivor = await lose_two(world, **AUTO)
+    start(world, 2, **AUTO)
+    await stays(survivor, "conditions of a put")
+    assert not await world.is_shipped_after(0)
+
+
+@story
+async def test_a_gap_without_its_base_needs_a_person(world):
+    leader, other, survivor = await serve(world, **AUTO)
+    world.patch("storage.backup.encrypted_target.EncryptedTarget.upload", refuse)
+    leader.loop.call_soon(leader.node.system.ref("shipper").tell, Mistrust("a test says so"))
+    await world.write("behind the gap")
+    await asyncio.sleep(3)
+    lose(world, [leader, other])
+    start(world, 2, **AUTO)
+    await stays(survivor, "has a gap")
+
+
+@story
+async def test_a_copy_in_doubt_needs_a_person(world):
+    survivor = await lose_two(world, **AUTO)
+    assert await world.is_shipped_after(8)
+    survivor.raft.state.divergence.why = "a leader has contradicted it"
+    start(world, 2, **AUTO)
+    await stays(survivor, "in doubt")
+
+
+@story
+async def test_the_copy_stays_until_the_target_restores(world):
+    survivor = await lose_two(world, **AUTO)
+    assert await world.is_shipped_after(8)
+    last = max(name for name in world.bucket.objects if "/" in name)
+    removed = world.bucket.objects.pop(last)
+    new = start(world, 2, **AUTO)
+    await stays(survivor, "does not restore")
+    world.bucket.objects[last] = removed
+    await come_back(world, [survivor, *new])
+
+
+@story
+async def test_a_vote_at_the_last_moment_keeps_the_survivor(world):
+    *lost, survivor = await serve(world, **AUTO)
+    step_aside, is_due, has_voted = Survivor._step_aside, [], []
+
+    async def hesitate(*arguments, **keywords):
+        is_due.append(True)
+        await until(lambda: has_voted)
+        await step_aside(*arguments, **keywords)
+
+    world.patch(Survivor, "_step_aside", hesitate)
+    lose(world, lost)
+    start(world, 2, **AUTO)
+    assert await until(lambda: is_due, 40)
+    lost[0].host.listed_until = inf
+    world.servers = [survivor, lost[0].host.start()]
+    await world.write("with the survivor's vote")
+    has_voted.append(True)
+    await stays(survivor, "")
+
+
+@story
+async def test_health_says_at_once_that_the_settings_rule_it_out(world):
+    await world.found(backup_to="", **AUTO)
+    assert "--auto-recover cannot act: it needs --backup-to" in (await world.leader.ask("health"))["warnings"]
+
+
+@story
+async def test_founders_of_a_faster_profile_wait_for_the_owners_expiry(world):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(STALE_S, "local", 40.0)
+        lose(world, await serve(world))
+    await stay_out(new := start(world))
+    await come_back(world, new)

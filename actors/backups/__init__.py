@@ -6,6 +6,7 @@
 - schedule.py: when a backup is due
 - compaction.py: merging and pruning at the target
 - restorable.py: the test of whether the target restores
+- reach.py: how far the target reaches, which `recover` asks
 - spool.py: writing this server's state into a file
 - ownership.py, ownership_actor.py: the state machine that says who owns the target and who may serve, and its actor
 - lease.py: the ownership lease as it is stored, and which claims it refuses

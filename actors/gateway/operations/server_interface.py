@@ -65,10 +65,10 @@ class Survivor(Protocol):
     auto_fault: str | None
     warnings: list[str]
 
-    async def examine(self) -> dict[str, Any]:
+    async def examine(self, timeout_s: float, *, force: bool) -> dict[str, Any]:
         """What a recovery here would do.  Raises QuorateError if it must not be done."""
 
-    async def recover(self, cluster_id: str, last_index: int) -> None:
+    async def recover(self, cluster_id: str, last_index: int, timeout_s: float, *, force: bool) -> None:
         """Begin it, if the log is still that one.  All actors restart after this returns.  Raises QuorateError."""
 
 

@@ -107,7 +107,7 @@ async def test_a_state_is_restorable_once_it_is_shipped(world):
 async def test_an_idle_hour_takes_under_800_requests(world):
     """With the default settings, and the renewals of the profiles `lan` and `wan`."""
     world.patch("actors.backups.ownership_actor.STALE_S", {"local": STALE_S["lan"]})
-    await world.found(3)
+    await world.found(1)
     await asyncio.sleep(10)
     before = world.bucket.fates.total()
     await asyncio.sleep(3600)

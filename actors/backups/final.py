@@ -264,7 +264,8 @@ class FinalActor(Actor):
         # A backup writes the ownership lease twice.  A new leader may only learn meanwhile that this is slow.
         if size < spare_s * BACKUP_BYTES_PER_S and not self._throttled.done():
             backup = await self._sealed_backup()
-            await asyncio.wait([backup, self._throttled], timeout=spare_s, return_when=asyncio.FIRST_COMPLETED)
+            ends: list[asyncio.Future[str] | asyncio.Future[None]] = [backup, self._throttled]
+            await asyncio.wait(ends, timeout=spare_s, return_when=asyncio.FIRST_COMPLETED)
             if backup.done():
                 return backup.result()
         if self._backup is not None:

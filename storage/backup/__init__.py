@@ -2,6 +2,7 @@
 
 - file_format.py: writing and reading a backup file
 - location.py, target.py: where backups are kept; folder_target.py, bucket_target.py: the two kinds of target
+- bucket_access.py: a bucket's endpoint and credentials
 - encryption.py, encrypted_target.py: the files of --backup-key, and a target that has them
 - catalog.py: the names of backups at a target, the latest, and those to prune
 - retention.py: which backups and segments are merged, kept and deleted

@@ -10,7 +10,7 @@ from tests.support.command import environment, run
 from tests.support.imitated_bucket import SERVICES, imitated
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(params=[service for service in SERVICES if service != "amazon"])

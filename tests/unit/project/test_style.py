@@ -43,6 +43,7 @@ CORE_FOLDERS = {
         "key_actor.py",
         "lease_io.py",
         "ownership_actor.py",
+        "reach.py",
         "shipper.py",
         "spool.py",
         "compaction.py",

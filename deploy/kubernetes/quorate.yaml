@@ -6,10 +6,13 @@
 #   kubectl apply -f quorate.yaml
 #   kubectl exec quorate-0 -- quorate raft peers
 #
+# It needs three nodes. To try it on one: sed /minDomains:/d quorate.yaml | kubectl apply -f -
+#
 # Update:   kubectl apply -f quorate.yaml && sh roll.sh
 # Restart:  kubectl rollout restart statefulset quorate && sh roll.sh
 #           Only roll.sh, which is beside this file, replaces the pods: one by one, while the others are ready.
-#           If none is ready, and the update is the repair: kubectl delete pods -l app.kubernetes.io/name=quorate
+#           If all run but none is ready, and the update is the repair:
+#           kubectl delete pods -l app.kubernetes.io/name=quorate
 # Grow:     raise `replicas`, and nothing else.
 # Shrink:   lower it by one, run `quorate force-leave POD` in another pod, and delete the claim data-POD.
 #           Do not use `leave`: Kubernetes starts that server again.
@@ -80,10 +83,11 @@ spec:
         # Otherwise each start would open the data to the group.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # One server a node, as long as there are enough nodes.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
+          # With two open nodes the third pod waits. It would give one node a majority, and never move back.
+          minDomains: 3
           whenUnsatisfiable: DoNotSchedule
           nodeTaintsPolicy: Honor
           labelSelector:
@@ -112,6 +116,10 @@ spec:
             - {name: QUORATE_HTTP, value: "0.0.0.0:7947"}
             - {name: QUORATE_ETCD, value: "0.0.0.0:2379"}
             - {name: QUORATE_HTTP_TOKENS, value: /etc/quorate/tokens.toml}
+            # `health` warns if the quorum depends on one node.
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: QUORATE_TAG, value: "node=$(NODE_NAME)"}
           ports:
             - {name: quorate, containerPort: 7946}
             - {name: api, containerPort: 7947}
@@ -136,6 +144,7 @@ spec:
           # The sum in docs/reference/limits.md, and a million small keys. A limit on CPU would delay heartbeats.
           resources:
             requests: {cpu: 250m, memory: 3200Mi}
+            limits: {memory: 3200Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

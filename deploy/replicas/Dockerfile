@@ -32,7 +32,11 @@ USER 7946:7946
 WORKDIR /var/lib/bookings
 VOLUME /var/lib/bookings
 EXPOSE 8000 7946
-HEALTHCHECK --interval=10s --timeout=10s --start-period=120s CMD ["quorate", "health", "--ready"]
+# A replica asks its application, since the server is ready even if that fails to start. A worker asks its cluster.
+HEALTHCHECK --interval=10s --timeout=10s --start-period=120s CMD case "$QUORATE_CLIENT_ONLY" in \
+    [1TtYy]* | [Oo][Nn]) quorate health --ready ;; \
+    *) no_proxy='*' python -c 'import urllib.request as r; r.urlopen("http://127.0.0.1:8000/ready", timeout=8)' ;; \
+    esac
 
 ENV QUORATE_BIND=0.0.0.0:7946 QUORATE_PEER=app.internal:7946 QUORATE_BOOTSTRAP_EXPECT=3
 ENV QUORATE_KEY=/run/secrets/quorate QUORATE_LEAVE_ON_STOP=true QUORATE_BACKUP_TO=s3://bucket/app

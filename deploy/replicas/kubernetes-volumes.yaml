@@ -9,6 +9,8 @@
 #   kubectl create secret generic bookings-bucket --from-env-file=bucket.env
 #   kubectl apply -f kubernetes-volumes.yaml
 #
+# It needs three nodes. To try it on one: sed /minDomains:/d kubernetes-volumes.yaml | kubectl apply -f -
+#
 # Update:   kubectl apply -f kubernetes-volumes.yaml && STATEFULSET=bookings sh ../kubernetes/roll.sh
 # Scale:    kubectl scale statefulset bookings --replicas 7. After zero, come back with as many as there were.
 
@@ -74,6 +76,8 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
+          # With two open nodes the third pod waits. It would give one node a majority, and never move back.
+          minDomains: 3
           whenUnsatisfiable: DoNotSchedule
           nodeTaintsPolicy: Honor
           labelSelector:
@@ -103,7 +107,10 @@ spec:
             # the pod (the feature PodTopologyLabelsAdmission).
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - {name: QUORATE_TAG, value: "zone=$(ZONE)"}
+            # `health` warns if the quorum depends on one node.
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: QUORATE_TAG, value: "zone=$(ZONE) node=$(NODE_NAME)"}
           envFrom:
             - secretRef: {name: bookings-bucket}
             # Without it the backups are not encrypted.
@@ -130,6 +137,7 @@ spec:
           # docs/how-to/sizing.md has the memory for a larger store. A limit on CPU would delay heartbeats.
           resources:
             requests: {cpu: 250m, memory: 1Gi}
+            limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -9,8 +9,11 @@
 #   kubectl create secret generic bookings-bucket --from-env-file=bucket.env
 #   kubectl apply -f kubernetes.yaml
 #
-# Update:   kubectl apply -f kubernetes.yaml
+# It needs three nodes. To try it on one: sed /minDomains:/d kubernetes.yaml | kubectl apply -f -
+#
+# Update:   kubectl apply -f kubernetes.yaml && kubectl rollout status deployment bookings
 # Scale:    kubectl scale deployment bookings --replicas 7. After zero, it takes three to come back.
+#           Scaling down ignores the spread. Restore it by: kubectl rollout restart deployment bookings
 
 # One name for all replicas.
 apiVersion: v1
@@ -50,9 +53,12 @@ metadata:
   name: bookings
 spec:
   replicas: 3
-  # An old pod stops only when a new one is ready.
+  # An old pod stops only when a new one has stayed ready for so long.
+  minReadySeconds: 10
   strategy:
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    # If all old pods crash, it takes three new ones to restore the cluster. Beside three sound pods, a bad release
+    # gets two of the five votes.
+    rollingUpdate: {maxSurge: 3, maxUnavailable: 0}
   selector:
     matchLabels: {app.kubernetes.io/name: bookings}
   template:
@@ -72,6 +78,8 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
+          # With two open nodes the third pod waits. It would give one node a majority, and never move back.
+          minDomains: 3
           whenUnsatisfiable: DoNotSchedule
           nodeTaintsPolicy: Honor
           labelSelector:
@@ -103,7 +111,10 @@ spec:
             # the pod (the feature PodTopologyLabelsAdmission).
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - {name: QUORATE_TAG, value: "zone=$(ZONE)"}
+            # `health` warns if the quorum depends on one node.
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: QUORATE_TAG, value: "zone=$(ZONE) node=$(NODE_NAME)"}
           envFrom:
             - secretRef: {name: bookings-bucket}
             # Without it the backups are not encrypted.
@@ -130,6 +141,7 @@ spec:
           # docs/how-to/sizing.md has the memory for a larger store. A limit on CPU would delay heartbeats.
           resources:
             requests: {cpu: 250m, memory: 1Gi}
+            limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -60,6 +60,15 @@ class TargetPromises:
         await log.delete("1", "absent", "3")
         assert [entry.name for entry in await target.below("log").entries()] == ["2", "4"]
 
+    async def test_a_listing_goes_on_past_a_folder_of_several_pages(self, target, monkeypatch):
+        monkeypatch.setattr("storage.backup.bucket_target.PAGE_NAMES", 3)
+        log, names = target.below("log"), ["a", "log0", "quorate-1", "quorate-2", "quorate.mark"]
+        for place, name in [*((log, name) for name in "1234567"), *((target, name) for name in names)]:
+            await place.put(name, b"x", replaces=None)
+        assert [entry.name for entry in await target.entries()] == names
+        assert [entry.name for entry in await target.entries("quorate-")] == names[2:]
+        assert [entry.name for entry in await log.entries("1", limit=4)] == [*"2345"]
+
     async def test_a_large_object_is_created_once_and_read_on_request(self, target):
         data = bytes(6 << 20)
         await target.put("large", data, replaces=None)

@@ -268,12 +268,11 @@ class BackupsActor(Actor):
         self._unsound = above
         self._is_due.set()
 
-    def warn(self, warning: str) -> None:
+    def warn(self, warning: str, *, unrestorable: bool) -> None:
         """Show the compaction's warning in `health`; "" ends it."""
-        # The words after the colon may differ with each try.
-        if warning and warning.partition(": ")[0] != self._status.upkeep_error.partition(": ")[0]:
+        if warning and (not self._status.upkeep_error or unrestorable != self._status.unrestorable):
             _log.warning("%s", warning)
-        self._status = replace(self._status, upkeep_error=warning)
+        self._status = replace(self._status, upkeep_error=warning, unrestorable=unrestorable)
 
     # --- one backup ---
 

@@ -20,7 +20,6 @@ from attrs import evolve
 
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, OwnershipLease, decode
-from actors.backups.messages import NOT_RESTORABLE
 from actors.backups.restorable import why_no_plan
 from actors.config import BACKUP_KEEP_DEFAULT, BACKUP_RETAIN_DEFAULT_S, NodeConfig
 from actors.runtime.actor import AskError
@@ -72,7 +71,7 @@ class Leader(Protocol):
     def need_base(self, above: int) -> None:
         """Have a base made with a higher number than this, even of an unchanged store."""
 
-    def warn(self, warning: str) -> None:
+    def warn(self, warning: str, *, unrestorable: bool) -> None:
         """Take the warning of the last round, or ""."""
 
 
@@ -152,8 +151,8 @@ class Compaction:
     def _warn(self, warning: str) -> None:
         """Show a warning, unless there is the graver one."""
         if self._flaw:
-            warning = f"{self._target} {NOT_RESTORABLE}: {self._flaw}"
-        self._leader.warn(warning)
+            warning = f"{self._target} cannot be restored until a new backup is stored: {self._flaw}"
+        self._leader.warn(warning, unrestorable=bool(self._flaw))
 
     async def _round(self) -> str:
         """Test, merge and prune. Returns what is wrong with the older log, or ""."""

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import Struct, field
 
 from transport.wire import message
-
-NOT_RESTORABLE: Final = "cannot be restored until a new backup is stored"
 
 
 @message("backups.back_up", retry=False)
@@ -38,7 +34,8 @@ class BackupStatus(Struct, frozen=True):
     ships: whether changes are shipped between backups. shipped_revision: the last one in the target's log.
     unshipped_s: the age of the oldest write that the target could not restore; 0 if there is none.
     ship_error: why shipping fails; "" if it does not.
-    upkeep_error: a warning that the target is NOT_RESTORABLE, that old files are not pruned, or that one is damaged.
+    upkeep_error: a warning that the target does not restore, that old files are not pruned, or that one is damaged.
+    unrestorable: whether it is the first of these.
     """
 
     target: str
@@ -52,6 +49,7 @@ class BackupStatus(Struct, frozen=True):
     ship_error: str = ""
     upkeep_error: str = ""
     key_warnings: list[str] = []
+    unrestorable: bool = False
 
 
 @message("backup_key.request")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import asdict
 from msgspec import structs
 
-from actors.backups.messages import NOT_RESTORABLE, BackupStatus
+from actors.backups.messages import BackupStatus
 from actors.gateway.data.histogram import BOUNDS_S
 from actors.gateway.data.leaderless import ASKS_TARGET, SEALED, why_no_quorum, why_unjoined
 from actors.gateway.operations.status import ServerStatus, TlsStatus
@@ -284,7 +284,7 @@ def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Js
         warnings.append(
             f"the writes of the last {backups.unshipped_s:.0f} s are not shipped, and would be lost with all disks"
         )
-    if backups.upkeep_error and (not error or NOT_RESTORABLE in backups.upkeep_error):
+    if backups.upkeep_error and (backups.unrestorable or not error):
         warnings.append(backups.upkeep_error)
     warnings += backups.key_warnings
     return health | {"warnings": warnings} | ({"unshipped_s": backups.unshipped_s} if backups.ships else {})

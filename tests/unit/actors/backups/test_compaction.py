@@ -67,7 +67,7 @@ class Leader:
     def _write(self, name, data):
         self.bucket.objects[name], self.bucket.written_at[name] = data, time.time()
 
-    def warn(self, warning):
+    def warn(self, warning, unrestorable):
         self.warning = warning
 
     async def rehearse(self):

@@ -34,7 +34,7 @@ from actors.config import NodeConfig
 from actors.gossip.member import GossipMember, Status
 from actors.raft.core.configuration import SERVERS_MAX
 from actors.raft.core.messages import Configure, RaftView, ServerView
-from actors.reconciler.zones import evens_out, zone_of
+from actors.reconciler.zones import evens_out, node_of, nodes_stand_in, vital_zones, zone_of
 from transport.frozen_texts import ENOUGH_VOTERS
 
 STALE_S = 60.0
@@ -178,7 +178,8 @@ class ClusterView:
         return member.status if member else None
 
     def zone(self, server: ServerView) -> str:
-        return zone_of(self.members.get(server.id))
+        member = self.members.get(server.id)
+        return node_of(member) if node_of(member) and self.spreads_over_nodes else zone_of(member)
 
     def is_local(self, server: ServerView) -> bool:
         return server.id == self.view.local
@@ -257,6 +258,10 @@ class ClusterView:
     @property
     def stopping_voters(self) -> list[ServerView]:
         return [voter for voter in self.voters if voter.id in self.stopping]
+
+    @property
+    def spreads_over_nodes(self) -> bool:
+        return nodes_stand_in([member for member in self.members.values() if member.status == Status.ALIVE])
 
     @property
     def votes_by_zone(self) -> Counter[str]:
@@ -586,6 +591,8 @@ def _is_move_due(cluster: ClusterView, standby: ServerView) -> bool:
     if cluster.has_sides:
         others = [voter for voter in cluster.voters if not cluster.is_local(voter)]
         return cluster.is_vote_of_side(standby) and not all(map(cluster.is_vote_of_side, others))
+    if cluster.spreads_over_nodes and not vital_zones(votes.elements(), len(cluster.voters)):
+        return False  # A rollout's new pods often have new nodes.  Needless moves would give a bad release a majority.
     return evens_out(votes, cluster.zone(standby))
 
 

@@ -2,21 +2,34 @@
 
 Servers without the tag may all stand in one place, so they count as one zone.  Without any tag there is thus a single
 zone, and nothing to spread.
+
+The tag `node` names the machine of a container.  Nodes stand in for zones where all servers are in one zone.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from actors.gossip.member import GossipMember
 
 TAG: Final = "zone"
+NODE_TAG: Final = "node"
 UNTAGGED: Final = ""
 
 
 def zone_of(member: GossipMember | None) -> str:
     """The zone of a server, which gossip may not know."""
     return member.tags.get(TAG, UNTAGGED) if member else UNTAGGED
+
+
+def node_of(member: GossipMember | None) -> str:
+    """The node of a server, which gossip may not know."""
+    return member.tags.get(NODE_TAG, UNTAGGED) if member else UNTAGGED
+
+
+def nodes_stand_in(members: Collection[GossipMember]) -> bool:
+    """Whether votes are spread over nodes: all servers name theirs, and zones do not tell them apart."""
+    return all(map(node_of, members)) and len({*map(zone_of, members)}) == 1
 
 
 def evens_out(votes: Counter[str], zone: str) -> bool:

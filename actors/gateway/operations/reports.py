@@ -20,7 +20,7 @@ from actors.gateway.operations.status import ServerStatus, TlsStatus
 from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
 from actors.raft.status import PeerStatus, RaftStatus
-from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
+from actors.reconciler.zones import TAG, UNTAGGED, node_of, vital_zones, zone_of
 from storage.levels import LEVEL, NEW_AT
 from transport.system.descriptors import open_descriptors
 from transport.system.memory import resident_bytes
@@ -328,7 +328,25 @@ def _failure_warnings(raft: RaftStatus, view: MembersView | None) -> list[str]:
     down = _down(raft, view)
     if sum(peer.voter or peer not in down for peer in raft.peers) < TOLERANT_FROM_SERVERS:
         return stalled
-    return [*stalled, *_tolerance_warnings(raft, view, down), *_zone_warnings(raft, view, down)]
+    return [
+        *stalled,
+        *_tolerance_warnings(raft, view, down),
+        *_zone_warnings(raft, view, down),
+        *_node_warnings(raft, view, down),
+    ]
+
+
+def _node_warnings(raft: RaftStatus, view: MembersView, down: Sequence[PeerStatus]) -> list[str]:
+    """A node with one vote is left to `_tolerance_warnings`."""
+    members = {member.id: member for member in view.members}
+    up = [node_of(members.get(peer.id)) for peer in raft.peers if peer.voter and peer not in down]
+    voters = len(raft.voters)
+    return [
+        f"the cluster would not survive the loss of node {node!r}, which has {up.count(node)} of the {voters} votes: "
+        "move a server to another node, of at least three"
+        for node in vital_zones(up, voters)
+        if node != UNTAGGED and up.count(node) > 1
+    ]
 
 
 def _zone_warnings(raft: RaftStatus, view: MembersView, down: Sequence[PeerStatus]) -> list[str]:

@@ -6,6 +6,7 @@ import random
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from actors.reconciler.zones import vital_zones, zone_of
 from tests.unit.actors.reconciler.harness import Stage, member, policy
@@ -95,3 +96,15 @@ def test_moves_end_at_the_best_spread_and_cost_nothing_on_the_way(seed: int) -> 
         assert (stage.step(), len(stage.voting)) == ("", size)
         spare = [votes(stage)[zone_of(stage.members[id_])] for id_ in stage.waiting]
         assert max(votes(stage).values()) <= min(spare) + 1
+
+
+@pytest.mark.parametrize(
+    ("nodes", "moves"), [("xxxyzyz", ["promote f", "demote b"]), ("xyzxyvw", []), ("---xyzz", []), ("xxxxxxx", [])]
+)
+def test_a_vote_leaves_a_node_only_if_the_quorum_needs_that_node(nodes: str, moves: list[str]) -> None:
+    """So the new pods of a rollout take no votes from the old ones, also if those lack the tag."""
+    stage = Stage("abcde", "fg")
+    for id_, node in zip("abcdefg", nodes, strict=True):
+        stage.members[id_] = replace(stage.members[id_], tags={"zone": "", "node": node.strip("-")})
+
+    assert stage.run() == moves

@@ -11,9 +11,9 @@ from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.actors.reconciler.harness import member
 
 
-def cluster(zones: str, stalled: str = "") -> tuple[RaftStatus, MembersView]:
+def cluster(zones: str, stalled: str = "", tag: str = "zone") -> tuple[RaftStatus, MembersView]:
     """A leader's view of the voters a, b, c and so on, with a letter for the zone of each, or "-" for no tag."""
-    tags = {id_: {} if zone == "-" else {"zone": zone} for id_, zone in zip("abcde", zones, strict=False)}
+    tags = {id_: {} if zone == "-" else {tag: zone} for id_, zone in zip("abcde", zones, strict=False)}
     peers = [PeerStatus(id=id_, name=id_, voter=True, heard_s_ago=0.1, lag=7, stalled=id_ in stalled) for id_ in tags]
     members = MembersView([replace(member(id_), tags=tags[id_]) for id_ in tags], "a")
     return RaftStatus(peers=peers, voters=[*tags], quorum=True), members
@@ -56,3 +56,12 @@ def test_health_names_the_zones_that_the_quorum_needs(zones: str, stalled: str, 
     warnings = [line for line in _failure_warnings(*cluster(zones, stalled)) if "zone" in line]
 
     assert [said in line for said, line in zip(words, warnings, strict=True)] == [True] * len(words)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "stalled", "warns"), [("xxy", "", True), ("xyz", "", False), ("x--", "", False), ("xyz", "c", False)]
+)
+def test_health_names_a_node_with_several_votes_that_the_quorum_needs(nodes: str, stalled: str, warns: bool) -> None:
+    warnings = " ".join(_failure_warnings(*cluster(nodes, stalled, tag="node")))
+
+    assert ("loss of node" in warnings) == ("node 'x', which has 2 of the 3 votes" in warnings) == warns

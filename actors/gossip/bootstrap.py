@@ -376,6 +376,9 @@ class Bootstrap:
     def _answered(self, now: float, status: BootstrapStatus) -> None:
         if seed := self._seeds.get(status.asked):
             seed.member_id, seed.answered_at = status.record.id, now
+        caller = self._callers.get(status.asked)
+        if self._is_lease_free and caller and caller.join.record.id != status.record.id:
+            del self._callers[status.asked]  # It has begun anew, so its silence need not be waited for.
 
     # --- the decision ---
 

@@ -101,6 +101,8 @@ spec:
             - {name: QUORATE_KEY, value: /etc/bookings/quorate}
             - {name: QUORATE_PEER, value: "bookings-peers:7946"}
             - {name: QUORATE_BACKUP_TO, value: "s3://bucket/app"}
+            # A missing majority returns with its volumes, and with every write.
+            - {name: QUORATE_AUTO_RECOVER, value: "false"}
             - {name: QUORATE_GRACE, value: "25"}
             - {name: UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN, value: "10"}
             # Spreads the votes of more than five replicas. It is empty unless Kubernetes copies the node's label to

@@ -21,13 +21,14 @@ def test_the_page_shows_the_last_lines_of_the_dockerfile(page: str) -> None:
 
 
 def test_the_unit_has_the_variables_and_the_command_of_the_image() -> None:
-    """Only the key, the cluster's name, the home folder and the grace are systemd's."""
+    """Only the key, the cluster's name, the home folder, the grace and the lasting disk are systemd's."""
     unit = (RECIPES / "bookings.service").read_text("utf-8")
     words = shlex.split(" ".join(re.findall(r"^Environment=(.*)", unit, re.MULTILINE)))
 
     assert dict(word.split("=", 1) for word in words) == VARIABLES | {
         "QUORATE_KEY": "%d/quorate",
         "QUORATE_CLUSTER_NAME": "%N",
+        "QUORATE_AUTO_RECOVER": "false",
         "HOME": "%S/bookings",
         "QUORATE_GRACE": "25",
         "UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN": "10",

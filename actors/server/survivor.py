@@ -328,9 +328,14 @@ class Survivor:
                 if is_lost and not own.leader and (recovered := await self._find_recovered(own)):
                     await self._move(own, recovered)
                     hopeful_at = loop.time()
-                elif loop.time() - hopeful_at >= ORPHANED_S and await self._may_begin_anew(own):
+                elif loop.time() - hopeful_at >= self._patience_s(own) and await self._may_begin_anew(own):
                     await self._begin_anew(own)
                     hopeful_at = loop.time()
+
+    def _patience_s(self, own: Standing) -> float:
+        """With --auto-recover, one look is enough for a server without a log: a survivor may be waiting for it."""
+        is_awaited = self._host.config.auto_recover and own.is_empty and own.cluster_id
+        return FOLLOW_S / 2 if is_awaited else ORPHANED_S
 
     async def _orphaned(self) -> Orphaned:
         verdict = OwnershipVerdict()

@@ -12,8 +12,8 @@ from actors.backups.ownership import STALE_S
 from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import put
 from tests.simulation.life.service import cluster_of, until
+from tests.simulation.life.steps import come_back, lose, serve, start, stay_out
 from tests.simulation.life.story import refuse, story
-from tests.simulation.test_founders import come_back, lose, serve, start, stay_out
 
 pytestmark = pytest.mark.slow
 

@@ -1,0 +1,36 @@
+"""Steps of the stories in which servers are lost and replaced."""
+
+import pytest
+
+from tests.simulation.life.service import cluster_of, is_ready, until
+
+BEYOND_STALE_S = 30.0
+
+
+def start(world, count=3, service="app0", **settings):
+    return [world.add_host(service, bootstrap_expect=3, **settings).start() for _ in range(count)]
+
+
+def lose(world, servers):
+    for server in servers:
+        server.host.switch_off()
+        server.host.listed_until = world.now
+
+
+async def serve(world, **settings):
+    await world.found(**settings)
+    assert await world.is_shipped_after(3)
+    return sorted(world.servers, key=lambda server: server is not world.leader)
+
+
+async def come_back(world, servers):
+    world.servers = servers
+    await world.write("afterwards")
+    for _ in range(40):
+        if await world.is_shipped_after(1) and all([await is_ready(server.host) for server in servers]):
+            return
+    pytest.fail("the servers are not all ready, or the target lacks a write")
+
+
+async def stay_out(servers):
+    assert not await until(lambda: any(cluster_of(server.host) for server in servers), BEYOND_STALE_S)

@@ -474,7 +474,7 @@ class Node:
         async with self._restarting:
             if not self._is_open:
                 raise QuorateError("this node was stopped")
-            await Stopping(self.system, self.identity, self.config).pause()
+            await Stopping(self.system, self.identity, self.config).pause(is_awaited=self.survivor.is_recovering)
             await self._stop_actors()
             try:
                 await asyncio.wrap_future(self._data_dir.begin_change(rewrite))

@@ -98,8 +98,14 @@ class Stopping:
             alone.cancel()
         return self._verdict in ("go", "saved")
 
-    async def pause(self) -> None:
-        """Answer the open requests, and skip the rest of a stop: the actors start again at once."""
+    async def pause(self, *, is_awaited: bool) -> None:
+        """Answer the open requests, and skip the rest of a stop: the actors start again at once.
+
+        is_awaited: an operator's request has caused it.  Other requests wait for a leader that will not come.  They get
+        little time, since this server tells no status meanwhile, which holds the other servers back.
+        """
+        if not is_awaited:
+            self._patience_s = min(self._patience_s, STEP_S)
         await self._try("answering clients", self._answer(), asyncio.get_running_loop().time() + self._limit_s)
 
     async def _try(self, what: str, step: Coroutine[Any, Any, None], until: float) -> None:

@@ -123,7 +123,7 @@ def _line(outcome: Outcome) -> str:
 
 def _print(counts: Counter[str]) -> None:
     width = max(map(len, counts), default=0)
-    prefixes = ("message:", "crash:", "clock:", "fault:")
+    prefixes = ("message:", "crash:", "clock:", "fault:", "run:")
     injected = [kind for kind in counts if kind in set(Fault) or kind.startswith(prefixes)]
     for title, kinds in (("faults injected:", injected), ("what came of it:", counts.keys() - set(injected))):
         print(title)

@@ -4,6 +4,7 @@ import asyncio
 from math import inf
 
 import pytest
+from attrs import evolve
 
 from storage.backup.encrypted_target import EncryptedTarget
 from storage.backup.target import Target
@@ -25,21 +26,39 @@ async def only_a_follower_is_left(life):
     life.app.fill()
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        4,
-        82,
-        100,
-        pytest.param(282, marks=pytest.mark.slow, id="a survivor beside a replaced cluster"),
-        pytest.param(1096, marks=pytest.mark.slow, id="founders beside a replaced cluster"),
-        pytest.param(1818, marks=pytest.mark.slow, id="a successor is lost before its first write"),
-    ],
-)
+@pytest.mark.parametrize("seed", [1, 2, 100])
 def test_a_life_with_two_faults_holds(seed):
     outcome = run_seed(seed, scenario="life")
 
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; replay: {outcome.replay}"
+
+
+def test_each_fault_meets_each_option_within_2000_seeds():
+    runs = [LifeRun(seed) for seed in range(2000)]
+    kinds = {
+        (fault, one.habits.auto_recover, one.habits.is_encrypted, one.habits.replicas)
+        for one in runs
+        for fault in (one.first, one.second)
+    }
+
+    assert len({(one.first, one.second) for one in runs}) == len(faults.FAULTS) ** 2
+    assert len(kinds) == len(faults.FAULTS) * 2**3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "first", "second", "step"),
+    [
+        (282, faults.hosts_are_cut_off, faults.a_majority_is_lost, 20),
+        (1096, faults.hosts_lose_power, faults.all_stop_and_are_replaced, 20),
+        (1818, faults.hosts_are_cut_off, faults.a_majority_is_lost, 14),
+    ],
+    ids=["a survivor", "founders", "a successor that is lost before its first write"],
+)
+def test_a_replaced_cluster_does_not_hold_back(seed, first, second, step):
+    life = LifeRun(seed, Trace(print), faults=(first, second), step=step)
+    life.habits = evolve(life.habits, auto_recover=False, is_encrypted=False, replicas=3, bootstrap_expect=3)
+    life.run()
 
 
 @pytest.mark.slow

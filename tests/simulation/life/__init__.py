@@ -8,5 +8,6 @@
 - service.py: the platform, the application and the operator
 - faults.py: what may happen
 - judge.py: what must hold
+- survivors.py: what must hold for a voter without a leader
 - run.py: one seed
 """

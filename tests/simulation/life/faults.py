@@ -1,6 +1,8 @@
 """What may happen to a service.  Each fault is a coroutine, which returns when the fault has ended."""
 
 import asyncio
+from contextlib import contextmanager
+from itertools import product
 from math import inf
 
 from tests.simulation.invariants import Invariant, violated
@@ -27,6 +29,10 @@ def _fault(steps):
     return add
 
 
+def _a_majority(life):
+    return life.rng.sample(life.app.replicas, len(life.app.replicas) // 2 + 1)
+
+
 # --- disks are lost ---
 
 
@@ -43,7 +49,18 @@ async def all_are_lost(life):
 
 @_fault(steps=24)
 async def a_majority_is_lost(life):
-    _lose(life, life.rng.sample(life.app.replicas, len(life.app.replicas) - 1))
+    _lose(life, _a_majority(life))
+
+
+@_fault(steps=26)
+async def a_majority_is_lost_before_it_ships(life):
+    hosts = [host for host in life.app.replicas if host.reaches_bucket]
+    for host in hosts:
+        host.reaches_bucket = False
+    await asyncio.sleep(life.rng.uniform(2.0, 6.0))
+    _lose(life, _a_majority(life))
+    for host in hosts:
+        host.reaches_bucket = True
 
 
 @_fault(steps=12)
@@ -54,7 +71,7 @@ async def the_leader_is_lost(life):
 
 @_fault(steps=30)
 async def a_survivor_is_hidden(life):
-    """It reaches only the bucket, and may have missed the last writes.  The platform replaces all three."""
+    """It reaches only the bucket, and may have missed the last writes.  The platform replaces all."""
     survivor, *others = life.rng.sample(life.app.replicas, len(life.app.replicas))
     survivor.island = len(life.hosts)
     await asyncio.sleep(life.rng.choice((0.0, 3.0)))
@@ -89,6 +106,19 @@ async def all_crash_and_return(life):
     for host in hosts:
         if host.process:
             host.process.kill()
+    await _return(life, hosts)
+
+
+@_fault(steps=16)
+async def a_majority_restarts_slowly(life):
+    """For longer than the ownership lease lasts.  Its hosts refuse, or are silent as in a reboot."""
+    hosts, is_reboot = _a_majority(life), life.rng.random() < 0.5
+    life.app.held_down.update(hosts)
+    for host in hosts:
+        if host.process:
+            host.process.kill()
+    with _cut(product(life.hosts.values(), hosts if is_reboot else ())):
+        await asyncio.sleep(22.0)
     await _return(life, hosts)
 
 
@@ -170,6 +200,75 @@ async def hosts_are_cut_off(life):
         host.island, host.reaches_bucket = 0, True
         if host.process:
             host.process.runs_since = life.now  # it could show no life before
+
+
+@_fault(steps=30)
+async def a_majority_is_cut_off(life):
+    """The platform replaces it.  It still reaches the bucket, or the other old replicas, or neither."""
+    app, hosts, reached = life.app, _a_majority(life), life.rng.choice(("the bucket", "the survivors", "neither"))
+    life.count(f"a majority that is cut off reaches {reached}")
+    for host in hosts:
+        app.give_up(host)
+        host.reaches_bucket &= reached == "the bucket"
+        if reached == "neither":
+            life.judge.falls_silent(host)
+    survivors = [*app.replicas] if reached == "the survivors" else []
+    app.fill()
+    rest = [host for host in app.replicas if host not in survivors]
+    with _cut([*product(hosts, rest), *product(rest, hosts)]):
+        await asyncio.sleep(life.rng.uniform(15.0, 40.0))
+    for host in hosts:
+        if host.process and not host.reaches_bucket:
+            host.process.runs_since = life.now
+        host.reaches_bucket = True
+        if host in app.strays:
+            host.listed_until = inf
+
+
+# --- pauses, and cuts in one direction ---
+
+
+@contextmanager
+def _cut(links):
+    """Lose the messages of these pairs of a sender and a receiver."""
+    links = [(sender, receiver) for sender, receiver in links if sender is not receiver]
+    for sender, receiver in links:
+        receiver.unheard.append(sender)
+    yield
+    for sender, receiver in links:
+        receiver.unheard.remove(sender)
+
+
+def _some(life):
+    """One replica, which has data if any has, or a majority."""
+    hosts = _a_majority(life)
+    return life.rng.choice((hosts, [life.rng.choice([*filter(has_data, life.app.replicas)] or hosts)]))
+
+
+@_fault(steps=14)
+async def processes_pause(life):
+    """Their hosts still take messages, and the platform replaces none."""
+    processes = [host.process for host in _some(life) if host.process]
+    for process in processes:
+        process.loop.pause()
+    await asyncio.sleep(life.rng.choice((3.0, 9.0, 30.0)))
+    for process in processes:
+        if process.host.process is process and not process.host.is_off:
+            process.resume()
+
+
+@_fault(steps=14)
+async def links_are_cut_in_one_direction(life):
+    """Some replicas are not heard by the others, or do not hear them.  They may miss the bucket's answers too."""
+    hosts, hears_bucket = _some(life), life.rng.random() < 0.7
+    sides = [hosts, [host for host in life.app.hosts if host not in hosts]]
+    life.rng.shuffle(sides)
+    for host in hosts:
+        host.hears_bucket = hears_bucket
+    with _cut(product(*sides)):
+        await asyncio.sleep(life.rng.choice((4.0, 12.0, 30.0)))
+    for host in hosts:
+        host.hears_bucket = True
 
 
 # --- the bucket and DNS ---

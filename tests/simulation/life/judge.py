@@ -5,12 +5,15 @@
 3. An undisturbed leader ships a write within `SHIP_S`, and a shipped write is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
 5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order
-   or a successor has restored.
+   or a successor has restored.  With `--auto-recover` they may, unless that voter leads; then all that it has
+   applied is kept.
 6. In the end the target restores to exactly what the cluster serves.
 """
 
 import tempfile
 from collections import defaultdict
+from functools import cached_property
+from io import BytesIO
 from itertools import count
 
 from attrs import frozen
@@ -18,15 +21,17 @@ from attrs import frozen
 from actors.backups import lease
 from actors.origin import TERMS
 from actors.server.survivor import ASK_TIMEOUT_S
+from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encryption import HEAD_BYTES, decrypt, fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.replay import replayed
 from storage.backup.segments import segments_in
 from storage.kv.messages.protocol import decode_result, list_keys, put
 from tests.simulation.invariants import Invariant, violated
+from tests.simulation.life.survivors import Survivors
+from tests.simulation.life.world import NOTICE_S
 
 PRODUCTION, STAGING = "app", "staging"
-NOTICE_S = 25.0
-"""A cluster may take this long after a failed request to ask the bucket again: it waits for a lost answer."""
 SHOWS_LIFE_S = 10.0
 SHIP_S = 2.0
 
@@ -43,6 +48,10 @@ def _term_led(process):
     return process.raft.state.engine.term if process.raft and process.raft.leader.is_established else 0
 
 
+def _keys_in(backup):
+    return {key for pairs in BackupReader(backup, "the target").pairs() for key, _ in pairs}
+
+
 class Judge:
     """The writes of one run."""
 
@@ -56,6 +65,20 @@ class Judge:
         self._processes = defaultdict(list)
         self._may_lose = set()
         """Clusters whose unshipped writes may be lost."""
+        self.survivors = Survivors(world, self)
+        self._applied = {}
+        """The keys of survivors that have made way for a successor, each with a host that had it."""
+        self.owner, self.at_target = "", set()
+        """The cluster of the ownership lease, and the keys in any segment or base."""
+        self._last_segment = (0, "")
+
+    @cached_property
+    def _key(self):
+        return self._world.backup_key and load_backup_key(self._world.backup_key)
+
+    def can_ship(self, cluster):
+        """Whether this cluster has the ownership lease, and the log's last segment."""
+        return cluster == self.owner == self._last_segment[1]
 
     @property
     def latest(self):
@@ -112,23 +135,43 @@ class Judge:
             return
         self._clusters.add(cluster)
         for one in self._of(self.latest) if write.cluster_id and self.latest != self._ended else ():
-            well_since = max(one.runs_since, one.troubled_at + NOTICE_S)
             has_data = one.raft and one.raft.state.is_voter and not one.raft.state.configuration.restoring
-            # A follower leaves the bucket to its leader, so it meets no fault there.
-            if has_data and one.host.reaches_bucket and self._world.now - well_since > SHOWS_LIFE_S:
+            if not (has_data and one.has_bucket_for(SHOWS_LIFE_S)):
+                continue
+            if one.raft.leader.is_established or not one.host.config.auto_recover:
                 violated(Invariant.ONE_CLUSTER, f"{process.host.name} founds a cluster, and {one.host.name} lives")
+            if copy := self.survivors.copies.get(one.host):
+                self.must_keep(copy.keys, one.host)
+
+    def must_keep(self, keys, survivor):
+        self._applied |= dict.fromkeys(keys, survivor.name)
 
     def stored(self, name, data):
         if name == lease.NAME:
             found = lease.decode(data, name)
+            self.owner = found.cluster_id
             if found.cluster_id == self.latest:
                 self._ended = self.latest if found.released else ""
             elif not found.restoring:
                 self._ended = self.latest  # it cannot know whether this successor gets to take a write
         if name.startswith("log/"):
-            for segment in segments_in(name.removeprefix("log/"), data):
+            for segment in segments_in(name.removeprefix("log/"), self._decrypted(name, data)):
+                keys = {key.decode() for frame in segment.frames for key in frame.changes}
+                if keys - self.at_target and not any(map(_term_led, self._of(segment.cluster_id))):
+                    self._world.count("writes are shipped without a leader")
+                self.at_target |= keys
+                self._last_segment = max(self._last_segment, (segment.number, segment.cluster_id))
                 if not segment.awaits_base:
-                    self._shipped.update(key.decode() for frame in segment.frames for key in frame.changes)
+                    self._shipped |= keys
+        elif name.endswith(".backup"):
+            self.at_target |= _keys_in(BytesIO(self._decrypted(name, data)))
+
+    def _decrypted(self, name, data):
+        if not self._key:
+            return data
+        if not fingerprint_in(data):
+            violated(Invariant.ONE_HISTORY, f"{name} is stored without encryption")
+        return b"".join(decrypt(self._key, data[:HEAD_BYTES], BytesIO(data[HEAD_BYTES:])))
 
     def recovers(self, process):
         """A survivor that cannot ask the bucket may be behind it.  The operator has chosen that data."""
@@ -156,6 +199,8 @@ class Judge:
         keys = {item.key for item in decode_result(answer).items}
         if lost := shipped - keys:
             violated(Invariant.NO_WRITE_LOST, f"{min(lost)} was shipped, and is lost")
+        if lost := min(self._applied.keys() - keys, default=""):
+            violated(Invariant.NO_WRITE_LOST, f"the survivor {self._applied[lost]} had applied {lost}, which is lost")
         for key, write in writes.items():
             if key not in keys and (write.cluster == self.latest or write.cluster not in self._may_lose):
                 violated(Invariant.NO_WRITE_LOST, f"{key} of {write.cluster} is lost without a cause")
@@ -164,11 +209,12 @@ class Judge:
 
     async def _why_target_differs(self, keys):
         """How a restore from the target would differ from these keys, or ""."""
+        target = EncryptedTarget(self._world.bucket.sound_target(), Keys(self._key))
         try:
-            async with replayed(self._world.bucket.sound_target(), tempfile.TemporaryFile) as found:
+            async with replayed(target, tempfile.TemporaryFile) as found:
                 if found.file is None:
                     return "it has nothing to restore"
-                restored = {key for pairs in BackupReader(found.file, "the target").pairs() for key, _ in pairs}
+                restored = _keys_in(found.file)
         except BackupError as error:
             return str(error)
         return f"it lacks {sorted(keys - restored)}, and adds {sorted(restored - keys)}" if restored != keys else ""

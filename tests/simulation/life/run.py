@@ -5,24 +5,32 @@ a process, a new cluster, term or configuration on a disk, a new kind of write t
 """
 
 import asyncio
+import random
 import re
 from collections import Counter
 from contextlib import suppress
 from zlib import crc32
 
+from actors.backups.ownership import STALE_S
 from actors.raft.core.entries import CONFIGURATION
+from actors.server.survivor import FOLLOW_S
+from storage.backup.target import PATIENCE_S
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.life.faults import FAULTS
 from tests.simulation.life.judge import PRODUCTION, Judge
 from tests.simulation.life.service import Habits, Service, cluster_of, is_ready, leads, until
 from tests.simulation.life.world import World
 from tests.simulation.trace import SILENT
+from transport import keys
 
 SETTLE_S = 75.0
 """After the last fault one cluster serves within this time, and all replicas are ready in it."""
+RETURN_S = 60.0 - STALE_S["lan"] + STALE_S["local"]
+"""With `--auto-recover` it serves within 60 s, less what this profile saves at the ownership lease."""
 SHIP_S = 40.0
 """Then the target has all within this time.  A recovered cluster may have to wait for the ownership lease."""
 QUIET_S = 3.0
+BACKUP_KEY = keys.generate()
 
 
 class LifeRun(World):
@@ -35,25 +43,40 @@ class LifeRun(World):
         self.first, self.second = faults or (FAULTS[first], FAULTS[second])
         # Each pair gets steps from all over the recovery, and in time every one: the stride is a prime.
         self.step = (second + lap * 1009) % self.first.steps if step is None else step
-        self.habits = habits or self._draw_habits()
+        self.habits = habits or self._draw_habits(random.Random(f"{seed}/options"))
         self.counts = Counter()
         self.judge = Judge(self)
         self.services, self.ended = {}, []
-        self.app = None
+        self.app = self.backup_key = None
         self.bucket.on_write = self._on_stored
         self._seen, self._steps, self._stepped_at = set(), 0, 0.0
         self._awaited = []
         self._counts_steps = True
 
-    def _draw_habits(self):
-        has_volumes = self.rng.random() < 0.3
+    def _draw_habits(self, options):
+        has_volumes, replicas = self.rng.random() < 0.3, options.choice((3, 3, 3, 5))
         return Habits(
             has_volumes,
             needs_first_call=self.rng.random() < 0.25,
             replaces_unready=not has_volumes and self.rng.random() < 0.3,
             has_cluster_name=self.rng.random() < 0.3,
             backup_every=self.rng.choice((7.0, 86_400.0, 86_400.0)),
+            auto_recover=options.random() < 0.5,
+            is_encrypted=options.random() < 0.3,
+            replicas=replicas,
+            bootstrap_expect=options.choice((3, replicas)),
         )
+
+    def _set_up(self):
+        habits = self.habits
+        self.count(f"run: {'with' if habits.auto_recover else 'without'} --auto-recover")
+        self.count(f"run: {habits.replicas} replicas")
+        if habits.auto_recover:  # The return is timed, so survivors poll as often as real ones.
+            self.time.replace({"actors.server.survivor.FOLLOW_S": FOLLOW_S})
+        if habits.is_encrypted:
+            self.count("run: with encryption")
+            self.backup_key = self.folder / "backup.key"
+            keys.save(self.backup_key, BACKUP_KEY)
 
     @property
     def elapsed_s(self):
@@ -74,7 +97,9 @@ class LifeRun(World):
     async def _live(self):
         spawn = self.time.spawn
         self.note(f"{self.first.__name__}, and at step {self.step} {self.second.__name__}; {self.habits}")
+        self._set_up()
         self.app = self.deploy(PRODUCTION)
+        spawn(self.judge.survivors.watch())
         spawn(self.app.operate())
         spawn(self._count_quiet())
         if self.habits.replaces_unready:
@@ -120,6 +145,10 @@ class LifeRun(World):
         while not (self.serves_since(since) and await self._is_at_rest(since)):
             if self.now > since + SETTLE_S:
                 violated(Invariant.READINESS, f"the replicas are not one ready cluster: {await self.why_not_ready()}")
+            # For a server, an outage lasts until its lost request has timed out.
+            is_late = self.now > max(since, self.unanswered_at + PATIENCE_S) + RETURN_S
+            if self.habits.auto_recover and is_late and not self.serves_since(since):
+                violated(Invariant.AVAILABILITY, f"nobody serves after {RETURN_S:g} s: {await self.why_not_ready()}")
             await asyncio.sleep(0.5)
 
     async def _is_at_rest(self, since):
@@ -205,7 +234,7 @@ class LifeRun(World):
             # The first segment after each other step.
             if (self._steps, "segment") not in self._seen:
                 self._take_step(self._steps + 1, "segment")
-        elif name.endswith(".backup"):
+        elif name.endswith(".backup") or name.startswith("quorate.key-"):
             self._take_step(name)
         else:
             content = re.sub(rb'"renewals":\d+,', b"", data.partition(b"\n")[0])

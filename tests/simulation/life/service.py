@@ -1,8 +1,9 @@
-"""Three identical replicas on a platform, with their application and their operator.
+"""Identical replicas on a platform, with their application and their operator.
 
 - The platform restarts what ends.  Some replace a replica that is not ready for long.
 - The application writes from its first moment.  Some crash if that call fails.
 - The operator acts only if a majority is lost for good, and runs `recover` only where `health` names it.
+  With `--auto-recover` the operator leaves that to the servers.
 """
 
 import asyncio
@@ -12,7 +13,6 @@ from attrs import frozen
 
 from actors.raft.recovery import RecoveryError
 
-REPLICAS = 3
 GRACE_S = 10.0
 RESTART_S = 1.0
 FIRST_CALL_S = 10.0
@@ -29,6 +29,10 @@ class Habits:
     replaces_unready: bool = False
     has_cluster_name: bool = False
     backup_every: float = 86_400.0
+    auto_recover: bool = False
+    is_encrypted: bool = False
+    replicas: int = 3
+    bootstrap_expect: int = 3
 
 
 async def until(holds, limit_s=inf):
@@ -83,17 +87,19 @@ class Service:
         habits = self.habits
         host = self.world.add_host(
             self.name,
-            bootstrap_expect=REPLICAS,
+            bootstrap_expect=habits.bootstrap_expect,
             leave_on_stop=not habits.has_volumes,
             cluster_name=self.name if habits.has_cluster_name else "",
             backup_every=habits.backup_every,
+            backup_key=self.world.backup_key,
+            auto_recover=habits.auto_recover,
         )
         self.replicas.append(host)
         self.world.time.loop.call_later(self.world.rng.uniform(0.0, 0.5), self.restart, host)
         return host
 
     def fill(self):
-        while len(self.replicas) < REPLICAS:
+        while len(self.replicas) < self.habits.replicas:
             self.add()
 
     def restart(self, host):
@@ -173,7 +179,7 @@ class Service:
     async def operate(self):
         while True:
             await asyncio.sleep(self.world.rng.uniform(4.0, 10.0))
-            for host in filter(self._is_survivor, self.hosts):
+            for host in () if self.habits.auto_recover else filter(self._is_survivor, self.hosts):
                 await self._recover(host.process)
             for host in filter(self._has_served_beside_successor, [*self.replicas]):
                 if "then empty its data directories" in str(await host.process.ask("health")):

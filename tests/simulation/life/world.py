@@ -42,6 +42,8 @@ class World:
         self.dns_as_of = None
         """While DNS is stale: the time whose answers it gives."""
         self.dns_hangs = False
+        self.unanswered_at = -inf
+        """When the bucket has last left a request without an answer."""
         self.folder = None
 
     @property
@@ -190,6 +192,8 @@ class Process:
             fate = Fate.ANSWER_LOST
         if fate is not Fate.ANSWERED:
             self.troubled_at = self.world.now
+        if fate in (Fate.LOST, Fate.ANSWER_LOST):
+            self.world.unanswered_at = self.world.now
         return fate
 
     def has_bucket_for(self, seconds):

@@ -156,7 +156,7 @@ def replaced_founders_answer_for_ever() -> Patch:
     return patch("actors.gossip.context.Shared.is_replaced", never, create=True)
 
 
-@_fails("a_life_with_two_faults_holds[a survivor beside a replaced cluster]")
+@_fails("a_replaced_cluster_does_not_hold_back[a survivor]")
 def a_replaced_cluster_prevents_a_recovery() -> Patch:
     """a survivor takes a replaced cluster with a quorum for one that serves"""
     return patch.object(Standing, "is_replaced", False)

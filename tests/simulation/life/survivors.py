@@ -1,0 +1,96 @@
+"""What must hold for a voter without a leader.  This looks into the servers, since no client sees what they apply.
+
+1. It ships what it has applied within `SHIP_S`, if the target answers and the log there can be continued.
+2. It gives its copy up only with `--auto-recover`, and then nothing that it had applied is lost.
+3. It keeps its copy while a majority of the voters reaches the bucket or itself, or merely restarts.
+"""
+
+import asyncio
+from itertools import combinations
+
+from attrs import define, field
+
+from storage.kv.messages.protocol import decode_result, list_keys
+from tests.simulation.invariants import Invariant, violated
+from tests.simulation.life.service import LOOK_S
+
+SHIP_S = 8.0
+REACT_S = 6.0
+"""A majority that has just returned needs this long to elect a leader and to be noticed."""
+
+
+@define
+class Copy:
+    """What a voter's disk has."""
+
+    server_id: str
+    cluster: str
+    voters: frozenset = frozenset()
+    revision: int = -1
+    keys: frozenset = frozenset()
+    could_ship_since: float = 0.0
+    reasons_to_stay: dict = field(factory=dict)
+    """Each with the time since which it holds."""
+
+
+class Survivors:
+    """The voters of one run."""
+
+    def __init__(self, world, judge):
+        self._world, self._judge = world, judge
+        self.copies = {}
+        """By host."""
+
+    async def watch(self):
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for host in self._world.app.hosts:
+                if host.process and (raft := host.process.raft):
+                    self._look(host.process, raft.state)
+
+    def _look(self, process, state):
+        host, identity, now = process.host, process.node.identity, self._world.now
+        copy = self.copies.pop(host, None)
+        if copy and copy.server_id != identity.id:
+            self._has_stepped_aside(host, copy)
+        is_newcomer = state.configurations.is_newcomer(identity.id, state.engine.commit)
+        if not state.is_voter or state.configuration.restoring or is_newcomer:
+            return
+        if not copy or (copy.server_id, copy.cluster) != (identity.id, identity.cluster_id):
+            copy = Copy(identity.id, identity.cluster_id, could_ship_since=now)
+        self.copies[host], copy.voters = copy, state.configuration.voters
+        if (store := process.store).revision != copy.revision:
+            copy.revision = store.revision
+            copy.keys = frozenset(item.key for item in decode_result(store.read(list_keys())).items)
+        reasons = ["it has a leader"] if state.leader else self._reasons_to_stay(host, copy)
+        copy.reasons_to_stay = {why: copy.reasons_to_stay.get(why, now) for why in reasons}
+        if state.leader or not (self._judge.can_ship(copy.cluster) and process.has_bucket_for(0.0)):
+            copy.could_ship_since = now
+        elif process.has_bucket_for(SHIP_S) and now - copy.could_ship_since > SHIP_S:
+            self._check_shipped(host, copy)
+
+    def _check_shipped(self, host, copy):
+        if unshipped := copy.keys - self._judge.at_target:
+            violated(Invariant.ONE_HISTORY, f"{host.name} has no leader, and does not ship {min(unshipped)}")
+
+    def _reasons_to_stay(self, host, copy):
+        app, majority = self._world.app, len(copy.voters) // 2 + 1
+        voters = [one for one in app.hosts if (its := self.copies.get(one)) and its.server_id in copy.voters]
+        voters = [one for one in voters if self.copies[one].cluster == copy.cluster]
+        if sum(one in app.replicas for one in voters) >= majority:
+            yield "the platform has not replaced a majority of the voters"
+        for group in combinations([one for one in voters if one.process and one.process.raft], majority):
+            if all(one.reaches(other) for one in group for other in group):
+                if host in group:
+                    yield "a majority reaches it"
+                if all(one.process.has_bucket_for(0.0) for one in group):
+                    yield "a majority reaches the bucket"
+
+    def _has_stepped_aside(self, host, copy):
+        if not host.config.auto_recover:
+            violated(Invariant.GOOD_COPY, f"{host.name} gives its copy up without --auto-recover")
+        self._world.count("a survivor steps aside")
+        self._judge.must_keep(copy.keys, host)
+        for why, since in copy.reasons_to_stay.items():
+            if self._world.now - since > REACT_S and self._judge.owner == copy.cluster:
+                violated(Invariant.ONE_CLUSTER, f"{host.name} steps aside, although {why}")

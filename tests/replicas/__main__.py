@@ -21,7 +21,8 @@ from tests.support.releases import PREVIOUS, export
 SHORT = ("five", "blue-green", "crash-loop", "staging", "zero", "upgrade", "pairs")
 FULL = (
     *("five", "surge", "blue-green", "scale", "crash-loop", "zone", "cut-off", "staging", "staging-named"),
-    *("zero", "zero-in-turn", "kill", "kill-after-schedule", "upgrade", "controls", "pairs"),
+    *("zero", "zero-in-turn", "kill", "kill-after-schedule", "two-of-three", "three-of-five", "majority-cut-off"),
+    *("upgrade", "controls", "pairs"),
 )
 SEEDS = {"short": (3,), "full": range(20)}
 ROW = "{:<22}{:>9}{:>10}{:>17}  {}"

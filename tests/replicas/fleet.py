@@ -159,14 +159,22 @@ class Fleet:
         client.start(program)
         return client
 
-    def start_apart(self, number):
-        """Start replicas that exchange no packet with the others, and have a name service of their own."""
+    def start_apart(self, number, beside=()):
+        """Start replicas that exchange no packet with the others, and have a name service of their own.
+
+        beside: running replicas that are cut off together with them.
+        """
         replicas, names = self._create(number), self.folder / "hosts-apart"
-        names.write_text("".join(f"{one.host.address} {NAME} {one.name}\n" for one in replicas))
-        for replica in replicas:
+        apart, others = [*beside, *replicas], [one for one in self.running if one not in beside]
+        self.balanced = [one for one in self.balanced if one not in beside]
+        names.write_text("".join(f"{one.host.address} {NAME} {one.name}\n" for one in apart))
+        for replica in apart:
             # Packets for an address that nobody has are lost without a word, as in a partition.
             nobody = "lladdr 02:00:00:00:00:00 dev eth0"
-            replica.host.sh("\n".join(f"ip neighbour replace {one.host.address} {nobody}" for one in self.running))
+            replica.host.sh("\n".join(f"ip neighbour replace {one.host.address} {nobody}" for one in others))
+        for replica in beside:
+            replica.inside("mount", "--no-mtab", "--bind", names, "/etc/hosts")
+        for replica in replicas:
             replica.host.sh(f"mount --bind {names} /etc/hosts")
             replica.start()
         self.publish(self.running + replicas)

@@ -56,6 +56,15 @@ def ids_of(rows):
     return {path_of(booking): booking["id"] for booking in map(json.loads, rows)}
 
 
+def _bookings(page_from):
+    rows, start = [], SEATS
+    while start:
+        page = page_from(start)
+        rows += [found.value for found in page.items]
+        start = page.next
+    return ids_of(rows)
+
+
 class Ledger:
     """What the guests were told, and what speaks against it."""
 
@@ -108,13 +117,13 @@ class Ledger:
 
     def stored(self):
         """The bookings, read as plain keys so that the check does not rest on the application."""
-        rows, start = [], SEATS
         with self._fleet.client() as client:
-            while start:
-                page = client.kv.list(SEATS, start=start)
-                rows += [found.value for found in page.items]
-                start = page.next
-        return ids_of(rows)
+            return _bookings(lambda start: client.kv.list(SEATS, start=start))
+
+    def applied_at(self, replica):
+        """The ids of the bookings in this replica's own copy.  It needs no quorum."""
+        with SyncClient(replica.server, key=self._fleet.key) as client:
+            return set(_bookings(lambda start: client.kv.list_stale(SEATS, start=start).answer).values())
 
     def cluster_of(self, replica):
         """The id of its server's cluster, or "" if it has none or does not say."""

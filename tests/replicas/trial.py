@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import signal
+import time
 from contextlib import contextmanager
 
 from actors.backups.ownership import STALE_S
@@ -172,19 +173,26 @@ class Trial:
             fleet.scale(3)
             ledger.book_for(2 * LOSS_S + random.random())
             fleet.remove(fleet.running)
-        sold, shipped = ledger.confirmed, self._bucket.in_log()
+        return self._replace_lost(self._bucket.in_log(), **variables)
+
+    def _replace_lost(self, shipped, replicas=3, **variables):
+        """Start replacements, and judge what they serve.  shipped: the bookings that must not be lost."""
+        ledger, sold, began = self._ledger, self._ledger.confirmed, time.monotonic()
         # The rival would get a seat whose booking is lost.
         ledger.confirmed = {seat: one for seat, one in sold.items() if one in shipped}
         with ledger.booking(guests=0):
-            self._come_back(**variables)
+            self._come_back(replicas, **variables)
+            took_s = time.monotonic() - began
         stored = ledger.stored()
         lost = {seat: ledger.age_s(seat) for seat, _ in sold.items() - stored.items()}
         ledger.confirmed = {seat: one for seat, one in sold.items() if seat not in lost}
         too_old = [f"{seat}, {age_s:.1f} s old" for seat, age_s in lost.items() if age_s > LOSS_S]
         raise_for({LOST: too_old, SHIPPED_LOST: [seat for seat in lost if sold[seat] in shipped]})
-        with self._under_bookings():
+        with self._under_bookings(replicas):
             self._bucket.check()
-        return f"lost {len(lost)} bookings, of the last {max(lost.values(), default=0):.1f} s"
+        return (
+            f"ready after {took_s:.0f} s; lost {len(lost)} bookings, of the last {max(lost.values(), default=0):.1f} s"
+        )
 
     def kill_after_schedule(self):
         """The same among scheduled bases, for which these replicas alone get a short interval."""
@@ -194,6 +202,44 @@ class Trial:
             for _ in range(2):
                 self._wait_saved("a base", self._bucket.in_bases)
         return self.kill()
+
+    def two_of_three(self):
+        """A majority with the leader is killed, and its disks are deleted.  All that a survivor has applied is kept."""
+        return self._lose_majority(3)
+
+    def three_of_five(self):
+        """The same with two survivors."""
+        return self._lose_majority(5)
+
+    def _lose_majority(self, replicas):
+        fleet, ledger = self._fleet, self._ledger
+        with ledger.booking():
+            fleet.scale(replicas, **LIGHT)
+            self._wait_all_vote()
+            leader = self._leader()
+            ledger.book_for(2 * LOSS_S + random.random())
+            fleet.remove(sorted(fleet.running, key=lambda one: one is not leader)[: replicas // 2 + 1])
+            applied = set().union(*map(ledger.applied_at, fleet.running))
+            wait_until("no survivor is ready", lambda: not any(one.is_ready() for one in fleet.running))
+        fleet.balanced = []
+        return self._replace_lost(applied | self._bucket.in_log(), replicas, **LIGHT)
+
+    def majority_cut_off(self):
+        """Two reach the bucket and the guests, but neither the former leader nor their replacements.  These wait."""
+        fleet = self._fleet
+        with self._under_bookings():
+            self._wait_all_vote()
+            survivor = self._leader()
+            majority = [one for one in fleet.running if one is not survivor]
+            rest = [survivor, *fleet.start_apart(2, beside=[survivor])]
+            wait_until("the replacements answer", lambda: all(map(self._ledger.status_of, rest)), READY_S)
+            pass_time(CUT_OFF_S)
+            self._ledger.wait_for_bookings()
+            assert not any(one.is_ready() for one in rest), "replicas without the majority are ready"
+            assert self._ledger.status_of(survivor)["voters"], "the survivor has given its copy up"
+            fleet.reunite(rest)
+            fleet.admit(rest)
+            fleet.stop(majority)
 
     def upgrade(self):
         """The last release begins on a new target.  This one replaces it and brings the backup key.  Then `kill`."""
@@ -236,13 +282,21 @@ class Trial:
             wait_until("the stray sells a seat", lambda: ledger.faults[SOLD_TWICE], READY_S)
             wait_until("its cluster is known", lambda: len(ledger.clusters) > 1)
 
-    def _come_back(self, **variables):
+    def _come_back(self, replicas=3, **variables):
         assert len(self._ledger.clusters) <= 1, self._ledger.clusters
         self._ledger.clusters = {}
-        self._fleet.scale(3, **variables)
+        self._fleet.scale(replicas, **variables)
+        self._fleet.admit(self._fleet.running)
 
     def _wait_joined(self, replica):
         wait_until(f"{replica.name} has joined", lambda: self._ledger.status_of(replica).get("leader"), READY_S)
+
+    def _wait_all_vote(self):
+        def look():
+            counts = {len(self._ledger.status_of(one).get("voters", ())) for one in self._fleet.running}
+            return counts == {len(self._fleet.running)} or pass_time(0.5)
+
+        wait_until("all replicas vote", look, READY_S)
 
     def _leader(self):
         def look():

@@ -156,6 +156,7 @@ class LogClock:
         self._turn_due_at = inf
         """When it stops unless the leader has a turn; infinity while nothing is to end: turns do not look then."""
         self._end_entry_at = -inf
+        self._is_end_entry_pending = False
         self._stamped_at = -inf
         self._tail = 0, 0
         """The index and term of a follower's last entry."""
@@ -193,7 +194,7 @@ class LogClock:
         if self.next_deadline(now) > now:
             return False
         if self._end_at(now) <= now:
-            self._end_entry_at = now
+            self._end_entry_at, self._is_end_entry_pending = now, True
         return True
 
     def next_deadline(self, now: float) -> float:
@@ -207,8 +208,12 @@ class LogClock:
         end_ms = self._applier.next_end_ms
         assert end_ms is not None, "something is to end"
         store = self._applier.store
-        has_steps = self._applier.revokes.held or (store is not None and store.keyspace.indexes.building)
-        is_awaited = has_steps and self._applier.applied == self._core.state.journal.last_index
+        is_building = store is not None and bool(store.keyspace.indexes.building)
+        is_applied = self._applier.applied == self._core.state.journal.last_index
+        if is_building and is_applied and self._is_end_entry_pending:
+            # The pause begins after the step. Else slow steps leave none, and a request waits for one at each actor.
+            self._end_entry_at, self._is_end_entry_pending = now, False
+        is_awaited = is_applied and (is_building or self._applier.revokes.held)
         pause_s = STEP_S if is_awaited else END_RETRY_S
         return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + pause_s)
 

@@ -6,10 +6,12 @@ import pytest
 
 from actors.raft.apply.applier import Applier
 from actors.raft.core.entries import time_of
-from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, LogClock
+from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, STEP_S, LogClock
 from storage.kv.messages.protocol import grant
 from storage.kv.store import KeyValueStore
+from storage.sessions import SessionMachine
 from tests.unit.actors.raft.core_harness import Stage
+from tests.unit.storage.kv.state.test_indexes import PLAN, store_with
 
 
 def clock_of(stage: Stage, id_: str) -> LogClock:
@@ -89,6 +91,22 @@ def test_the_end_of_a_lease_asks_for_an_entry() -> None:
     assert clock.tick(began + 5.01 + END_RETRY_S)
     applier.apply([(clock.entry(began + 5.2, []), 3, 1)])
     assert clock.next_deadline(began + 6.0) == float("inf")
+
+
+def test_a_slow_step_of_an_index_build_is_followed_by_a_whole_pause() -> None:
+    stage = Stage()
+    stage.elect("s0")
+    core, applier = stage["s0"].core, Applier(SessionMachine(store_with(500, PLAN)))
+    clock = LogClock(core, applier)
+    assert clock.tick(stage.now)
+    append(stage, "s0", clock)
+    assert not clock.tick(stage.now + 2 * STEP_S)
+
+    applier.applied, ended = core.state.journal.last_index, stage.now + 3 * STEP_S
+
+    assert clock.next_deadline(ended) == pytest.approx(ended + STEP_S)
+    assert not clock.tick(ended + STEP_S / 2)
+    assert clock.tick(ended + STEP_S)
 
 
 def test_the_time_is_not_known_before_the_snapshot_is_restored() -> None:

@@ -20,12 +20,13 @@ import re
 import struct
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
 from hashlib import sha256
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -63,6 +64,7 @@ TIME_KIND: Final = "time:"
 EACH_KIND: Final = "each:"
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
+_INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))
 _DIGEST_CHARS: Final = 16
 _LOOKUP: Final = re.compile(f"(replicated/[^/]+/[^/]+/)~index/([^/]+/)[0-9a-f]{{{_DIGEST_CHARS}}}/").match
 _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
@@ -70,9 +72,9 @@ _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: 
 _NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
 _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,32})?)(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
+    r"(\d\d\d\d-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,32}|))(?:([Zz])|([+-])(\d\d):?(\d\d)|)", re.ASCII
 ).fullmatch
-"""Only some versions of Python read the hour 24."""
+"""Only some versions of Python read the hour 24. An empty alternative is quicker than an optional group."""
 _DECIMAL: Final = re.compile(
     r"([+-]?)(?:(inf(?:inity)?)|(s?nan\d*)|(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d{1,20}))?)", re.ASCII | re.IGNORECASE
 ).fullmatch
@@ -157,6 +159,17 @@ class Definition:
                 return None
             entries = [f"{entry}{text}" for entry in entries for text in texts]
         return sorted(entries)
+
+    def entries_of_trees(self, trees: list[Any], names: list[bytes]) -> tuple[list[str], list[bytes]]:
+        """All entries of many decoded rows with these names, and the name of each entry's row."""
+        if not self.has_list and {*map(type, trees)} == {dict}:
+            # Usually each row has each attribute. Then it is quicker to go attribute by attribute.
+            with suppress(KeyError):
+                columns = [_texts(text_of, [tree[name] for tree in trees]) for name, text_of, _ in self._readers]
+                if all(map(all, columns)):
+                    return [*map("".join, zip(*columns, strict=True))], names
+        found = [self.entries_of_tree(tree) or () for tree in trees]
+        return [*chain(*found)], [name for name, entries in zip(names, found, strict=True) for _ in entries]
 
     def list_length(self, tree: Any) -> int:
         """How many items the list of a decoded row has; 0 if there is no list."""
@@ -301,9 +314,10 @@ def _str_text(value: str) -> str | None:
 
 def _int_text(value: int) -> str:
     """The sign, the number of digits, and the digits. A negative number has the complements of both."""
-    digits = len(text := f"{abs(value)}")
+    text = f"{value}"
     if value >= 0:
-        return f"i0{digits}{text}" if digits < 10 else f"i{digits}{text}"
+        return _INT_HEADS[len(text)] + text
+    digits = len(text) - 1
     return f"h{99 - digits}{10**digits + value:0{digits}d}"
 
 
@@ -411,6 +425,27 @@ def _formatted_time_text(pattern: re.Pattern[str], value: Any) -> str | None:
     zone = "" if fields.get("z") is None else fields["z"] or "Z"
     usual = f"{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fields.get('f', 0)}{zone}"
     return _datetime_text(usual) or _json_text(value)
+
+
+def _texts(text_of: Callable[[Any], str | None], values: list[Any]) -> list[str]:
+    """The text of each value, or "" for none. Natural numbers, simple strings and times in UTC need no call each."""
+    types = {*map(type, values)}
+    if text_of is _plain_text and types == {int} and min(values) >= 0 and max(values) < _INT_END:
+        return _natural_texts(values)
+    if text_of is _plain_text and types == {str} and max(map(len, values)) <= TEXT_CHARS_MAX:
+        joined = "".join(values)
+        if joined.isascii() and not any(chr(code) in joined for code in _ESCAPES):
+            return [f"s{value}#" for value in values]
+    if text_of is _datetime_text and types == {str} and values[0].endswith("Z"):
+        times = [found[1] if found and found[2] else "" for found in map(_DATETIME, values)]
+        with suppress(ValueError):
+            zero = datetime.min
+            return _natural_texts([(time - zero) // _MICROSECOND for time in map(datetime.fromisoformat, times)])
+    return [text_of(value) or "" for value in values]
+
+
+def _natural_texts(numbers: list[int]) -> list[str]:
+    return [f"{_INT_HEADS[len(digits)]}{digits}#" for digits in map(repr, numbers)]
 
 
 def _level_of(kind: Kind) -> int:

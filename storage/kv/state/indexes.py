@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
 from math import ceil
+from operator import add
 from sys import maxsize
 from typing import Final, TypeAlias
 
@@ -79,7 +80,7 @@ class TableIndex:
         """The cursor; None once the index is ready."""
         self.unread: bytes | None = table
         """The rows from this key on have yet to get to the sorter; None if there are none."""
-        self.sorter: Sorter | None = Sorter()
+        self.sorter: Sorter | None = Sorter(_LASTING)
         """None once `entries` is whole."""
         self.owed_rows = 0
         """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
@@ -120,26 +121,26 @@ class TableIndex:
             before = self.entries.put(sort_key, stub) if stub else self.entries.delete(sort_key)
             self.size += (bool(stub) - bool(before)) * (_ENTRY_BYTES + len(sort_key))
 
-    def read(self, rows: Iterable[tuple[bytes, object, bytes]], unread: bytes | None) -> None:
-        """Give the sorter the next rows: the name, the decoded value and the stub of each."""
+    def read(self, names: list[bytes], trees: list[object], stubs: dict[bytes, bytes], unread: bytes | None) -> None:
+        """Give the sorter the next rows: their names, their decoded values, and the stubs of those with a deadline."""
         assert self.sorter, "an index with unread rows has a sorter"
-        entries_of = self.definition.entries_of_tree
-        self.sorter.add(
-            [(entry.encode() + name, stub) for name, tree, stub in rows for entry in entries_of(tree) or ()]
-        )
+        entries, names = self.definition.entries_of_trees(trees, names)
+        sort_keys = [*map(add, map(str.encode, entries), names)]
+        named = zip(sort_keys, names, strict=True) if stubs else ()
+        self.sorter.add(sort_keys, {sort_key: stubs[name] for sort_key, name in named if name in stubs})
         self.unread = unread
 
     def merge(self, count: int) -> int:
         """Move about so many entries out of the sorter; returns the work done."""
         assert self.sorter, "a whole index has nothing to merge"
-        if pairs := self.sorter.take(count):
-            sort_keys = [sort_key for sort_key, _ in pairs]
-            self.entries.update(sort_keys, [stub for _, stub in pairs])
+        sort_keys, stubs = self.sorter.take(count)
+        if sort_keys:
+            self.entries.update(sort_keys, stubs)
             self.size += _ENTRY_BYTES * len(sort_keys) + sum(map(len, sort_keys))
         if not self.sorter.is_done:
             return count
         self.sorter = None
-        return len(pairs) + _INDEX_WORK
+        return len(sort_keys) + _INDEX_WORK
 
 
 class Indexes:
@@ -303,10 +304,11 @@ class Indexes:
             most = min(_DECODED_ROWS, 1 + work // (_READ_WORK * len(peers)))
             pairs, counted, unread = _next_rows(records, index, index.unread, most)
             start = len(index.table)
-            rows = [(key[start:], tree_of(value_of(record)), _stub_of(record)) for key, record in pairs]
+            names, trees = [key[start:] for key, _ in pairs], [tree_of(value_of(record)) for _, record in pairs]
+            stubs = {key[start:]: _stub_of(record) for key, record in pairs if record[0] == IS_TIMED}
             for one in peers:
-                one.read(rows, unread)
-            work -= _READ_WORK * (counted + len(rows) * (len(peers) - 1))
+                one.read(names, trees, stubs, unread)
+            work -= _READ_WORK * (counted + len(pairs) * (len(peers) - 1))
         self.size -= index.size
         while work > 0 and index.sorter:
             work -= index.merge(min(work, _MERGED_AT_ONCE))

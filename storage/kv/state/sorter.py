@@ -1,6 +1,7 @@
 """Sorts millions of pairs in short steps and little memory: an external merge sort, whose runs are compressed.
 
 A sorted map takes pairs in order quickly. In any other order it would unpack and pack a page for each.
+Bare keys sort and pack much quicker than pairs, so only the values that differ from the usual one are kept.
 """
 
 from __future__ import annotations
@@ -8,9 +9,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from heapq import heappop, heappush
-from itertools import islice
-from operator import itemgetter
-from typing import Final, TypeAlias
+from itertools import islice, repeat
+from typing import Final
 
 from msgspec.msgpack import Decoder, encode
 from zstandard import ZstdCompressor, ZstdDecompressor
@@ -24,45 +24,54 @@ _PAIR_BYTES: Final = 32
 _CHUNK_PAIRS: Final = 128
 """A merge holds so many pairs of each run unpacked."""
 _END: Final = b"\xff"
-_KEY: Final = itemgetter(0)
 
-Pair: TypeAlias = tuple[bytes, bytes]
-
-_decode_chunk: Final = Decoder(list[Pair]).decode
+_decode_chunk: Final = Decoder(tuple[list[bytes], dict[bytes, bytes]]).decode
 
 
 class _SortedRun:
-    """Sorted pairs: the next few in `head`, and the others in compressed chunks, each freed as it is read."""
+    """Sorted keys: the next few in `head`, and the others in compressed chunks, each freed as it is read.
 
-    def __init__(self, pairs: list[Pair], first: int) -> None:
-        self.head = pairs[:first]
+    A chunk takes the values of its keys out of `values`, and puts them back when it becomes the head.
+    """
+
+    def __init__(self, keys: list[bytes], values: dict[bytes, bytes], first: int) -> None:
+        self.head = keys[:first]
+        self._values = values
         self._chunks: deque[bytes] = deque()
         compress = ZstdCompressor(1).compress
-        for at in range(first, len(pairs), _CHUNK_PAIRS):
+        for at in range(first, len(keys), _CHUNK_PAIRS):
+            some = keys[at : at + _CHUNK_PAIRS]
+            chunk = some, {key: values.pop(key) for key in some if key in values} if values else {}
             # The copy is smaller: zstandard's result keeps the room of its input.
-            self._chunks.append(bytes(memoryview(compress(encode(pairs[at : at + _CHUNK_PAIRS])))))
+            self._chunks.append(bytes(memoryview(compress(encode(chunk)))))
 
-    def take_head(self, unpacker: ZstdDecompressor) -> list[Pair]:
-        head, self.head = self.head, _decode_chunk(unpacker.decompress(self._chunks.popleft())) if self._chunks else []
+    def take_head(self, unpacker: ZstdDecompressor) -> list[bytes]:
+        head, self.head = self.head, []
+        if self._chunks:
+            self.head, values = _decode_chunk(unpacker.decompress(self._chunks.popleft()))
+            self._values.update(values)
         return head
 
-    def take_below(self, key: bytes) -> list[Pair]:
-        end = bisect_left(self.head, key, key=_KEY)
-        taken, self.head = self.head[:end], self.head[end:]
+    def take_below(self, key: bytes) -> list[bytes]:
+        taken = self.head[: bisect_left(self.head, key)]
+        del self.head[: len(taken)]
         return taken
 
 
 class Sorter:
     """Gets all its pairs first, and then gives them in order. Keys are text, and no value is empty."""
 
-    def __init__(self) -> None:
+    def __init__(self, usual_value: bytes) -> None:
+        self._usual_value = usual_value
+        self._values: dict[bytes, bytes] = {}
+        """The other values, of the keys that are in no chunk."""
         self.next_key = b""
         """The pairs before this key have been taken."""
-        self._unsorted: list[Pair] = []
+        self._unsorted: list[bytes] = []
         self._unsorted_bytes = 0
         self._runs: list[tuple[bytes, _SortedRun]] = []
         """A heap, by the last key of each head."""
-        self._ahead: list[Pair] = []
+        self._ahead: list[bytes] = []
         """Merged, but not yet taken."""
         self._changes = SortedMap()
 
@@ -71,10 +80,11 @@ class Sorter:
         """Whether all pairs have been taken."""
         return self.next_key == _END
 
-    def add(self, pairs: list[Pair]) -> None:
-        """Add pairs with new keys, before the first `take`."""
-        self._unsorted += pairs
-        self._unsorted_bytes += sum(map(len, map(_KEY, pairs))) + _PAIR_BYTES * len(pairs)
+    def add(self, keys: list[bytes], values: dict[bytes, bytes]) -> None:
+        """Add new keys, before the first `take`. Those that are not in `values` have the usual value."""
+        self._unsorted += keys
+        self._values.update(values)
+        self._unsorted_bytes += sum(map(len, keys)) + _PAIR_BYTES * len(keys)
         if self._unsorted_bytes >= RUN_BYTES:
             self._end_run()
 
@@ -82,42 +92,44 @@ class Sorter:
         """Set or remove a key from `next_key` on."""
         self._changes.put(key, value or b"")
 
-    def take(self, count: int) -> list[Pair]:
-        """The next pairs, after the work for about so many."""
+    def take(self, count: int) -> tuple[list[bytes], list[bytes]]:
+        """The next keys and their values, after the work for about so many."""
         if self._runs and self._unsorted:
             self._end_run()
         self._ahead += self._sorted()
         while self._runs and len(self._ahead) <= count:
             self._ahead += self._merge(count)
-        pairs = self._ahead
-        changes = [*islice(self._changes.pairs(self.next_key, _END), count + 1)]
-        self.next_key = min((some[count][0] for some in (pairs, changes) if len(some) > count), default=_END)
-        end = bisect_left(pairs, self.next_key, key=_KEY)
-        pairs, self._ahead = pairs[:end], pairs[end:]
-        if changes := changes[: bisect_left(changes, self.next_key, key=_KEY)]:
-            return sorted(pair for pair in dict(pairs + changes).items() if pair[1])
-        return pairs
+        changes = dict(islice(self._changes.pairs(self.next_key, _END), count + 1))
+        self.next_key = min((some[count] for some in (self._ahead, [*changes]) if len(some) > count), default=_END)
+        keys = self._ahead[: bisect_left(self._ahead, self.next_key)]
+        del self._ahead[: len(keys)]
+        values = [*map(self._values.pop, keys, repeat(self._usual_value))]
+        if changes := {key: value for key, value in changes.items() if key < self.next_key}:
+            pairs = dict(zip(keys, values, strict=True)) | changes
+            keys = sorted(filter(pairs.get, pairs))
+            values = [pairs[key] for key in keys]
+        return keys, values
 
     def _end_run(self) -> None:
         # Runs of random keys would all end their chunks in the same step.
-        run = _SortedRun(self._sorted(), 1 + len(self._runs) % _CHUNK_PAIRS)
-        heappush(self._runs, (run.head[-1][0], run))
+        run = _SortedRun(self._sorted(), self._values, 1 + len(self._runs) % _CHUNK_PAIRS)
+        heappush(self._runs, (run.head[-1], run))
 
-    def _merge(self, count: int) -> list[Pair]:
-        """About so many next pairs of the runs. One sort of their pieces is much quicker than `heapq.merge`."""
-        pairs, last, unpacker = list[Pair](), b"", ZstdDecompressor()
+    def _merge(self, count: int) -> list[bytes]:
+        """About so many next keys of the runs. One sort of their pieces is much quicker than `heapq.merge`."""
+        keys, last, unpacker = list[bytes](), b"", ZstdDecompressor()
         for _ in range(1 + count // _CHUNK_PAIRS):
             if self._runs:
                 last, run = heappop(self._runs)
-                pairs += run.take_head(unpacker)
+                keys += run.take_head(unpacker)
                 if run.head:
-                    heappush(self._runs, (run.head[-1][0], run))
+                    heappush(self._runs, (run.head[-1], run))
         for _, run in self._runs:
-            pairs += run.take_below(last)
-        pairs.sort(key=_KEY)
-        return pairs
+            keys += run.take_below(last)
+        keys.sort()
+        return keys
 
-    def _sorted(self) -> list[Pair]:
-        pairs, self._unsorted, self._unsorted_bytes = self._unsorted, [], 0
-        pairs.sort(key=_KEY)
-        return pairs
+    def _sorted(self) -> list[bytes]:
+        keys, self._unsorted, self._unsorted_bytes = self._unsorted, [], 0
+        keys.sort()
+        return keys

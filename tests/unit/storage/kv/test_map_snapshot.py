@@ -60,7 +60,7 @@ def test_a_start_rebuilds_nothing(monkeypatch):
     use_tiny_pages(monkeypatch)
     store = filled()
     with (
-        mock.patch.object(Definition, "entry_of_tree", side_effect=AssertionError),
+        mock.patch.object(Definition, "entries_of_trees", side_effect=AssertionError),
         mock.patch.object(CompressedPage, "read", autospec=True, side_effect=CompressedPage.read) as reads,
     ):
         loaded = restarted(store, 6)

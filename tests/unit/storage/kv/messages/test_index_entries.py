@@ -46,6 +46,21 @@ def test_entries_sort_as_tuples_of_their_values() -> None:
     assert len({*entries}) == len({*rows})
 
 
+@pytest.mark.parametrize("kind", ["plain", "datetime", "json", "each:plain"])
+@pytest.mark.parametrize("default", [None, b"null"])
+def test_rows_have_the_same_entries_together_as_alone(kind: str, default: bytes | None) -> None:
+    definition = Definition([IndexPart("a", kind, default), IndexPart("b")])
+    values: list[Any] = [None, True, 1.5, [], [1, 2], -1, 0, 10**9, 10**40 - 1, 10**40]
+    values += ["", "a&", "%", "\0", "\ufffd", "\ud800", "x" * TEXT_CHARS_MAX, "x" * (TEXT_CHARS_MAX + 1)]
+    values += [f"2026-01-01T10:00:00{end}" for end in ("Z", ".1234567z", "", "+05:30", "ZZ")]
+    values += ["0001-01-01 00:00:00Z", "2026-02-30T00:00:00Z", "2026-01-01T24:00:00Z"]
+    trees: list[Any] = [*({"a": value, "b": at} for at, value in enumerate(values)), {"b": 1}, [1, 2], "a"]
+
+    for rows in ({b"first": first, b"second": second} for first in trees for second in trees):
+        alone = [(entry, name) for name, tree in rows.items() for entry in definition.entries_of_tree(tree) or ()]
+        assert [*zip(*definition.entries_of_trees([*rows.values()], [*rows]), strict=True)] == alone
+
+
 def test_floats_and_lists_sort_as_their_values() -> None:
     rng, definition = Random(1), Definition([IndexPart(0, "json"), IndexPart(1, "json")])
     numbers = [0, 0.0, 1, 1.0, 0.1, 0.5, 0.0625, 5e-324, 9.75, 10, 2**60 + 1, float(2**60)]

@@ -206,3 +206,21 @@ def test_the_founders_of_a_replaced_cluster_do_not_hold_back_later_ones():
         await faults.all_are_lost(life)
 
     live(faults.hosts_freeze, they_are_in_dns_when_the_successor_is_lost, step=1000)
+
+
+@pytest.mark.slow
+def test_calls_that_wait_for_a_leader_do_not_delay_a_server_that_begins_anew():
+    """Other empty servers wait while it tells no status."""
+
+    async def a_replacement_is_called(life):
+        host = life.app.replicas[-1]
+        assert await until(lambda: cluster_of(host), 10.0)
+        answered_at, end = life.now, life.now + 40.0
+        while cluster_of(host):
+            life.time.spawn(life.judge.write(host.process, 5.0))
+            if await host.process.ask("status"):
+                answered_at = life.now
+            assert life.now < min(answered_at + 1.5, end)
+            await asyncio.sleep(0.5)
+
+    live(only_a_follower_is_left, a_replacement_is_called, auto_recover=True)

@@ -174,6 +174,7 @@ class NodeConfig:
     min_voters: a failed or stopping server keeps its vote if fewer would vote without it.
     dead_server_timeout: a server that has failed for so many seconds (0 for never) is removed, unless it has to vote.
     leave_on_stop: whether a server that is stopped leaves the cluster, unless no other server stays.
+    erase_on_stop: whether it then deletes its copy of the data, if it has left or the final backup is stored.
     stop_timeout: a stop takes at most so many seconds, with its handover and a final backup.
     replay: whether a server that joins gets the latest user events, too.
     event_handlers: commands that are run on events, each FILTER=COMMAND.
@@ -249,6 +250,7 @@ class NodeConfig:
     restore_plain: bool = False
     memory_guard: bool = True
     auto_recover: bool = False
+    erase_on_stop: bool = False
 
     @property
     def advertised(self) -> str:
@@ -458,6 +460,8 @@ class NodeConfig:
             yield f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, or watches could not keep up"
 
     def _errors_of_backups(self) -> Iterator[str]:
+        if self.erase_on_stop and not (self.leave_on_stop and self.backup_to):
+            yield "--erase-on-stop deletes only data that is safe elsewhere: give --leave-on-stop and --backup-to too"
         try:
             parse_location(self.backup_to)
         except LocationError as error:

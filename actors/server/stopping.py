@@ -98,6 +98,19 @@ class Stopping:
             alone.cancel()
         return self._verdict in ("go", "saved")
 
+    async def is_data_dispensable(self) -> bool:
+        """Whether, after `run`, other servers or the final backup have all of this server's data."""
+        try:
+            raft = await self._raft_status()
+            view: RaftView = await self._ask("raft", ViewRequest())
+        except AskError:
+            return False
+        if raft.doubt or raft.quarantine or raft.divergence or raft.sides:
+            return False  # This copy may be the only good one.
+        if self._verdict == "saved":
+            return self._has_left or bool(view.seal)  # A new server may have lifted the seal, and taken writes.
+        return self._verdict == "go" and self._has_left
+
     async def pause(self, *, is_awaited: bool) -> None:
         """Answer the open requests, and skip the rest of a stop: the actors start again at once.
 

@@ -3,8 +3,10 @@
 #   docker compose up --wait --scale app=3
 #   docker compose port --index 1 app 8000        shows where to open the page
 #   docker compose up --wait --scale app=7
+#   docker compose up --build --wait              deploys a release
 #
-# `docker compose down` ends with a final backup, and the next `up` restores it. A first start needs three replicas.
+# A stop of all, as by `docker compose down`, ends with a final backup. It takes three replicas to restore that,
+# and for a first start.
 # `docker compose down --volumes` deletes the backups and the keys too.
 name: bookings
 
@@ -46,6 +48,8 @@ services:
       QUORATE_BACKUP_KEY: /run/secrets/backup
       # If the latest backup is from before that key, start once with: QUORATE_RESTORE_PLAIN=true docker compose up
       QUORATE_RESTORE_PLAIN: ${QUORATE_RESTORE_PLAIN:-false}
+      # Each container has an unnamed volume, for power cuts. `down` and scaling down would leave the store in it.
+      QUORATE_ERASE_ON_STOP: "true"
       # A little less than stop_grace_period.
       QUORATE_GRACE: "25"
       # Streams and other requests that are still open are cancelled after this part of the grace.

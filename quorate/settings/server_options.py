@@ -220,6 +220,12 @@ _OPTIONS: Final[list[click.Parameter]] = [
         help="Leave the cluster when stopped, so that an autoscaler can shrink it.  The last server stays.",
     ),
     _option(
+        "--erase-on-stop",
+        is_flag=True,
+        help="Delete this server's copy of the data when it stops, if it has left or the final backup is stored.  It "
+        "is for disks that outlast their containers unused, and needs --leave-on-stop and --backup-to.",
+    ),
+    _option(
         "--stop-timeout",
         type=Seconds(min=0),
         show_default=True,

@@ -353,3 +353,38 @@ def test_beside_0_3_0_the_backup_is_not_final(cluster: Cluster, level_3: tuple[s
     assert 74 in stop_together(*new)
     assert any("the last backup is not final" in server.log_text() for server in new)
     assert "final" not in latest(cluster)
+
+
+def has_on_disk(server: Server, value: bytes) -> bool:
+    """Whether any file in its data directory has these bytes."""
+    return any(value in path.read_bytes() for path in server.data_dir.rglob("*") if path.is_file())
+
+
+@LONG
+def test_erase_on_stop_deletes_a_copy_that_is_safe_elsewhere(cluster: Cluster) -> None:
+    """One server leaves, and joins again under its name.  Then all stop."""
+    servers = form(cluster, 3, LEAVE, "--erase-on-stop")
+    with servers[2].client() as client:
+        client.propose(put("guest", b"ann@example.org"))
+    wait_until("all have stored it", lambda: all(has_on_disk(server, b"ann@") for server in servers))
+
+    assert servers[2].stop() == 0
+    assert not has_on_disk(servers[2], b"ann@")
+    start(servers[2])
+    assert stop_together(*servers) == [0, 0, 0]
+
+    assert not any(has_on_disk(server, b"ann@") for server in servers)
+    start(*servers)
+    assert "guest" in servers[0].state()
+
+
+@LONG
+def test_erase_on_stop_keeps_the_data_without_a_final_backup(cluster: Cluster) -> None:
+    (server,) = form(cluster, 1, LEAVE, "--erase-on-stop", "--stop-timeout", "3")
+    with hanging(cluster):
+        with server.client() as client:
+            client.propose(put("guest", b"ann@example.org"))
+        assert server.stop() == 74
+
+    start(server)
+    assert "guest" in server.state()

@@ -32,6 +32,7 @@ class Rollout:
         self.start_as_before()
         self.update_with_a_pod_down()
         self.lose_a_pod_during_an_update()
+        self.repair_a_crash_of_all()
         self.restart_all_and_scale()
 
     def start_as_before(self) -> None:
@@ -79,6 +80,19 @@ class Rollout:
             for name in ("quorate-1", "quorate-0"):
                 before = self._wait_replaced(before, name)
                 self._set_ready(name)
+            assert script.wait(TIMEOUT_S) == 0
+
+    def repair_a_crash_of_all(self) -> None:
+        """The script replaces all before any is ready, although the budget allows no eviction."""
+        before = self._pods()
+        self._set_ready(*before, is_ready=False)
+        crashed = {"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 1}}}
+        for name in before:
+            self._api.patch(f"{PODS}/{name}/status", status={"containerStatuses": [{"name": "quorate", **crashed}]})
+        self._kubectl("rollout", "restart", "statefulset", "quorate")
+        with self._rolling() as script:
+            wait_until("the old pods are gone", lambda: not before.items() & self._pods().items(), TIMEOUT_S)
+            self._set_ready(*self._wait_for_pods(3))
             assert script.wait(TIMEOUT_S) == 0
 
     def restart_all_and_scale(self) -> None:

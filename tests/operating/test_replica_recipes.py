@@ -82,7 +82,7 @@ def test_compose_scales_and_comes_back(image, hosts, tmp_path):
         replicas = [*running, *(start("app") for _ in range(number - len(running)))]
         hosts.publish({alias: [replica.host for replica in replicas]})
         for replica in replicas:
-            replica.passes(*image.config["Healthcheck"]["Test"][1:])
+            replica.passes("sh", "-c", *image.config["Healthcheck"]["Test"][1:])
         return replicas
 
     replicas = up(services["app"]["scale"])

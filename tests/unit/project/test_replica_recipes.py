@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
+from pathlib import Path
 
 import pytest
 
-from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES
+from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES, instructions
 from tests.support.pages import blocks
+from transport.spelling import truth
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/how-to/deploy-application.md"])
@@ -42,3 +45,22 @@ def test_pods_take_the_backup_key_that_the_manifest_makes_and_start_without_it(f
     (secret,) = re.findall(r"secret generic (\S+) --from-file=QUORATE_BACKUP_KEY_TEXT=", manifest)
 
     assert f"secretRef: {{name: {secret}, optional: true}}" in manifest
+
+
+@pytest.mark.parametrize("client_only", ["", "false", "off", "0", "no", "true", "True", "1", "yes", "ON"])
+def test_the_health_check_asks_a_replicas_application_and_a_workers_cluster(client_only: str, tmp_path: Path) -> None:
+    for program in ("python", "quorate"):
+        (tmp_path / program).write_text('#!/bin/sh\necho "$@"; exit 1')
+        (tmp_path / program).chmod(0o700)
+    check = instructions("HEALTHCHECK")[0].partition(" CMD ")[2]
+    env = {"PATH": str(tmp_path), "QUORATE_CLIENT_ONLY": client_only}
+
+    done = subprocess.run(["/bin/sh", "-c", check], env=env, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1
+    assert ("health --ready" if client_only and truth(client_only) else ":8000/ready") in done.stdout
+
+
+def test_the_new_pods_of_a_rollout_can_restore_the_cluster_alone() -> None:
+    """The old ones may all be in a crash loop."""
+    assert f"maxSurge: {VARIABLES['QUORATE_BOOTSTRAP_EXPECT']}," in (RECIPES / "kubernetes.yaml").read_text("utf-8")

@@ -124,8 +124,9 @@ class Remainder:
 
     def is_dispensable(self, raft: RaftStatus) -> bool:
         """Whether founders need not wait for this server."""
-        why = self._why_needed(raft)
-        return not why or (why == NOT_SHIPPED and self._observed_at < self._began_at + FIRST_TRY_S)
+        has_fault = _doubt(raft) or self._why_unfit or self._trial_error or self._ship_error
+        is_first_try = not has_fault and self._observed_at < self._began_at + FIRST_TRY_S
+        return is_first_try or not self._why_needed(raft)
 
     def prospect(self, raft: RaftStatus, revision: int, now: float) -> Prospect:
         """How conditions 1 to 3 stand.  revision: the store's."""

@@ -7,11 +7,11 @@ import pytest
 from actors.raft.apply.applier import Applier
 from actors.raft.core.entries import time_of
 from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, STEP_S, LogClock
-from storage.kv.messages.protocol import grant
+from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.protocol import grant, put
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.actors.raft.core_harness import Stage
-from tests.unit.storage.kv.state.test_indexes import PLAN, store_with
 
 
 def clock_of(stage: Stage, id_: str) -> LogClock:
@@ -96,7 +96,12 @@ def test_the_end_of_a_lease_asks_for_an_entry() -> None:
 def test_a_slow_step_of_an_index_build_is_followed_by_a_whole_pause() -> None:
     stage = Stage()
     stage.elect("s0")
-    core, applier = stage["s0"].core, Applier(SessionMachine(store_with(500, PLAN)))
+    store, table, index = KeyValueStore(), "replicated/site/main/users/", Definition([IndexPart("plan")])
+    store.at_cluster_level(4)
+    for number in range(500):
+        store.apply(put(f"{table}{number}", b'{"plan":"free"}'))
+    store.apply(put(index.key(table), index.value))
+    core, applier = stage["s0"].core, Applier(SessionMachine(store))
     clock = LogClock(core, applier)
     assert clock.tick(stage.now)
     append(stage, "s0", clock)

@@ -130,7 +130,7 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 	@$(ACTIONLINT) .github/workflows/*.yml
 
 ##@ Longer suites
-.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs large-store neighbours soak fuzz page beat patroni deployments
+.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs large-store neighbours soak fuzz page beat patroni deployments containers
 
 long: $(READY) ## The tests that take too long for CI (an hour)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
@@ -202,6 +202,10 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose and Kubernetes (root; micromamba; Debian: debootstrap, systemd-container, buildah)
 	@$(INSTALL) --editable '.[deploy-tests]'
 	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
+
+containers: LAB ?= build/container-lab
+containers: $(READY) ## The replicas' recipes under Docker's engine and kubelets; RECIPES="compose kubernetes", STEPS="drain zero" (root; micromamba; Debian: mmdebstrap, iproute2)
+	@$(RUN) -m tests.containers --folder "$(LAB)" $(addprefix --recipe=,$(RECIPES)) $(addprefix --step=,$(STEPS))
 
 ##@ Benchmarks
 .PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-work-before bench-million bench-bucket bench-serf failover distance growth scale snapshots gossip-scale

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.containers import table
 from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES, instructions
 from tests.support.pages import blocks
 from transport.spelling import truth
@@ -64,3 +65,7 @@ def test_the_health_check_asks_a_replicas_application_and_a_workers_cluster(clie
 def test_the_new_pods_of_a_rollout_can_restore_the_cluster_alone() -> None:
     """The old ones may all be in a crash loop."""
     assert f"maxSurge: {VARIABLES['QUORATE_BOOTSTRAP_EXPECT']}," in (RECIPES / "kubernetes.yaml").read_text("utf-8")
+
+
+def test_the_reference_shows_the_kept_results_of_the_container_lab() -> None:
+    assert table.PAGE.read_text("utf-8") == table.page()

@@ -1,0 +1,234 @@
+"""The recipes of deploy/replicas, operated by the manual's commands. Only the image and the memory limit change."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+
+from tests.containers.guests import ask
+from tests.containers.lab import BUCKET, CTR, for_each
+from tests.containers.machine import DOCKER_SOCKET, PATIENCE_S, LabError, Machine, wait_for
+
+REPLICAS = 3
+BAD_ROLLOUT_S = 20
+"""Kubernetes itself would give up on a rollout only after ten minutes."""
+
+
+def _folder(release):
+    return f"{'previous' if release == 'previous' else 'current'}/deploy/replicas"
+
+
+def _must_fail(what, attempt):
+    try:
+        attempt()
+    except LabError:
+        return
+    raise LabError(f"{what} succeeds")
+
+
+class Compose:
+    def __init__(self, lab):
+        self._lab, self._hub = lab, lab.hub
+
+    def start(self, release):
+        self.deploy(release)
+
+    def deploy(self, release, memory_mib=None):
+        self.release = release
+        limit = {"mem_limit": f"{memory_mib}m"} if memory_mib else {}
+        override = json.dumps({"services": {"app": limit}})
+        self._hub.run(f"cat >/lab/{_folder(release)}/compose.override.yaml", override)
+        # `up --build` would give the image these names.
+        for service in self._compose("config --services").split():
+            self._hub.run(f"docker tag localhost/bookings:{release} bookings-{service}")
+        self._up()
+
+    def deploy_bad_release(self):
+        _must_fail("the rollout of a bad release", lambda: self.deploy("bad"))
+
+    def lose_power(self):
+        self._hub.power_off()
+        self._lab.boot_hub()
+
+    def lose_two_replicas(self):
+        self._hub.run(f"docker rm --force --volumes {' '.join(self._compose('ps --quiet app').split()[:2])}")
+        self._up()
+
+    def stop_and_start(self):
+        """It adds a replica first, so that fewer come back than have stopped."""
+        self._up(f"--scale app={REPLICAS + 1}")
+        self._compose("down")
+        self._up()
+
+    def settle(self):
+        wait_for("all replicas are ready", lambda: len(self.addresses()) == REPLICAS)
+
+    def execute(self, command, stdin=""):
+        replica = self._compose("ps --quiet app").split()[0]
+        return self._hub.run(f"docker exec --interactive {replica} {command}", stdin)
+
+    def logs(self):
+        return self._compose("ps --all") + "\n" + self._compose("logs --timestamps")
+
+    def addresses(self):
+        """Compose has no load balancer, so this asks each running replica whether it is ready."""
+        with closing(HTTPConnection("docker")) as engine:
+            engine.sock = socket.socket(socket.AF_UNIX)
+            engine.sock.connect(f"/proc/{self._hub.pid}/root{DOCKER_SOCKET}")
+            engine.request("GET", "/containers/json")
+            containers = json.load(engine.getresponse())
+        hosts = [net["IPAddress"] for one in containers for net in one["NetworkSettings"]["Networks"].values()]
+        ready = []
+        for host in filter(None, hosts):
+            with suppress(LabError):
+                ask(self._hub, f"{host}:8000", "/ready", timeout_s=2)
+                ready.append(f"{host}:8000")
+        return ready
+
+    def _up(self, options=""):
+        self._compose(f"up --wait --wait-timeout {PATIENCE_S} {options}")
+
+    def _compose(self, arguments):
+        return self._hub.run(f"cd /lab/{_folder(self.release)}; docker compose {arguments}")
+
+
+class Deployment:
+    KIND, MANIFEST = "deployment", "kubernetes.yaml"
+    ROLL_OUT = "kubectl rollout status deployment bookings --timeout={}s"
+
+    def __init__(self, lab):
+        self._lab, self._hub = lab, lab.hub
+
+    def start(self, release):
+        self._lab.start_kubernetes()
+        self._provide(release)
+        self.deploy(release)
+        self._service = self._hub.run("kubectl get service bookings --output jsonpath={.spec.clusterIP}")
+
+    def deploy(self, release, memory_mib=None):
+        self._apply(release, memory_mib)
+        self._hub.run(self.ROLL_OUT.format(PATIENCE_S))
+
+    def deploy_bad_release(self):
+        def has_crashed():
+            _must_fail("the rollout of a bad release", lambda: self._hub.run(self.ROLL_OUT.format(BAD_ROLLOUT_S)))
+            bad = [pod for pod in self._pods() if pod["spec"]["containers"][0]["image"].endswith(":bad")]
+            return any(one["restartCount"] for pod in bad for one in pod["status"].get("containerStatuses", []))
+
+        self._apply("bad")
+        wait_for("the rollout fails, and a pod of the bad release has been restarted", has_crashed)
+
+    def drain_nodes(self):
+        for node in self._lab.nodes:
+            self._hub.run(f"kubectl drain {node} --delete-emptydir-data --timeout={PATIENCE_S}s")
+            self._hub.run(f"kubectl uncordon {node}")
+            self.settle()
+
+    def lose_node(self, wait_until_served):
+        """The leader's node loses power. It boots again once Kubernetes has noticed, and the others serve."""
+        pod = self._leader_first()[0]
+        node = pod["spec"]["nodeName"]
+        self._lab.nodes[node].power_off()
+        self._hub.retry(f"kubectl wait --for=condition=Ready=false pod {pod['metadata']['name']}")
+        wait_until_served()
+        self._lab.boot_node(node)
+
+    def lose_power(self):
+        """One node boots before the others. Its pod has no quorum, so it must be alive and not ready."""
+        first, *others = self._lab.nodes
+
+        def probe(kind):
+            (pod,) = (pod for pod in self._pods() if pod["spec"]["nodeName"] == first)
+            path = pod["spec"]["containers"][0][f"{kind}Probe"]["httpGet"]["path"]
+            return "podIP" in pod["status"] and ask(self._hub, f"{pod['status']['podIP']}:8000", path)
+
+        for_each(self._lab.nodes.values(), Machine.power_off)
+        self._lab.boot_node(first)
+        wait_for("the first pod is alive", lambda: probe("startup") and probe("liveness"))
+        _must_fail("the readiness probe of a pod without a quorum", lambda: probe("readiness"))
+        for_each(others, self._lab.boot_node)
+
+    def lose_two_replicas(self):
+        """They are frozen first, so that they neither leave in order nor restart in their pods."""
+        pods = self._leader_first()[:2]
+        for pod in pods:
+            self._signal(pod, "SIGSTOP")
+        self._hub.run(f"kubectl delete pods --force {' '.join(pod['metadata']['name'] for pod in pods)}")
+        for pod in pods:
+            with suppress(LabError):  # The kubelet may have been faster.
+                self._signal(pod, "SIGKILL")
+
+    def stop_and_start(self):
+        self._hub.run(f"kubectl scale {self.KIND} bookings --replicas 0")
+        wait_for("all pods are gone", lambda: not self._pods())
+        self._hub.run(f"kubectl scale {self.KIND} bookings --replicas {REPLICAS}")
+
+    def settle(self):
+        def nodes():
+            pods = self._pods()
+            return len(pods) == REPLICAS and all(map(_is_ready, pods)) and {pod["spec"]["nodeName"] for pod in pods}
+
+        if len(wait_for("all pods are ready, and the old ones are gone", nodes)) < REPLICAS:
+            raise LabError("one node has a majority of the pods")
+
+    def execute(self, command, stdin=""):
+        return self._hub.run(f"kubectl exec --stdin {self.KIND}/bookings -- {command}", stdin)
+
+    def logs(self):
+        return self._hub.run("""
+            kubectl get pods,events --output wide
+            kubectl logs --selector app.kubernetes.io/name=bookings --prefix --tail=-1 --ignore-errors""")
+
+    def addresses(self):
+        return [f"{self._service}:80"]
+
+    def _provide(self, release):
+        """Make the secrets that the manifest asks for."""
+        run = f"docker run --rm --network none localhost/bookings:{release} sh -ec"
+        create = "kubectl create secret generic"
+        for secret, name, option in (("key", "quorate", ""), ("backup-key", "QUORATE_BACKUP_KEY_TEXT", "--text")):
+            generate = f"{run} 'quorate keys generate {option} key >&2; cat key'"
+            self._hub.run(f"{generate} >/run/key; {create} bookings-{secret} --from-file={name}=/run/key")
+        self._hub.run(f"{create} bookings-bucket --from-env-file=/dev/stdin", "\n".join(BUCKET))
+
+    def _apply(self, release, memory_mib=None):
+        self.release = release
+        manifest = (self._lab.folder / "share" / _folder(release) / self.MANIFEST).read_text("utf-8")
+        manifest = manifest.replace("localhost/bookings", f"localhost/bookings:{release}")
+        if memory_mib:
+            manifest = re.sub(r"memory: \w+", f"memory: {memory_mib}Mi", manifest)
+        self._hub.run("kubectl apply --filename -", manifest)
+
+    def _pods(self):
+        return json.loads(self._hub.run("kubectl get --raw /api/v1/namespaces/default/pods"))["items"]
+
+    def _leader_first(self):
+        peers = json.loads(self.execute("quorate raft peers --format json"))
+        (leader,) = (peer["address"] for peer in peers if peer["role"] == "leader")
+        return sorted(self._pods(), key=lambda pod: f"{pod['status']['podIP']}:7946" != leader)
+
+    def _signal(self, pod, name):
+        container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+        self._lab.nodes[pod["spec"]["nodeName"]].run(f"{CTR} tasks kill --all --signal {name} {container}")
+
+
+class StatefulSet(Deployment):
+    KIND, MANIFEST = "statefulset", "kubernetes-volumes.yaml"
+    ROLL_OUT = "WAIT_S={} STATEFULSET=bookings sh /lab/current/deploy/kubernetes/roll.sh"
+
+    def _provide(self, release):
+        """Also give each node a local volume."""
+        super()._provide(release)
+        for name, node in self._lab.nodes.items():
+            node.run(f"mkdir /var/volume; sed s/NODE/{name}/ /lab/kit/volume.yaml | kubectl apply --filename -")
+
+
+def _is_ready(pod):
+    conditions = {one["type"]: one["status"] for one in pod["status"].get("conditions", [])}
+    return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
+
+
+RECIPES = {"kubernetes": Deployment, "kubernetes-volumes": StatefulSet, "compose": Compose}

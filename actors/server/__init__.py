@@ -3,7 +3,7 @@
 - node.py, status_types.py: `Node`, and what it reports to the program that embeds it
 - wiring.py: the supervision tree
 - process.py, systemd.py: a process that runs one server, and its notifications to systemd
-- stopping.py: stopping in order
+- stopping.py, erasing.py: stopping in order, and deleting the data afterwards
 - container.py: warnings of what would make a container kill the server
 - survivor.py: recovering a server while it runs
 - faults.py: fault injection, for tests and local clusters

@@ -38,11 +38,12 @@ from actors.leaving import Leaving
 from actors.runtime.actor import AskError, Timeout
 from actors.runtime.system import System
 from actors.server.container import ContainerWatch
+from actors.server.erasing import erase_if_safe
 from actors.server.faults import LinkFaults
 from actors.server.status_types import Member, Status
 from actors.server.stopping import Stopping
 from actors.server.wiring import Wiring, import_etcd, import_http, import_rest, load_backup_keys
-from storage.disk.data_dir import DataDir, begin_anew
+from storage.disk.data_dir import DataDir
 from storage.disk.keyring_file import read_keyring, remove_keyring
 from storage.disk.serf_db import SerfState
 from storage.state_machine import StateMachine
@@ -292,35 +293,24 @@ class Node:
             return EXIT_OK
         self._is_open = False
         self._container.stop()
-        is_saved, erases = True, False
+        is_saved, replacement = True, None
         try:
             async with self._restarting:
                 if self._supervisors and not self.is_starting and not self._gave_up and self._failure is None:
                     stopping = Stopping(self.system, self.identity, self.config)
                     is_saved = await stopping.run()
-                    erases = self.config.erase_on_stop and await stopping.is_data_dispensable()
+                    replacement = await stopping.replacement() if self.config.erase_on_stop else None
         finally:
             if self._survivor is not None:
                 self._survivor.cancel()
             await self._stop_actors()
-            if erases:
-                self._erase()
-            elif self.config.erase_on_stop and not self.is_starting and self.identity.cluster_id:
-                _log.warning("keeping the data in %s: the cluster may still need it", self._data_dir.path)
-            self._data_dir.close()
-            self.logs.close()
+            try:
+                if replacement or (self.config.erase_on_stop and not self.is_starting and self.identity.cluster_id):
+                    await erase_if_safe(self._data_dir, self.config, replacement)
+            finally:
+                self._data_dir.close()
+                self.logs.close()
         return EXIT_OK if is_saved else EXIT_NO_FINAL_BACKUP
-
-    def _erase(self) -> None:
-        """Make the data directory that of a new server."""
-        from actors.backups.lease_io import FILE_NAME as WATCHED
-
-        if error := self._data_dir.begin_change(begin_anew).exception():
-            _log.error("cannot erase this server's data: %s", error)
-        else:
-            with suppress(OSError):
-                (self._data_dir.path / WATCHED).unlink()
-            _log.info("erased this server's data: the other servers or the final backup have it")
 
     async def _stop_actors(self) -> None:
         for supervisor in self._supervisors:

@@ -24,12 +24,20 @@ from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
 from actors.raft.core.configuration import SEAL_FROM_LEVEL
-from actors.raft.core.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
+from actors.raft.core.messages import (
+    RaftStatusRequest,
+    RaftView,
+    StoreRequest,
+    TakeSnapshot,
+    TransferLeadership,
+    ViewRequest,
+)
 from actors.raft.status import RaftStatus
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.reconciler.plan import Policy
 from actors.reconciler.stop_plan import NOTICE_S, Ending, Handover, Step, Verdict
 from actors.runtime.actor import AskError
+from actors.server.erasing import Replacement
 from transport.protocol import Code, Response, decode_payload, encode_payload
 from transport.telemetry.logs import logger
 
@@ -74,10 +82,11 @@ class Stopping:
         self._is_stored = False
         """Whether the leader has said that the target has every write."""
         self._own_tail = Tail()
+        self._ends_at = 0.0
 
     async def run(self) -> bool:
         """Take the steps; one that fails, or takes too long, is logged.  Returns False if a final backup is missing."""
-        end = asyncio.get_running_loop().time() + self._limit_s
+        end = self._ends_at = asyncio.get_running_loop().time() + self._limit_s
         last_s = min(LAST_HANDOVER_S, self._answers_s / 3)
         self._identity.is_ending = bool(self._config.backup_to)
         notices = asyncio.create_task(self._repeat_notice(), name="stop notices")
@@ -98,18 +107,21 @@ class Stopping:
             alone.cancel()
         return self._verdict in ("go", "saved")
 
-    async def is_data_dispensable(self) -> bool:
-        """Whether, after `run`, other servers or the final backup have all of this server's data."""
+    async def replacement(self) -> Replacement | None:
+        """What has all of this server's data after `run`; None if nothing is known to."""
         try:
             raft = await self._raft_status()
+            store = (await self._ask("raft", StoreRequest())).value
             view: RaftView = await self._ask("raft", ViewRequest())
         except AskError:
-            return False
+            return None
         if raft.doubt or raft.quarantine or raft.divergence or raft.sides:
-            return False  # This copy may be the only good one.
-        if self._verdict == "saved":
-            return self._has_left or bool(view.seal)  # A new server may have lifted the seal, and taken writes.
-        return self._verdict == "go" and self._has_left
+            return None  # This copy may be the only good one.
+        # A new server may have lifted the seal, and taken writes.
+        if self._verdict == "saved" and (self._has_left or view.seal):
+            revision = store["revision"] if store and self._identity.app == STORE else 0
+            return Replacement((self._identity.cluster_id, revision), self._ends_at)
+        return Replacement() if self._verdict == "go" and self._has_left else None
 
     async def pause(self, *, is_awaited: bool) -> None:
         """Answer the open requests, and skip the rest of a stop: the actors start again at once.

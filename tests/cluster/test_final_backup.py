@@ -363,7 +363,8 @@ def has_on_disk(server: Server, value: bytes) -> bool:
 @LONG
 def test_erase_on_stop_deletes_a_copy_that_is_safe_elsewhere(cluster: Cluster) -> None:
     """One server leaves, and joins again under its name.  Then all stop."""
-    servers = form(cluster, 3, LEAVE, "--erase-on-stop")
+    run("keys", "generate", key := str(cluster.folder / "backup.key"))
+    servers = form(cluster, 3, LEAVE, "--erase-on-stop", "--backup-key", key)
     with servers[2].client() as client:
         client.propose(put("guest", b"ann@example.org"))
     wait_until("all have stored it", lambda: all(has_on_disk(server, b"ann@") for server in servers))
@@ -376,6 +377,8 @@ def test_erase_on_stop_deletes_a_copy_that_is_safe_elsewhere(cluster: Cluster) -
     assert not any(has_on_disk(server, b"ann@") for server in servers)
     start(*servers)
     assert "guest" in servers[0].state()
+    assert stop_together(*servers) == [0, 0, 0]
+    assert not any(has_on_disk(server, b"ann@") for server in servers)
 
 
 @LONG
@@ -388,3 +391,31 @@ def test_erase_on_stop_keeps_the_data_without_a_final_backup(cluster: Cluster) -
 
     start(server)
     assert "guest" in server.state()
+
+
+@LONG
+@pytest.mark.parametrize("fault", ["base deleted", "base damaged", "key replaced"])
+def test_erase_on_stop_deletes_the_last_copy_only_if_the_target_restores(cluster: Cluster, fault: str) -> None:
+    """The stop ships the last write, and has no time for a whole backup."""
+    key = cluster.folder / "backup.key"
+    run("keys", "generate", str(key))
+    (server,) = form(cluster, 1, LEAVE, "--erase-on-stop", "--stop-timeout", "2.2", "--backup-key", str(key))
+    wait_until("a base is recorded", lambda: b".backup" in (target_of(cluster) / "quorate.mark").read_bytes())
+    with server.client() as client:
+        client.propose(put("guest", b"ann@example.org"))
+    base = target_of(cluster) / latest(cluster)
+    if fault == "base deleted":
+        base.unlink()
+    elif fault == "base damaged":
+        base.write_bytes(base.read_bytes()[:-8] + bytes(8))
+    else:
+        key.unlink()
+        run("keys", "generate", str(key))
+
+    server.stop()
+
+    if fault == "key replaced":
+        assert has_on_disk(server, b"ann@")
+    else:  # The leader may have stored a new base just in time.
+        start(server)
+        assert "guest" in server.state()

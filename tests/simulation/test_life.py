@@ -155,6 +155,29 @@ def test_a_leader_that_thaws_after_its_next_segment_was_merged_spoils_nothing():
     live(the_leader_freezes_for_long, faults.all_are_lost, step=10_000)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("auto_recover", [False, True])
+def test_survivors_that_return_to_a_successor_need_the_operator_or_the_option(auto_recover):
+    async def two_are_down_while_three_are_replaced(life):
+        app, before = life.app, life.judge.latest
+        late, lost = app.replicas[:2], app.replicas[2:]
+        app.held_down.update(late)
+        for host in late:
+            host.process.kill()
+        await asyncio.sleep(6.0)
+        for host in lost:
+            app.destroy(host)
+        app.fill()
+        assert await until(lambda: life.judge.latest != before, 60.0)
+        app.held_down.clear()
+        for host in late:
+            app.restart(host)
+        await life.settle()
+        assert [host in app.replicas for host in late] == [auto_recover] * 2
+
+    live(two_are_down_while_three_are_replaced, faults.dns_keeps_a_dead_address, replicas=5, auto_recover=auto_recover)
+
+
 @pytest.mark.slow
 def test_a_survivor_that_is_behind_the_target_is_not_recovered():
     async def a_follower_falls_behind_and_survives(life):

@@ -74,7 +74,8 @@ class Service:
         self.held_down = set()
         """Hosts whose process is not restarted at present."""
         self.is_written = True
-        self._ids = {}
+        self._nodes = {}
+        """The latest of each host.  Its id changes when it begins anew."""
         self._unready_since = {}
 
     @property
@@ -155,7 +156,7 @@ class Service:
     # --- the application ---
 
     def on_start(self, process):
-        self._ids[process.host] = process.node.identity.id
+        self._nodes[process.host] = process.node
         self.world.time.spawn(self._make_first_call(process))
 
     async def _make_first_call(self, process):
@@ -182,9 +183,20 @@ class Service:
             for host in () if self.habits.auto_recover else filter(self._is_survivor, self.hosts):
                 await self._recover(host.process)
             for host in filter(self._has_served_beside_successor, [*self.replicas]):
-                if "then empty its data directories" in str(await host.process.ask("health")):
-                    self.world.count("the operator replaces a replica with writes that the successor lacks")
-                    await self.retire([host])
+                await self._replace_if_advised(host, "a replica with writes that the successor lacks")
+            for host in () if self.habits.auto_recover else filter(self._is_late_survivor, [*self.replicas]):
+                await self._replace_if_advised(host, "a survivor that has returned too late")
+
+    async def _replace_if_advised(self, host, what):
+        if "then empty its data directories" in str(await host.process.ask("health")):
+            self.world.count(f"the operator replaces {what}")
+            await self.retire([host])
+
+    def _is_late_survivor(self, host):
+        """Its cluster has lost the majority and has a successor.  Only `--auto-recover` gives up a voter's copy."""
+        judge = self.world.judge
+        is_former = has_data(host) and not judge.may_have_latest_data(cluster_of(host))
+        return is_former and host in judge.survivors.copies and self._has_lost_majority(host)
 
     def _has_served_beside_successor(self, host):
         """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data."""
@@ -195,8 +207,11 @@ class Service:
     def _is_survivor(self, host):
         if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):
             return False
+        return self._has_lost_majority(host)
+
+    def _has_lost_majority(self, host):
         voters = host.process.raft.state.configuration.voters
-        left = [one for one in self.hosts if self._ids.get(one) in voters]
+        left = [one for one in self.hosts if one in self._nodes and self._nodes[one].identity.id in voters]
         return 2 * len(left) <= len(voters)
 
     async def _recover(self, process):

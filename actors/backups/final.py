@@ -2,8 +2,9 @@
 
 A stopping voter that finds the quorum ending asks for the final backup (actors/reconciler/stop_plan.py), and stays
 until it is stored.  The leader seals the cluster: the seal is in Raft's configuration, and no leader appends a command
-behind it, or confirms a read.  It ships the tail, and makes a whole backup if the time allows or shipping fails.  When
-nobody asks any more and a majority of the voters stays, it tries to lift the seal.
+behind it, or confirms a read.  It ships the tail, and makes a whole backup if the time allows, shipping fails, or
+the target is known not to restore.  When nobody asks any more and a majority of the voters stays, it tries to lift the
+seal.
 
 ownership.py decides the order of the steps, and whether the seal may be lifted.
 """
@@ -18,7 +19,7 @@ from msgspec import Struct
 
 from actors.backups import lease_messages
 from actors.backups.lease_messages import Hold, Permit, Release, Sealed
-from actors.backups.messages import BackUp, BreakOff, ShipTail, Tail, Throttled
+from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, BreakOff, ShipTail, Tail, Throttled
 from actors.backups.ownership import FinalStep, final_steps, first_seal, needs_target, seal_after_claim
 from actors.gossip.member import GossipMember, Status
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
@@ -124,6 +125,8 @@ class FinalActor(Actor):
         self._limit: asyncio.Timeout | None = None
         """The time limit of the attempt under way, by which an event ends it."""
         self._is_lifting = self._is_shipped = False
+        self._flaw = ""
+        """Why the target does not restore.  It is kept for the whole stop, since a new leader's warning can lapse."""
         self._backup: tuple[int, int, asyncio.Task[str]] | None = None
         """The final backup that was begun last, with the term and the configuration index of its seal."""
         self._throttled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -146,7 +149,7 @@ class FinalActor(Actor):
     def _on_wanted(self, msg: FinalWanted, sender: Sender) -> FinalProgress:
         if self._term:
             if self.context.now() >= self._wanted_until:
-                self._ends_at = inf
+                self._ends_at, self._flaw = inf, ""
                 self._woken.set()
             self._ends_at = min(self._ends_at, self.context.now() + msg.left_s)
             self._wanted_until = self.context.now() + WANTED_S
@@ -241,7 +244,10 @@ class FinalActor(Actor):
     async def _store(self) -> str:
         """Have the target hold every write of the sealed cluster; returns why it does not yet."""
         tail: Tail = await self.context.ref("shipper").ask(ShipTail(), timeout_s=BACKUP_TIMEOUT_S)
-        self._is_shipped = tail.ships and not tail.why_not
+        status: BackupStatus = await self.context.ref("backups").ask(BackupStatusRequest(), timeout_s=ASK_TIMEOUT_S)
+        if status.unrestorable:
+            self._flaw = status.upkeep_error
+        self._is_shipped = tail.ships and not (tail.why_not or self._flaw)
         if self._is_shipped:
             self._progress = FinalProgress(is_stored=True)
             _log.info("the last changes are shipped, up to revision %d", tail.revision)
@@ -249,13 +255,13 @@ class FinalActor(Actor):
                 _log.info("no whole backup follows, and none is needed: %s", why_not)
             return ""
         backup = await self._sealed_backup()
-        # The tail is tried again meanwhile.  Either of the two saves the cluster.
+        # The tail is tried again meanwhile.  Either of the two saves the cluster, unless the target has a flaw.
         await asyncio.wait([backup], timeout=STEP_S if tail.ships else None)
         if not backup.done():
-            return tail.why_not
+            return self._flaw or tail.why_not
         if why_not := backup.result():
             self._backup = None
-        return why_not
+        return f"{self._flaw}; {why_not}" if self._flaw and why_not else why_not
 
     async def _back_up_in_spare_time(self) -> str:
         """Make a whole backup unless that endangers the ownership lease's release; returns why there is none."""

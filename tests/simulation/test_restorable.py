@@ -90,6 +90,38 @@ async def test_a_missing_segment_is_repaired_in_the_middle_and_at_the_end(world)
         await check_repair(world, f"{name} is missing")
 
 
+async def lose_the_base(world):
+    """Returns the server once it knows of the loss.  Uploads fail, and a stop has no time to spare for one."""
+    await found_with_short_rounds(world)
+    world.patch("actors.backups.final.BACKUP_BYTES_PER_S", 0)
+    world.patch(Target, "upload", refuse)
+    del world.bucket.objects[world.bases[-1]]
+    await asyncio.sleep(2 * SHORT_ROUND_S)
+    assert (await world.status()).unrestorable
+    return world.leader
+
+
+@story
+async def test_a_stop_replaces_a_base_that_is_known_to_be_lost(world):
+    upload = Target.upload
+    server = await lose_the_base(world)
+    server.stop()
+    await asyncio.sleep(2)
+    world.patch(Target, "upload", upload)
+    await asyncio.sleep(8)
+    assert server.exit_code == 0
+    assert not await why_not(world)
+
+
+@story
+async def test_a_stop_that_cannot_replace_a_lost_base_fails_and_keeps_the_lease(world):
+    server = await lose_the_base(world)
+    server.stop()
+    await asyncio.sleep(10)
+    assert server.exit_code == 74
+    assert not decode(world.bucket.objects[NAME], "").released
+
+
 @story
 async def test_a_state_is_restorable_once_it_is_shipped(world):
     await world.found(1)

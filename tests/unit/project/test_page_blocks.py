@@ -263,6 +263,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/how-to/repair.md": {"Find the repair": [OPERATORS]},
     "docs/how-to/recovery.md": {
+        "Recover automatically": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],
         "Recover a running server": [SURVIVOR],
         "Recover a stopped server": [RECOVERY] * 2,
         "Undo a recovery": [RECOVERY],

@@ -159,8 +159,7 @@ def why_stay(prospect: Prospect, evidence: Evidence, expect: int) -> str:
     """Why a survivor must not step aside now; "" if conditions 1 to 5 hold.  expect: --bootstrap-expect."""
     if prospect.why_needed or prospect.has_successor:
         return prospect.why_needed
-    own = evidence.own
-    others = [*{one.id: one for one in evidence.answers.values() if one.cluster_id in ("", own.cluster_id)}.values()]
+    own, others = evidence.own, _others(evidence)
     return (
         _why_alive(evidence, others)
         or why_in_doubt(evidence)
@@ -169,6 +168,22 @@ def why_stay(prospect: Prospect, evidence: Evidence, expect: int) -> str:
         or _why_not_replaced(evidence, [own, *others])
         or _why_held(prospect)
     )
+
+
+def is_transient(fault: str | None) -> bool:
+    """Whether every automatic recovery passes through this `Standing.auto_recover_fault`."""
+    return fault in (Prospect().why_needed, NOT_ASKED, NOT_SHIPPED)
+
+
+def is_held_back(evidence: Evidence) -> bool:
+    """Whether another server keeps --auto-recover from acting until an operator steps in."""
+    others = [one for one in _others(evidence) if not is_transient(one.auto_recover_fault)]
+    return bool(_why_others_stay(evidence.own, others))
+
+
+def _others(evidence: Evidence) -> list[Standing]:
+    ours = "", evidence.own.cluster_id
+    return [*{one.id: one for one in evidence.answers.values() if one.cluster_id in ours}.values()]
 
 
 def _why_alive(evidence: Evidence, others: list[Standing]) -> str:

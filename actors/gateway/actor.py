@@ -109,7 +109,12 @@ class Gateway(Actor):
             self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, rate=self._admission.rate
         )
         self._watches = Watches(self._limits, first_key)
-        self._leaderless = Leaderless(context, server.identity, has_target=bool(server.config.backup_to))
+        self._leaderless = Leaderless(
+            context,
+            server.identity,
+            lambda: server.config.auto_recover and server.survivor.can_auto_recover,
+            has_target=bool(server.config.backup_to),
+        )
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)
         self._operations_running = 0
         self._raft = context.ref("raft")

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import ValidationError, convert
 
-from actors.backups.auto_recovery import NOT_ASKED, RETRIAL_S, why_never, why_stay
+from actors.backups.auto_recovery import NOT_ASKED, RETRIAL_S, is_held_back, is_transient, why_never, why_stay
 from actors.backups.lease_io import FILE_NAME as WATCHED
 from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
 from actors.backups.messages import IsOutrun
@@ -104,7 +104,13 @@ class Survivor:
         """As `Standing.auto_recover_fault`."""
         self.warnings: list[str] = []
         """For `health`: why --auto-recover does not act."""
+        self._is_held_back = False
         self._following: asyncio.Task[None] | None = None
+
+    @property
+    def can_auto_recover(self) -> bool:
+        """Whether --auto-recover needs only time and replacements, as far as this server knows."""
+        return (self.auto_fault == "" or is_transient(self.auto_fault)) and not self._is_held_back
 
     def start(self) -> None:
         """Follow a recovery for as long as this server is empty, and watch for a lost majority."""
@@ -232,7 +238,7 @@ class Survivor:
         host = self._host
         raft: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
         if raft.quorum:
-            self.auto_fault = Prospect().why_needed
+            self.auto_fault, self._is_held_back = Prospect().why_needed, False
             return ""
         if not convert(await host._ask("status"), Standing).is_survivor:
             dry_run: DryRun = await self._ask_actor("mark", DryRunRequest(), TARGET_TIMEOUT_S)
@@ -268,6 +274,7 @@ class Survivor:
                     with suppress(OSError):
                         seeds += map(str, await servers_of(parse_address(peer), parse_address(config.bind)))
         evidence = await self._evidence(seeds)
+        self._is_held_back = is_held_back(evidence)
         return why_stay(await self._prospect(), evidence, config.bootstrap_expect)
 
     async def _step_aside(self, raft: RaftStatus, *, has_successor: bool) -> None:

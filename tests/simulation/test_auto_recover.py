@@ -30,6 +30,10 @@ async def stays(server, why):
     assert why in str((await server.ask("health"))["warnings"])
 
 
+async def advises_recover(server):
+    return "`recover --address" in str(await server.ask("health"))
+
+
 async def write_unshipped(world, servers):
     """One more write, which all apply and these servers cannot ship."""
     for server in servers:
@@ -59,6 +63,7 @@ async def test_without_the_option_a_survivor_ships_and_waits(world):
     assert await world.is_shipped_after(8)
     start(world, 2, **AUTO)
     await stays(survivor, "")
+    assert await advises_recover(survivor)
 
 
 @story
@@ -74,6 +79,18 @@ async def test_a_lost_majority_comes_back_twice_and_one_copy_is_kept(world):
         assert world.now - began < 45
         assert len(copies(survivor)) == 1
     assert "auto-recover" not in str(await survivor.ask("health"))
+
+
+@story
+async def test_no_server_advises_recover_while_the_option_can_act(world):
+    survivor = await lose_two(world, **AUTO)
+    await asyncio.sleep(10)
+    assert "--auto-recover restores the cluster" in str(await survivor.ask("health"))
+    servers = [survivor, *start(world, 2, **AUTO)]
+    for _ in range(40):
+        await asyncio.sleep(0.5)
+        assert not any([await advises_recover(server) for server in servers])
+    await come_back(world, servers)
 
 
 @story
@@ -178,6 +195,7 @@ async def test_a_survivor_without_the_option_holds_the_other_back(world):
     other.host.start()
     start(world, 3, **AUTO)
     await stays(survivor, "runs without --auto-recover")
+    assert await advises_recover(survivor)
 
 
 @story
@@ -249,6 +267,7 @@ async def test_the_copy_stays_until_the_target_restores(world):
     removed = world.bucket.objects.pop(last)
     new = start(world, 2, **AUTO)
     await stays(survivor, "does not restore")
+    assert await advises_recover(survivor)
     world.bucket.objects[last] = removed
     await come_back(world, [survivor, *new])
 

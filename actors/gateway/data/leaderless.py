@@ -22,7 +22,7 @@ from transport.frozen_texts import NOTHING_CHANGED
 from transport.util.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from actors.gateway.data.requests import AnswerClient
     from actors.gossip.member import GossipMember
@@ -41,6 +41,10 @@ SHOWN_MAX: Final = 3
 """At most so many servers are named."""
 
 _ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
+_ADVICE_TO_WAIT: Final = (
+    "--auto-recover restores the cluster once empty servers have replaced the missing ones, unless those return with "
+    "their data; `health` says what it waits for"
+)
 _ADVICE_BESIDE_ANOTHER: Final = (
     "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
     "join it with an empty --data-dir; otherwise see docs/reference/recovery.md#two-clusters-have-met"
@@ -57,12 +61,15 @@ ASKS_TARGET: Final = "after a start or a silence, the leader first asks the back
 class Leaderless:
     """Answers requests that found no leader, with the reason."""
 
-    def __init__(self, context: Context, identity: Identity, *, has_target: bool = False) -> None:
+    def __init__(
+        self, context: Context, identity: Identity, auto_recovers: Callable[[], bool], *, has_target: bool = False
+    ) -> None:
         self.has_target = has_target
         self._sealed_since = inf
         self.verdict = OwnershipVerdict()
         self._context = context
         self._identity = identity
+        self._auto_recovers = auto_recovers
         self._answers: list[AnswerClient] = []
 
     def answer(self, answer: AnswerClient) -> None:
@@ -113,36 +120,39 @@ class Leaderless:
         may_serve = not self.has_target or self.verdict.may_serve(self._context.boot_now())
         if raft.quorum and not (may_serve or raft.sealed):
             return ASKS_TARGET
-        return why_no_quorum(self._identity.name, raft, view)
+        return why_no_quorum(self._identity.name, raft, view, auto_recovers=self._auto_recovers())
 
 
-def why_no_quorum(name: str, raft: RaftStatus, view: MembersView) -> str:
+def why_no_quorum(name: str, raft: RaftStatus, view: MembersView, *, auto_recovers: bool) -> str:
     """The reason of a server that has joined a cluster, and what to try."""
     if raft.sealed and raft.quorum:
         return SEALED
     members = view.members
     alive = [member for member in members if member.status == Status.ALIVE]
     if not any(peer.voter for peer in raft.peers):
-        return _why_empty(name, raft, members)
+        return _why_empty(name, raft, members, auto_recovers=auto_recovers)
     statuses = {member.id: str(member.status) for member in members}
     known = {peer.id for peer in raft.peers}
     newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
     for peer in raft.peers:
         if statuses.get(peer.id) != Status.ALIVE and newcomers & {peer.name, peer.address}:
             statuses[peer.id] = "replaced by a new server, which has no vote"
-    why = why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else _ADVICE)
+    advice = _ADVICE_TO_WAIT if auto_recovers else _ADVICE
+    why = why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else advice)
     return f"the cluster is sealed for a final backup, and {why}" if raft.sealed else why
 
 
-def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember]) -> str:
+def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, auto_recovers: bool) -> str:
     """A server without a log knows no voters.  Only a leader can add it."""
     if raft.storage_error:
         return f"{name} has no data yet, and its disk takes no writes ({raft.storage_error})"
     others = [f"{one.name} at {one.address}" for one in members if one.status == Status.ALIVE and one.name != name]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
+    # Only a survivor knows whether --auto-recover can act.
+    advice = "to learn whether --auto-recover can act, run `health`" if auto_recovers else _ADVICE
     return (
         f"{name} has no data yet, and waits for a leader to add it; if this lasts, the cluster has no quorum or cannot "
-        f"reach it: {ask}; {_ADVICE} on a server that has data"
+        f"reach it: {ask}; {advice} on a server that has data"
     )
 
 

@@ -75,7 +75,7 @@ def status_report(
         id=identity.id,
         address=identity.address,
         raft=raft,
-        why_no_quorum=_why_no_quorum(identity, raft, view, why_replaced) if identity.cluster_id else unjoined,
+        why_no_quorum=_why_no_quorum(server, raft, view, why_replaced) if identity.cluster_id else unjoined,
         members=dict(sorted(counts.items())),
         join_state=gossip["join_state"],
         seeking=gossip["seeking"],
@@ -249,7 +249,7 @@ def health_report(
     is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
     `unjoined`: why this server has no cluster yet.  `why_replaced`: as in its `OwnershipVerdict`.
     """
-    why = unjoined or (_why_no_quorum(server.identity, raft, view, why_replaced) if raft and view else "")
+    why = unjoined or (_why_no_quorum(server, raft, view, why_replaced) if raft and view else "")
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if raft and raft.voters and not raft.serves:
@@ -452,10 +452,13 @@ def _disk_check(raft: RaftStatus) -> Json:
     return _check("disk", not raft.storage_error, raft.storage_error or "raft.db takes writes")
 
 
-def _why_no_quorum(identity: Identity, raft: RaftStatus, view: MembersView, why_replaced: str) -> str:
+def _why_no_quorum(server: Server, raft: RaftStatus, view: MembersView, why_replaced: str) -> str:
+    identity = server.identity
     if not identity.cluster_id:
         return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
-    return "" if raft.quorum else why_replaced or why_no_quorum(identity.name, raft, view)
+    if raft.quorum:
+        return ""
+    return why_replaced or why_no_quorum(identity.name, raft, view, auto_recovers=server.survivor.can_auto_recover)
 
 
 def _quorum_check(raft: RaftStatus, why_none: str) -> Json:

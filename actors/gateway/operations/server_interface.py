@@ -65,6 +65,10 @@ class Survivor(Protocol):
     auto_fault: str | None
     warnings: list[str]
 
+    @property
+    def can_auto_recover(self) -> bool:
+        """Whether --auto-recover needs only time and replacements."""
+
     async def examine(self, timeout_s: float, *, force: bool) -> dict[str, Any]:
         """What a recovery here would do.  Raises QuorateError if it must not be done."""
 

@@ -58,8 +58,9 @@ class Lifecycle:
         """The answer to `health` of a server that is up."""
         process = self._process
         identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID, replaced="")
+        survivor = SimpleNamespace(warnings=[], can_auto_recover=False)
         server: Any = SimpleNamespace(
-            identity=identity, system=_SOUND_RUNTIME, is_starting=False, container_warnings=list
+            identity=identity, system=_SOUND_RUNTIME, is_starting=False, container_warnings=list, survivor=survivor
         )
         members = MembersView(self._gossip.seen_by(process.id), process.id)
         return health_report(server, process.status(), members, self._readiness.why_wait)

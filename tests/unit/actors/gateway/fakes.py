@@ -293,7 +293,9 @@ class Server:
     @property
     def survivor(self) -> Any:
         """No recovery is played."""
-        return SimpleNamespace(is_recovering=False, error="", copy="")
+        return SimpleNamespace(
+            is_recovering=False, error="", copy="", auto_fault=None, warnings=[], can_auto_recover=False
+        )
 
     @property
     def tls(self) -> None:

@@ -13,6 +13,7 @@ after the loss of all servers.  That gives up a vote for good, so all of these m
 7. It has neither voted nor stored an entry meanwhile (actors/server/survivor.py).
 
 Of several survivors one may be late.  Once a successor has restored all that it has applied, 3 to 5 are moot.
+It then waits until that successor has a quorum (`_why_not_join`).
 """
 
 from __future__ import annotations
@@ -157,8 +158,10 @@ def _doubt(raft: RaftStatus) -> str:
 
 def why_stay(prospect: Prospect, evidence: Evidence, expect: int) -> str:
     """Why a survivor must not step aside now; "" if conditions 1 to 5 hold.  expect: --bootstrap-expect."""
-    if prospect.why_needed or prospect.has_successor:
+    if prospect.why_needed:
         return prospect.why_needed
+    if prospect.has_successor:
+        return _why_not_join(evidence, expect)
     own, others = evidence.own, _others(evidence)
     return (
         _why_alive(evidence, others)
@@ -184,6 +187,17 @@ def is_held_back(evidence: Evidence) -> bool:
 def _others(evidence: Evidence) -> list[Standing]:
     ours = "", evidence.own.cluster_id
     return [*{one.id: one for one in evidence.answers.values() if one.cluster_id in ours}.values()]
+
+
+def _why_not_join(evidence: Evidence, expect: int) -> str:
+    """Once it is empty, a late survivor would pass for the replacement of a successor's voter that only restarts.
+
+    But it does not wait if real replacements have come, and are too few without it.
+    """
+    answers, own = {one.id: one for one in evidence.answers.values()}.values(), evidence.own
+    later = [one for one in answers if not (one.is_survivor and (one.is_replaced or one.cluster_id == own.cluster_id))]
+    is_needed = len(later) < expect and any(one.is_newcomer or not one.has_data for one in later)
+    return "" if is_needed or any(one.quorum for one in later) else "no server of the successor answers with a quorum"
 
 
 def _why_alive(evidence: Evidence, others: list[Standing]) -> str:

@@ -229,6 +229,24 @@ async def test_a_late_survivor_keeps_writes_that_the_successor_lacks(world):
     await stays(survivor, "the successor lacks writes")
 
 
+@pytest.mark.long
+@story
+async def test_late_survivors_do_not_replace_a_successor_that_only_restarts(world):
+    old = await grow_to_five(world)
+    lose(world, old)
+    await come_back(world, start(world, **AUTO))
+    successor, *restarting = world.servers
+    cluster = cluster_of(successor.host)
+    for server in restarting:
+        server.kill()
+    for server in old[:2]:
+        server.host.is_off, server.host.listed_until = False, inf
+    late = [server.host.start() for server in old[:2]]
+    await stays(late[0], "no server of the successor answers with a quorum")
+    await come_back(world, [successor, *late, *(server.host.start() for server in restarting)])
+    assert {cluster_of(server.host) for server in world.servers} == {cluster}
+
+
 @story
 async def test_a_target_without_conditions_gets_nothing_from_a_follower(world):
     world.patch(LeaseClient, "probe", lambda _: asyncio.sleep(0, False))

@@ -66,6 +66,12 @@ def a_survivor_ignores_the_ownership_lease() -> Patch:
     return patch.object(auto_recovery, "_why_held", return_value="")
 
 
+@_fails("a_late_survivor_waits_until_its_successor_has_a_quorum_or_needs_it", UNIT)
+def a_late_survivor_passes_for_a_replacement() -> Patch:
+    """a late survivor steps aside while its successor restarts"""
+    return patch.object(auto_recovery, "_why_not_join", return_value="")
+
+
 @_fails("a_read_from_before_a_freeze_proves_nothing", UNIT)
 def a_survivor_trusts_an_old_read() -> Patch:
     """an ownership lease that was free before a freeze counts as free"""

@@ -51,6 +51,22 @@ def test_a_survivor_stays_beside_servers_that_replace_no_majority(fields, why):
     assert why in beside_two(**fields)
 
 
+@pytest.mark.parametrize(
+    ("others", "waits"),
+    [
+        ([], True),
+        ([{}], True),
+        ([{"quorum": True}], False),
+        ([{"quorum": True, "is_replaced": True}], True),
+        ([{}, {"last_index": 0}], False),
+        ([{}, {}, {"last_index": 0}], True),
+    ],
+)
+def test_a_late_survivor_waits_until_its_successor_has_a_quorum_or_needs_it(others, waits):
+    answers = {str(at): replace(SURVIVOR, id=str(at), cluster_id="new", **one) for at, one in enumerate(others)}
+    assert bool(why_stay(Prospect(True, "", has_successor=True), Evidence(SURVIVOR, [], answers, set()), 3)) == waits
+
+
 def test_a_read_from_before_a_freeze_proves_nothing():
     assert shipped().prospect(RAFT, 7, FRESH_S).why_needed
 

@@ -10,7 +10,7 @@ RUN apt-get update \
 FROM python AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends python3-pip
 COPY . /source
-ARG EXTRAS=grpc
+ARG EXTRAS=grpc,s3
 RUN python3 -m venv --without-pip /opt/quorate \
     && python3 -m pip --python /opt/quorate/bin/python install --no-cache-dir "/source[${EXTRAS}]"
 

@@ -1,4 +1,4 @@
-"""The build's hooks: one finds the project's address, one turns the checkout's top-level packages into one, quorate.
+"""The build's hooks: one makes the package's page, one turns the checkout's top-level packages into one, quorate.
 
 In the checkout `actors`, `transport`, `storage`, `commands` and `cli.py` are plain top-level modules, so that
 `python cli.py`, pytest, mypy and editors work without an install. A wheel that put those names into site-packages
@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+from runpy import run_path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -23,6 +25,7 @@ from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 PACKAGE = "quorate"
 MOVED = ("actors", "cli", "commands", "storage", "transport")
+_RELATIVE_LINK = re.compile(r"(!?)\[([^\[\]]+)\]\((?!\w+:|#)([^)\s]+)\)")
 
 
 def project_urls(root: Path) -> dict[str, str]:
@@ -46,13 +49,33 @@ def _origin(root: Path) -> str:
     return subprocess.run(ask, cwd=root, capture_output=True, text=True, check=False).stdout.strip()
 
 
+def description(readme: str, page: str | None, version: str) -> str:
+    """The README for a package index, where a relative link leads nowhere.
+
+    Links lead to the release's tag at the repository's `page`. Without a page, only their text remains.
+    """
+    ref = "HEAD" if ".dev" in version else f"v{version}"
+
+    def absolute(link: re.Match[str]) -> str:
+        picture, text, path = link.groups()
+        if not page:
+            return "" if picture else text
+        return f"{picture}[{text}]({page}/{'raw' if picture else 'blob'}/{ref}/{path})"
+
+    return _RELATIVE_LINK.sub(absolute, readme)
+
+
 class CustomMetadataHook(MetadataHookInterface):
     """Fills in what pyproject.toml leaves open."""
 
     def update(self, metadata: dict[str, Any]) -> None:
-        """Add the links, unless a source archive has brought its own."""
+        """Add the description, and the links unless a source archive has brought its own."""
+        root = Path(self.root)
         if not metadata.get("urls"):
-            metadata["urls"] = project_urls(Path(self.root))
+            metadata["urls"] = project_urls(root)
+        version = run_path(str(root / "transport/version.py"))["__version__"]
+        text = description((root / "README.md").read_text("utf-8"), metadata["urls"].get("Source"), version)
+        metadata["readme"] = {"content-type": "text/markdown", "text": text}
 
 
 class UnmovableImportError(Exception):
@@ -98,6 +121,8 @@ class CustomBuildHook(BuildHookInterface[Any]):
         root = Path(self.root)
         self._stage(root / PACKAGE, self._staging)
         self._stage(root / "deploy/systemd", self._staging / "deploy/systemd")  # for install-service
+        for page in root.glob("docs/**/*.md"):  # Messages point to the manual.
+            self._stage_file(page, self._staging / page.relative_to(root))
         for name in MOVED:
             folder = root / name
             if folder.is_dir():

@@ -59,10 +59,7 @@ def app_name(machine: Callable[[], StateMachine]) -> str:
     name = type(made).__name__
     missing = [method for method in METHODS if not callable(getattr(made, method, None))]
     if missing:
-        raise AppError(
-            f"{name} is no state machine, it lacks {', '.join(missing)}: see quorate.StateMachine, "
-            "or examples/counter.py for a whole one"
-        )
+        raise AppError(f"{name} is no state machine, it lacks {', '.join(missing)}: see quorate.StateMachine")
     return name
 
 

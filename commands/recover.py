@@ -52,6 +52,7 @@ from transport.client.errors import BadRequest, ClientError, OutcomeUnknown
 from transport.client.one_server import login_name
 from transport.errors import QuorateError
 from transport.telemetry.audit import OK, REFUSED, UNKNOWN, Change, logfmt
+from transport.util.program_name import MANUAL
 from transport.util.text import escaped
 
 ASK_TIMEOUT_S: Final = 30.0
@@ -311,7 +312,7 @@ def _revisions(level: int) -> str:
         return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
     return (
         f"and lease ids may repeat at level {level}: stop the cluster's clients, and see "
-        "docs/reference/recovery.md#clusters-below-level-3"
+        f"{MANUAL}/reference/recovery.md#clusters-below-level-3"
     )
 
 

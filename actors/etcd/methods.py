@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from actors.etcd import messages as m
 from storage.kv.messages import etcd_protocol as kv
+from transport.util.program_name import MANUAL
 
 
 class MethodKind(Enum):
@@ -68,7 +69,7 @@ _JOIN: Final = "a server joins by itself: start it with --peer"
 _LEAVE: Final = "servers are removed at their own port: use `quorate leave`, or `quorate force-leave` for a dead one"
 _MOVE: Final = "a server tells its address itself: start it again with another --bind or --advertise"
 _PROMOTE: Final = "a standby gets a vote by itself, up to --max-voters"
-_RELEASES: Final = "etcd's releases mean nothing here: see docs/how-to/upgrades.md"
+_RELEASES: Final = f"etcd's releases mean nothing here: see {MANUAL}/how-to/upgrades.md"
 _SWITCH: Final = "authentication is on where a server is started with --http-tokens FILE"
 _USERS: Final = "users and roles are the tokens of --http-tokens FILE: use `quorate tokens generate`, or edit the file"
 

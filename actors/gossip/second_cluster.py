@@ -17,6 +17,7 @@ from actors.gossip.context import ERROR
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Intent, Status
 from actors.gossip.messages import Join, LookElsewhere, SeedAddresses
 from actors.origin import have_one_origin
+from transport.util.program_name import MANUAL
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
@@ -217,7 +218,7 @@ class OtherClusters:
         line = (
             f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
             f"cluster {shared.cluster_id}: the two share no data. Before you stop either, see with `status` which has "
-            "a quorum, and with `kv list` which has your data (docs/reference/recovery.md#two-clusters-have-met)"
+            f"a quorum, and with `kv list` which has your data ({MANUAL}/reference/recovery.md#two-clusters-have-met)"
         )
         servers = self._met.pop(cluster_id, {})
         if said.is_replaced:

@@ -46,7 +46,10 @@ def _configure(at_end: ExitStack) -> None:
         names = [_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))]
         at_end.callback(_flush, _export(names))
     except ImportError:
-        _log.warning("no traces: OpenTelemetry is missing; pip install '.[otel]'")
+        _log.warning(
+            "no traces: OpenTelemetry is missing; add the extra otel "
+            "(pip install opentelemetry-exporter-otlp-proto-http opentelemetry-sdk)"
+        )
     except KeyError as error:
         _log.warning("no traces: the exporter %s is not installed; the extra otel has OTLP by http/protobuf", error)
     except Exception as error:

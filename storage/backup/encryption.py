@@ -55,7 +55,7 @@ class BackupKey:
 def load_backup_key(path: Path, option: str = "--backup-key") -> BackupKey:
     """The key in a file, or in the variable `env:NAME`. Raises KeyFileError."""
     if find_spec("nacl") is None:
-        raise KeyFileError("a backup key needs the extra s3: run pip install '.[s3]' in Quorate's checkout")
+        raise KeyFileError("a backup key needs the extra s3 (pip install obstore pynacl)")
     try:
         key = load(path)
     except KeyFileError as error:

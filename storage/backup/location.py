@@ -115,7 +115,7 @@ def _parse_url(text: str) -> Path | Bucket:
         )
     bucket = evolve(_parse_bucket(rest), is_google=scheme == "gs")
     if find_spec("obstore") is None:
-        raise LocationError("a bucket needs the extra s3: run pip install '.[s3]' in Quorate's checkout")
+        raise LocationError("a bucket needs the extra s3 (pip install obstore pynacl)")
     return bucket
 
 

@@ -346,7 +346,7 @@ def test_a_server_without_the_extra_says_what_to_install(
     (server,) = form(cluster, count=1).servers
 
     for command in ("get k", "put k", "watch k", "member list"):
-        assert "pip install '.[grpc]'" in Etcdctl(server)(command, "v" * 200_000, fails=True)
+        assert "add the extra grpc" in Etcdctl(server)(command, "v" * 200_000, fails=True)
     server.wait_log(r"pip install '\.\[grpc\]'")
 
 

@@ -1,4 +1,4 @@
-"""The name of this program in lines that a user can paste: the installed command, or the checkout's cli.py."""
+"""What messages call this program and its manual, in an installed package and in a checkout."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ IS_INSTALLED: Final = __name__.startswith("quorate.")
 """In a wheel every module is under `quorate.`; see hatch_build.py."""
 
 PROGRAM: Final = "quorate" if IS_INSTALLED else "python cli.py"
+
+MANUAL: Final = "site-packages/quorate/docs" if IS_INSTALLED else "docs"
+"""Not the whole path: a server's messages are read on other hosts too."""
 
 
 def complete_variable(name: str) -> str:

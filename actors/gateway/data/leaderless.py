@@ -19,6 +19,7 @@ from actors.raft.status import RaftStatus
 from actors.runtime.actor import AskError
 from actors.verdict import OwnershipVerdict
 from transport.frozen_texts import NOTHING_CHANGED
+from transport.util.program_name import MANUAL
 from transport.util.text import counted
 
 if TYPE_CHECKING:
@@ -47,13 +48,13 @@ _ADVICE_TO_WAIT: Final = (
 )
 _ADVICE_BESIDE_ANOTHER: Final = (
     "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
-    "join it with an empty --data-dir; otherwise see docs/reference/recovery.md#two-clusters-have-met"
+    f"join it with an empty --data-dir; otherwise see {MANUAL}/reference/recovery.md#two-clusters-have-met"
 )
 
 SEALED: Final = (
     "the cluster answers only stale reads, since it was sealed for a final backup or for a successor; it "
     "serves again when a majority of its voters runs and it holds the ownership lease at the backup target "
-    "(docs/reference/backups.md)"
+    f"({MANUAL}/reference/backups.md)"
 )
 ASKS_TARGET: Final = "after a start or a silence, the leader first asks the backup target whether there is a successor"
 

@@ -15,12 +15,13 @@ from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, Timed
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
+from transport.util.program_name import MANUAL
 from transport.util.text import text_of
 
 MARK_FILE: Final = "applying"
 WAY_OUT: Final = (
     "Every server applies that entry, also after a restart: change the class so that it answers the command, and "
-    "restart each server with it (docs/reference/recovery.md#a-command-hangs-or-ends-the-process)"
+    f"restart each server with it ({MANUAL}/reference/recovery.md#a-command-hangs-or-ends-the-process)"
 )
 _MARK: Final = b"%20d\n"
 

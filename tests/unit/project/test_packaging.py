@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from hatch_build import MOVED, UnmovableImportError, project_urls, rewrite
+from hatch_build import MOVED, UnmovableImportError, description, project_urls, rewrite
 from quorate import __version__
 from tests.ports import free_ports
 from tests.support.archives import contents
@@ -86,6 +86,26 @@ def test_the_links_lead_to_the_origin(origin, page, tmp_path, monkeypatch) -> No
 
     assert project_urls(tmp_path).get("Source") == page
     assert project_urls(tmp_path / "copy") == {}
+
+
+@pytest.mark.parametrize(
+    ("page", "version", "links"),
+    [
+        ("https://q.example", "1.2.0", "[a](https://q.example/blob/v1.2.0/a#b) ![c](https://q.example/raw/v1.2.0/c)"),
+        ("https://q.example", "1.2.0.dev0", "[a](https://q.example/blob/HEAD/a#b) ![c](https://q.example/raw/HEAD/c)"),
+        (None, "1.2.0", "a "),
+    ],
+)
+def test_the_packages_page_has_no_relative_link(page, version, links) -> None:
+    kept = "Table[str, str] [here](#limits) [there](https://other.example) "
+    assert description(kept + "[a](a#b) ![c](c)", page, version) == kept + links
+
+
+@pytest.mark.slow
+def test_the_manual_is_where_an_installed_message_says(installed: Path, tmp_path: Path) -> None:
+    ask = "from quorate.actors.raft.apply.own_machine import WAY_OUT; print(WAY_OUT)"
+    page = run(installed, "-c", ask, cwd=tmp_path).partition("(")[2].partition("#")[0]
+    assert any(installed.parents[1].glob(f"lib/*/{page}"))
 
 
 def test_a_given_link_that_is_none_stops_the_build(monkeypatch) -> None:

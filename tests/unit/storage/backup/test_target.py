@@ -154,5 +154,5 @@ def test_a_missing_extra_is_named_at_the_start(monkeypatch):
     """A folder needs none."""
     monkeypatch.setattr(location, "find_spec", lambda _: None)
     NodeConfig("data", backup_to=Path("backups")).check()
-    with pytest.raises(ConfigError, match=r"pip install '\.\[s3\]'"):
+    with pytest.raises(ConfigError, match="needs the extra s3"):
         NodeConfig("data", backup_to="s3://bucket").check()

@@ -154,102 +154,61 @@ def __dir__() -> list[str]:
     return sorted(__all__)
 
 
-def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports so that the wheel can rewrite them
-    """The module that a public name is in."""
-    if name == "__version__":
-        return import_module("quorate.version")
-    if name in ("Member", "Node", "Status"):
-        from actors.server import node
+def _home(name: str) -> ModuleType:  # noqa: C901, PLR0915 - a table
+    """The module that a public name is in.
 
-        return node
-    if name == "NodeConfig":
-        from actors import config
-
-        return config
-    if name in ("StateMachine", "Timed", "frozen_view"):
-        from storage import state_machine
-
-        return state_machine
-    if name in ("Client", "KeyValue", "Lease", "Lock"):
-        from quorate import client
-
-        return client
-    if name in ("Hosted", "hosted"):
-        from quorate.hosting import api
-
-        return api
-    if name == "schedule":
-        from quorate.replicated.workers import schedules
-
-        return schedules
-    if name == "singleton":
-        from quorate.replicated.workers import singletons
-
-        return singletons
-    if name == "Replicated":
-        from quorate.replicated import classes
-
-        return classes
-    if name == "consume":
-        from quorate.replicated.workers import consumers
-
-        return consumers
-    if name in ("FailedItem", "Queue"):
-        from quorate.replicated import queues
-
-        return queues
-    if name in ("Counter", "Table"):
-        from quorate.replicated import containers
-
-        return containers
-    if name in ("delete_instance", "instance_name", "list_instances"):
-        from quorate.replicated import instances
-
-        return instances
-    if name == "change_rows":
-        from quorate.replicated import many_rows
-
-        return many_rows
-    if name == "Index":
-        from quorate.replicated import indexes
-
-        return indexes
-    if name in ("command", "query"):
-        from quorate.replicated import methods
-
-        return methods
-    if name == "AnyClient" or name.startswith("Sync"):
-        from quorate import sync_client
-
-        return sync_client
-    if name in ("Update", "Watch"):
-        from quorate import watch
-
-        return watch
-    if name in ("Compacted", "Conflict", "Duplicate", "LeaseLost", "LockBusy", "StoreFull"):
-        from quorate import errors
-
-        return errors
-    if name in ("Answered", "Change", "Compare", "Delete", "Found", "Get", "Leased", "Op", "Page", "Put"):
-        from storage.kv.messages import protocol as kv_protocol
-
-        return kv_protocol
-    if name == "Stale":
-        from transport import protocol as stale
-
-        return stale
-    if name == "CallLimits":
-        from transport.client import requests
-
-        return requests
-    if name == "ClusterKey":
-        from transport import keys
-
-        return keys
-    if name in ("AddressError", "ConfigError", "KeyFileError", "QuorateError"):
-        from transport import errors as transport_errors
-
-        return transport_errors
-    from transport.client import errors as client_errors
-
-    return client_errors
+    The rows are import statements, since the wheel's hook and the tools that freeze programs do not read strings.
+    """
+    home: ModuleType
+    match name:
+        case "__version__":  # `from quorate import version` would ask `__getattr__` again
+            home = import_module("quorate.version")
+        case "NodeConfig":
+            from actors import config as home
+        case "Member" | "Node" | "Status":
+            from actors.server import node as home
+        case "Client" | "KeyValue" | "Lease" | "Lock":
+            from quorate import client as home
+        case "Compacted" | "Conflict" | "Duplicate" | "LeaseLost" | "LockBusy" | "StoreFull":
+            from quorate import errors as home
+        case "AnyClient" | "SyncClient" | "SyncKeyValue" | "SyncLease" | "SyncLock" | "SyncWatch":
+            from quorate import sync_client as home
+        case "Update" | "Watch":
+            from quorate import watch as home
+        case "Hosted" | "hosted":
+            from quorate.hosting import api as home
+        case "Replicated":
+            from quorate.replicated import classes as home
+        case "Counter" | "Table":
+            from quorate.replicated import containers as home
+        case "Index":
+            from quorate.replicated import indexes as home
+        case "delete_instance" | "instance_name" | "list_instances":
+            from quorate.replicated import instances as home
+        case "change_rows":
+            from quorate.replicated import many_rows as home
+        case "command" | "query":
+            from quorate.replicated import methods as home
+        case "FailedItem" | "Queue":
+            from quorate.replicated import queues as home
+        case "consume":
+            from quorate.replicated.workers import consumers as home
+        case "schedule":
+            from quorate.replicated.workers import schedules as home
+        case "singleton":
+            from quorate.replicated.workers import singletons as home
+        case "StateMachine" | "Timed" | "frozen_view":
+            from storage import state_machine as home
+        case "Answered" | "Change" | "Compare" | "Delete" | "Found" | "Get" | "Leased" | "Op" | "Page" | "Put":
+            from storage.kv.messages import protocol as home
+        case "AddressError" | "ConfigError" | "KeyFileError" | "QuorateError":
+            from transport import errors as home
+        case "ClusterKey":
+            from transport import keys as home
+        case "Stale":
+            from transport import protocol as home
+        case "CallLimits":
+            from transport.client import requests as home
+        case _:
+            from transport.client import errors as home
+    return home

@@ -1,7 +1,7 @@
 """The handlers under /v1/replicated: classes, instances, fields and rows, as people read them.
 
 They show this server's own copy, and only the keys that the caller may read.  No class is known here, so the type of a
-table's keys is guessed from their spelling (quorate/replicated/encoding/layout.py).
+table's keys is guessed from their spelling (storage/kv/messages/row_keys.py).
 """
 
 from __future__ import annotations
@@ -23,6 +23,15 @@ from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
 from storage.kv.messages.claim_protocol import SIDE
+from storage.kv.messages.row_keys import (
+    DIGITS,
+    SEPARATOR,
+    int_text,
+    parse_int,
+    parse_str,
+    str_text,
+    tuple_text,
+)
 from storage.kv.state.claims import Name, state_prefix
 from transport.protocol import Code
 from transport.util.text import shortened
@@ -32,13 +41,11 @@ Json = dict[str, Any]
 KEY_FILE_PREFIXES: Final = web.AppKey("key_file_prefixes", list[str])
 """Those of `quorate page`.  The server enforces them, and so refuses a query that asks for more."""
 
-_DIGITS: Final = 20
-_INT: Final = re.compile(r"-?[0-9]{20}")
-_TYPED_INT: Final = re.compile(r"-?[0-9]{1,20}")
+_INT: Final = re.compile(f"-?[0-9]{{{DIGITS}}}")
+_TYPED_INT: Final = re.compile(f"-?[0-9]{{1,{DIGITS}}}")
 _UNQUOTED: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]{4}-[0-9]{2}-[0-9]{2}(T[0-9:.]{15}Z)?")
 """A UUID, a date or a time."""
 _PART: Final = re.compile(r"(?:[^\0-%]|%[01][0-9A-F]|%2[0-5])*")
-_ESCAPED: Final = re.compile("[\0-%]")
 _TYPED_PART: Final = re.compile(r' *+(?:"((?:[^"\\]|\\.)*+)" *+|([^,]*+))(?:,|\Z)')
 
 
@@ -197,28 +204,24 @@ def _failures(key: str) -> int:
 def readable_keys(texts: list[str]) -> list[str]:
     """The keys of one table as Python would show them.  They count as ints or tuples only if all are spelled so."""
     if all(map(_INT.fullmatch, texts)):
-        return [*map(_readable_int, texts)]
+        return [str(parse_int(text)) for text in texts]
     if not _are_tuples(texts):
-        return [text.replace("\ufffd!", "\ufffd") for text in texts]
-    columns = map(_readable_parts, zip(*(text.split("#") for text in texts), strict=True))
+        return [*map(parse_str, texts)]
+    columns = map(_readable_parts, zip(*(text.split(SEPARATOR) for text in texts), strict=True))
     return [f"({', '.join(parts)})" for parts in zip(*columns, strict=True)]
 
 
 def _are_tuples(texts: list[str]) -> bool:
-    counts = {text.count("#") for text in texts}
-    return len(counts) == 1 and 0 not in counts and all(_PART.fullmatch(text.replace("#", "")) for text in texts)
+    counts = {text.count(SEPARATOR) for text in texts}
+    return len(counts) == 1 and 0 not in counts and all(_PART.fullmatch(text.replace(SEPARATOR, "")) for text in texts)
 
 
 def _readable_parts(parts: tuple[str, ...]) -> list[str]:
     if all(map(_INT.fullmatch, parts)):
-        return [*map(_readable_int, parts)]
+        return [str(parse_int(part)) for part in parts]
     if all(map(_UNQUOTED.fullmatch, parts)):
         return [*parts]
-    return [json.dumps(unquote(part).replace("\ufffd!", "\ufffd"), ensure_ascii=False) for part in parts]
-
-
-def _readable_int(text: str) -> str:
-    return str(int(text[1:]) - 10**_DIGITS if text.startswith("-") else int(text))
+    return [json.dumps(parse_str(unquote(part)), ensure_ascii=False) for part in parts]
 
 
 def stored_key(typed: str, texts: list[str]) -> str:
@@ -226,7 +229,7 @@ def stored_key(typed: str, texts: list[str]) -> str:
     if texts and all(map(_INT.fullmatch, texts)):
         return _stored_int(typed.strip())
     if not _are_tuples(texts):
-        return typed.replace("\ufffd", "\ufffd!")
+        return str_text(typed)
     inner = typed.strip().removeprefix("(").removesuffix(")")
     given = [
         re.sub(r'\\(["\\])', r"\1", found[1] or (found[2] or "").strip())
@@ -234,14 +237,13 @@ def stored_key(typed: str, texts: list[str]) -> str:
         if found[0]
     ]
     parts = [
-        _stored_int(part) if _INT.fullmatch(like) else _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", part)
-        for part, like in zip(given, texts[0].split("#"), strict=False)
+        _stored_int(part) if _INT.fullmatch(like) else str_text(part)
+        for part, like in zip(given, texts[0].split(SEPARATOR), strict=False)
     ]
-    return "#".join(parts)
+    return tuple_text(parts)
 
 
 def _stored_int(typed: str) -> str:
     if not _TYPED_INT.fullmatch(typed):
-        raise ApiError(400, Code.BAD_REQUEST, f"this table's keys need a whole number of up to {_DIGITS} digits there")
-    number = int(typed)
-    return f"{number:0{_DIGITS}d}" if number >= 0 else f"-{10**_DIGITS + number:0{_DIGITS}d}"
+        raise ApiError(400, Code.BAD_REQUEST, f"this table's keys need a whole number of up to {DIGITS} digits there")
+    return int_text(int(typed))

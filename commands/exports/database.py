@@ -19,6 +19,7 @@ from commands.exports.lines import time_text
 from commands.exports.rows import Declared, ExportRow, KeyPath, KeyPaths, Shapes
 from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
+from storage.kv.messages.row_keys import parse_str
 from transport.util.decoding import UNDECODABLE
 
 FIELD_COLUMNS_MAX: Final = 1_000
@@ -387,7 +388,7 @@ def _text_or_blob(raw: bytes) -> str | bytes:
 
 
 def _key_cell(text: str, *, is_int: bool) -> _Cell:
-    return _exact(_INTS.decode(text)) if is_int else text.replace("\ufffd!", "\ufffd")
+    return _exact(_INTS.decode(text)) if is_int else parse_str(text)
 
 
 def _json_path(steps: Steps) -> str:

@@ -3,7 +3,7 @@
     replicated/NAME/INSTANCE/FIELD        a plain field or a counter
     replicated/NAME/INSTANCE/FIELD/KEY    a row of a table or a queue
 
-A table's keys are written so that the store sorts them as Python does.
+A table's keys are written so that the store sorts them as Python does (storage/kv/messages/row_keys.py).
 """
 
 from __future__ import annotations
@@ -20,16 +20,20 @@ from uuid import UUID
 from msgspec import ValidationError, convert
 
 from quorate.replicated.encoding.values import real_class
+from storage.kv.messages.row_keys import (
+    DIGITS,
+    INT_END,
+    SEPARATOR,
+    int_text,
+    parse_int,
+    parse_str,
+    str_text,
+    tuple_text,
+)
 
 KEY_COUNTERS = ".keys/"
 """The counters of `Table.add` in an instance.  They sort before all fields, so one range deletes the rest."""
 KEY_BLOCKS = "~keys/"
-
-_DIGITS = 20
-_INT_END: int = 10**_DIGITS
-_SEPARATOR = "#"
-_ESCAPED = re.compile("[\0-%]")
-"""In a tuple's parts.  Every character that remains sorts after the separator."""
 
 
 def instance_prefix(name: str, instance: str) -> str:
@@ -52,19 +56,6 @@ def path_segment(name: object, of: str) -> str:
     return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="@")
 
 
-def _str_text(key: str) -> str:
-    if not key.isascii():
-        key.encode()  # Refuses a lone surrogate.
-    # The store would read U+FFFD and "x80" as one byte (storage/kv/messages/keys.py), which sorts elsewhere.
-    return key.replace("\ufffd", "\ufffd!")
-
-
-def _int_text(key: int) -> str:
-    if abs(key) >= _INT_END:
-        raise ValueError(f"an int key has at most {_DIGITS} digits")
-    return f"{key:0{_DIGITS}d}" if key >= 0 else f"-{_INT_END + key:0{_DIGITS}d}"
-
-
 def _datetime_text(key: datetime) -> str:
     if key.utcoffset() is None:
         raise ValueError("a datetime key needs a time zone; try datetime.now(UTC)")
@@ -72,8 +63,8 @@ def _datetime_text(key: datetime) -> str:
 
 
 _FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
-    str: (_str_text, lambda text: text.replace("\ufffd!", "\ufffd")),
-    int: (_int_text, lambda text: int(text[1:]) - _INT_END if text.startswith("-") else int(text)),
+    str: (str_text, parse_str),
+    int: (int_text, parse_int),
     UUID: (str, UUID),
     real_class(date): (date.isoformat, date.fromisoformat),
     real_class(datetime): (_datetime_text, datetime.fromisoformat),
@@ -81,7 +72,7 @@ _FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
 
 _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     str: ("[&-\ufffc]*", str),
-    int: (f"[0-9]{{{_DIGITS}}}", int),
+    int: (f"[0-9]{{{DIGITS}}}", int),
     UUID: ("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", lambda text: convert(text, UUID)),
     date: ("[0-9]{4}-[0-9]{2}-[0-9]{2}", date.fromisoformat),
     datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
@@ -137,25 +128,25 @@ class KeyCodec:
                 f"not {annotation}"
             )
         plain = [_PLAIN.get(kind, _NEVER_PLAIN) for kind in self._types]
-        self._is_plain = re.compile(_SEPARATOR.join(pattern for pattern, _ in plain)).fullmatch
+        self._is_plain = re.compile(SEPARATOR.join(pattern for pattern, _ in plain)).fullmatch
         self._readers = [reader for _, reader in plain]
 
     def encode(self, key: Any) -> str:
         """The text of a whole key."""
         if self._is_str and type(key) is str and key.isascii():
             return key
-        if self._is_int and type(key) is int and 0 <= key < _INT_END:
-            return str(key).zfill(_DIGITS)
+        if self._is_int and type(key) is int and 0 <= key < INT_END:
+            return str(key).zfill(DIGITS)
         if not self._is_tuple:
             return self._part(self._types[0], key)
         if not isinstance(key, tuple) or len(key) != len(self._types):
             raise TypeError(f"{self._label}: a key is a tuple of {len(self._types)}, not {key!r:.80}")
-        return self._joined(key)
+        return tuple_text(map(self._part, self._types, key))
 
     def encode_prefix(self, prefix: Any) -> str:
         """The text that all keys with this prefix start with."""
         if self._is_tuple and isinstance(prefix, tuple) and len(prefix) < len(self._types):
-            return self._joined(prefix) + _SEPARATOR if prefix else ""
+            return tuple_text(map(self._part, self._types, prefix)) + SEPARATOR if prefix else ""
         if not self._is_tuple and self._types[0] is str:
             return self.encode(prefix)
         raise TypeError(f"{self._label}: a prefix is the start of a str key, or a tuple shorter than a tuple key")
@@ -178,12 +169,12 @@ class KeyCodec:
         text = row[start:]
         if self._is_str and "\ufffd" not in text:
             return text
-        if self._is_int and len(text) == _DIGITS and text.isascii() and text.isdigit():
+        if self._is_int and len(text) == DIGITS and text.isascii() and text.isdigit():
             return int(text)
         try:
             if self._is_plain(text):
                 if self._is_tuple:
-                    return tuple(map(call, self._readers, text.split(_SEPARATOR)))
+                    return tuple(map(call, self._readers, text.split(SEPARATOR)))
                 return self._readers[0](text)
             key = self._parsed(text)
             # "7" reads as an int too, but a lookup of 7 would not find that row.
@@ -202,19 +193,15 @@ class KeyCodec:
             whole = "".join(texts := [row[start:] for row in rows])
             if self._is_str and "\ufffd" not in whole:
                 return texts
-            if self._is_int and {*map(len, texts)} == {_DIGITS} and whole.encode().isdigit():
+            if self._is_int and {*map(len, texts)} == {DIGITS} and whole.encode().isdigit():
                 return [*map(int, texts)]
         return [self.decode(row, start) for row in rows]
 
     def _parsed(self, text: str) -> Any:
         if not self._is_tuple:
             return self._formats[self._types[0]][1](text)
-        parts = zip(self._types, text.split(_SEPARATOR), strict=True)
+        parts = zip(self._types, text.split(SEPARATOR), strict=True)
         return tuple(self._formats[kind][1](unquote(part)) for kind, part in parts)
-
-    def _joined(self, parts: tuple[Any, ...]) -> str:
-        texts = map(self._part, self._types, parts)
-        return _SEPARATOR.join(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", text) for text in texts)
 
     def _part(self, kind: type, key: Any) -> str:
         # To Python a bool is an int, and a datetime is a date.

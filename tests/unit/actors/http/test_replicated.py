@@ -154,6 +154,7 @@ async def test_pages_go_forth_back_and_to_a_key(viewer: Viewer, what: str) -> No
         (str, "a b/\ufffd", "a b/\ufffd"),
         (str, "no # tuple", "no # tuple"),
         (tuple[str, int], ('a, "b" #%', -7), r'("a, \"b\" #%", -7)'),
+        (tuple[str, int], ("\ufffd", 1), '("\ufffd", 1)'),
         (tuple[date, UUID], (date(2026, 1, 2), UUID(int=1)), f"(2026-01-02, {UUID(int=1)})"),
         (tuple[int, datetime], (1, datetime(2026, 1, 2, tzinfo=UTC)), "(1, 2026-01-02T00:00:00.000000Z)"),
     ],

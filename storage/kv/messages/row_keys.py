@@ -1,0 +1,46 @@
+"""How the key of a table's row is spelled, so that the store sorts rows as Python sorts their keys.
+
+Clients write these texts, and the status page reads them.  This is a stored format: it must never change.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+DIGITS: Final = 20
+INT_END: Final[int] = 10**DIGITS
+SEPARATOR: Final = "#"
+_ESCAPED: Final = re.compile("[\0-%]")
+"""In a tuple's parts.  Every character that remains sorts after the separator."""
+
+
+def str_text(key: str) -> str:
+    """The text of a str.  Raises ValueError for a lone surrogate."""
+    if not key.isascii():
+        key.encode()
+    # The store would read U+FFFD and "x80" as one byte (keys.py), which sorts elsewhere.
+    return key.replace("\ufffd", "\ufffd!")
+
+
+def parse_str(text: str) -> str:
+    """The inverse of `str_text`."""
+    return text.replace("\ufffd!", "\ufffd")
+
+
+def int_text(key: int) -> str:
+    """The text of an int.  Raises ValueError if it has too many digits."""
+    if abs(key) >= INT_END:
+        raise ValueError(f"an int key has at most {DIGITS} digits")
+    return f"{key:0{DIGITS}d}" if key >= 0 else f"-{INT_END + key:0{DIGITS}d}"
+
+
+def parse_int(text: str) -> int:
+    """The inverse of `int_text`."""
+    return int(text[1:]) - INT_END if text.startswith("-") else int(text)
+
+
+def tuple_text(texts: Iterable[str]) -> str:
+    """The text of a tuple, from those of its parts.  `urllib.parse.unquote` undoes the escapes of a part."""
+    return SEPARATOR.join(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", text) for text in texts)

@@ -15,7 +15,7 @@ from actors.console.views import table
 from commands.common.groups import Group
 from commands.common.printing import is_terminal, say, say_lines
 from commands.common.remote import Remote, remote_command
-from quorate.errors import StoreFull
+from quorate.results import result_of
 from quorate.settings.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
 from storage.kv.messages import protocol as store
 from storage.kv.messages.json_codec import (
@@ -28,7 +28,7 @@ from storage.kv.messages.json_codec import (
     update_report,
 )
 from storage.kv.messages.keys import key_bytes, prefix_span
-from transport.client.errors import NO_ROOM, ClientError, OutcomeUnknown
+from transport.client.errors import ClientError, OutcomeUnknown
 from transport.errors import QuorateError
 from transport.frozen_texts import ETCD_STORE_PREFIX, OWN_PREFIX
 from transport.limits import COMMAND_BYTES_MAX
@@ -131,7 +131,7 @@ def delete_key(remote: Remote, key: str, is_prefix: bool, is_all: bool) -> None:
 
 
 def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
-    from actors.etcd.store_client import result_of
+    from actors.etcd.store_client import etcd_result
     from storage.kv.messages.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
 
     start, end = prefix_span(key_bytes(prefix))
@@ -139,7 +139,7 @@ def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
     with remote.client() as client:
         while start:
             try:
-                step = result_of(client.propose(store.encode(DeleteRangeRequest(start, end))))
+                step = etcd_result(client.propose(store.encode(DeleteRangeRequest(start, end))))
             except EtcdError as error:
                 is_old = (error.code, error.message) == LEVEL_TOO_LOW
                 why = "the cluster is below level 2: upgrade every server" if is_old else error.message
@@ -259,14 +259,14 @@ def compact(remote: Remote, revision: int | None) -> None:
 
     Keys stay as they are.  Earlier revisions cannot be read any more, and watches that are far behind end.
     """
-    from actors.etcd.store_client import result_of
+    from actors.etcd.store_client import etcd_result
     from storage.kv.messages.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
 
     with remote.client() as client:
-        revision = revision or answer_of(client.read(store.list_keys(limit=1)), store.Page).revision
+        revision = revision or result_of(client.read(store.list_keys(limit=1)), store.Page).revision
         try:
             with remote.audited("compact", revision=revision):
-                result_of(client.propose(store.encode(CompactionRequest(revision))))
+                etcd_result(client.propose(store.encode(CompactionRequest(revision))))
         except EtcdError as error:
             if (error.code, error.message) != COMPACTED:
                 why = error.message.removeprefix(ETCD_STORE_PREFIX).removeprefix(OWN_PREFIX)
@@ -277,25 +277,10 @@ def compact(remote: Remote, revision: int | None) -> None:
 # --- requests and answers ---------------------------------------------------------------------------------------------
 
 
-def answer_of(result: bytes, kind: type[T]) -> T:
-    """The store's answer, decoded.  Raises QuorateError if it is a failure, or comes from another state machine."""
-    try:
-        decoded = store.decode_result(result)
-    except ValueError:
-        decoded = None
-    if isinstance(decoded, store.Failed):
-        if decoded.is_over_quota:
-            raise StoreFull(NO_ROOM)
-        raise QuorateError(decoded.message)
-    if not isinstance(decoded, kind):
-        raise QuorateError("the servers run another state machine than the key-value store: `info` names it")
-    return decoded
-
-
 def propose(remote: Remote, command: bytes, kind: type[T]) -> T:
     """The answer to a command.  Raises QuorateError if it has failed."""
     with remote.client() as client:
-        return answer_of(client.propose(command), kind)
+        return result_of(client.propose(command), kind)
 
 
 def _change(remote: Remote, key: str, command: bytes) -> None:
@@ -307,14 +292,14 @@ def _read(remote: Remote, query: bytes, consistency: str, kind: type[T]) -> tupl
     """The answer, and for a stale one its age, as a part of the JSON.  The age is also shown on stderr."""
     with remote.client() as client:
         if consistency != STALE:
-            return answer_of(client.read(query), kind), {}
+            return result_of(client.read(query), kind), {}
         stale = client.read_stale(query)
     # Before the answer is decoded: that a key does not exist may be stale too.
     if stale.age_s is None:
         say("stale: the server has not heard from a leader since it started, or its cluster is sealed", err=True)
     else:
         say(f"stale: the server was up to date {stale.age_s:g} s ago", err=True)
-    return answer_of(stale.answer, kind), {"age_s": stale.age_s}
+    return result_of(stale.answer, kind), {"age_s": stale.age_s}
 
 
 def _new_value(text: str) -> bytes:

@@ -19,8 +19,9 @@ import click
 from commands.common.groups import Group
 from commands.common.printing import is_terminal, say
 from commands.common.remote import Remote, remote_command
-from commands.kv import LEASE, answer_of, propose
+from commands.kv import LEASE, propose
 from quorate.errors import LeaseLost, LockBusy
+from quorate.results import result_of
 from quorate.settings.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
 from storage.kv.messages.json_codec import lease_report
 from storage.kv.messages.protocol import Changed, Leased, grant, lease_of, renew, revoke
@@ -259,7 +260,7 @@ def revoke_lease(remote: Remote, lease_id: int) -> None:
 def show_lease(remote: Remote, lease_id: int) -> None:
     """Show when lease ID ends, and how many keys it has."""
     with remote.client() as client:
-        leased = answer_of(client.read(lease_of(lease_id)), Leased)
+        leased = result_of(client.read(lease_of(lease_id)), Leased)
     remote.show(lease_report(leased), _view)
 
 

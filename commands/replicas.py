@@ -17,8 +17,9 @@ from actors.gateway.admission.permissions import EVERY_KEY, missing_right
 from commands.common.groups import Group
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
-from commands.kv import PREFIX, answer_of, for_format, value_view
+from commands.kv import PREFIX, for_format, value_view
 from commands.status import UnhealthyError
+from quorate.results import result_of
 from quorate.settings.option_types import NON_EMPTY
 from storage.kv.messages import protocol as store
 from storage.kv.messages.json_codec import pair_report
@@ -183,7 +184,7 @@ def _look_again(clients: Mapping[str, OneServerClient], behind: Container[str], 
 
 
 def _page(client: OneServerClient, prefix: str, start: str, limit: int = store.LIST_LIMIT_MAX) -> store.Page:
-    return answer_of(client.read_stale(store.list_keys(prefix, start, limit)).answer, store.Page)
+    return result_of(client.read_stale(store.list_keys(prefix, start, limit)).answer, store.Page)
 
 
 def _row(name: str, found: store.Found | None) -> dict[str, Any]:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from quorate.cleanup import Cleanup, outcome
-from quorate.errors import Compacted, Conflict, StoreFull
+from quorate.errors import Conflict
+from quorate.results import exception_of, result_of
 from quorate.watch import Watch, WatchClient
 from storage.kv.messages.protocol import (
     LIST_BYTES_MAX,
@@ -24,13 +25,11 @@ from storage.kv.messages.protocol import (
     Compare,
     Failed,
     Found,
-    KvResult,
     Leased,
     Op,
     Page,
     Txn,
     cas,
-    decode_result,
     delete,
     encode,
     get,
@@ -49,12 +48,10 @@ from storage.kv.messages.protocol import (
     txn_error,
 )
 from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
-from transport.client.errors import NO_ROOM, BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
+from transport.client.errors import BadRequest, ClientError, NotFound, TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import ForStore, Stale
 from transport.util.text import counted, is_utf8, shortened
-
-T = TypeVar("T")
 
 _BYTES = (bytes, bytearray)  # isinstance is quicker with a tuple than with a union
 
@@ -461,28 +458,3 @@ def value_bytes(value: bytes | str) -> bytes:
     if len(value) > VALUE_BYTES_MAX:
         raise TooLarge(f"a value of {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
     return value
-
-
-def result_of(encoded: bytes, kind: type[T]) -> T:
-    """Decode an answer of the store.  Raises its error, if it is one."""
-    try:
-        result: KvResult = decode_result(encoded)
-    except ValueError:
-        raise RequestFailed("the cluster runs another state machine than the key-value store") from None
-    if isinstance(result, kind):
-        return result
-    assert isinstance(result, Failed), "the store answers a command or query with its own kind of result"
-    raise exception_of(result)
-
-
-def exception_of(failed: Failed) -> ClientError:
-    """The exception that a program gets for a refusal of the store."""
-    if failed.is_over_quota:
-        return StoreFull(NO_ROOM)
-    if failed.is_denied:
-        return Refused(failed.message)
-    if failed.code == "conflict":
-        return Conflict(failed.message, failed.revision)
-    if failed.code == "compacted":
-        return Compacted(failed.message, failed.revision)
-    return {"not_found": NotFound, "too_large": TooLarge}.get(failed.code, BadRequest)(failed.message)

@@ -17,10 +17,11 @@ from typing import Any, NoReturn, Self
 import msgspec
 
 from quorate.client import Client
-from quorate.key_value import KeyValue, check_ttl, result_of
+from quorate.key_value import KeyValue, check_ttl
 from quorate.lease import Lease
 from quorate.lock import Lock
 from quorate.memory_store import Consumer, MemoryStore
+from quorate.results import result_of
 from quorate.sync_client import SyncClient
 from storage.kv.messages.protocol import Changes, Leased, Watch, decode_query, decode_result, encode, grant, revoke
 from storage.kv.state.deadlines import EXPIRY_MAX_MS

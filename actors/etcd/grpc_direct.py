@@ -17,7 +17,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, GrpcCall
 from actors.etcd.sizes import result_bytes_max
-from actors.etcd.store_client import answer_bytes, encoded, result_of
+from actors.etcd.store_client import answer_bytes, encoded, etcd_result
 from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.lease_rights import limited
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX
@@ -116,7 +116,7 @@ class DirectCall:
         self._is_done, call = True, self._call
         try:
             if call.stream.is_open:
-                self._answer(result_of(result))
+                self._answer(etcd_result(result))
         except Exception as error:
             if isinstance(error, EtcdError) and (error.code, error.message) == NOT_BEGUN:
                 self._repeat()

@@ -173,15 +173,15 @@ class EtcdStore:
 
     async def watch(self, request: etcd.RangeWatch, wait_s: float) -> etcd.Events:
         """The next changes of a range, or none after `wait_s`.  Raises EtcdError if they are no longer known."""
-        events: etcd.Events = result_of(await self._watch(encoded(request), wait_s))
+        events: etcd.Events = etcd_result(await self._watch(encoded(request), wait_s))
         return events
 
     async def _command(self, command: etcd.Command) -> Any:
-        return result_of(await self._propose(encoded(command)))
+        return etcd_result(await self._propose(encoded(command)))
 
     async def _query(self, query: etcd.Query, *, is_stale: bool = False) -> Any:
         try:
-            return result_of(await self._read(encoded(query), is_stale))
+            return etcd_result(await self._read(encoded(query), is_stale))
         except EtcdError as error:
             if (error.code, error.message) != etcd.NOT_BEGUN:
                 raise
@@ -309,7 +309,7 @@ def encoded(request: etcd.Command | etcd.Query | etcd.RangeWatch) -> bytes:
     return data
 
 
-def result_of(answer: bytes) -> Any:
+def etcd_result(answer: bytes) -> Any:
     """The store's answer, decoded.  Raises EtcdError for a refusal."""
     try:
         result = _decode(answer)

@@ -22,10 +22,10 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from commands.common.printing import is_terminal, overwrite, say
 from commands.common.remote import Remote
-from commands.kv import answer_of
+from quorate.results import result_of
 from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, Staleness, StatePage
 from storage.kv.messages.commit_protocol import BEING_DELETED, Fetch
 from storage.kv.messages.etcd_protocol import LEVEL_TOO_LOW, DeadlinesRequest, EtcdError
@@ -182,7 +182,7 @@ class BackupSource:
                 page = self._listed(client, page.next, page.revision)
 
     def _first_page(self, client: OneServerClient, view: int) -> BackupPage:
-        acknowledged = answer_of(self._read(client, list_keys(limit=1)), Page).revision
+        acknowledged = result_of(self._read(client, list_keys(limit=1)), Page).revision
         try:
             page = _viewed(client, view, "")
         except (BadRequest, Refused):
@@ -210,7 +210,7 @@ class BackupSource:
         if not keys:
             return {}
         try:
-            found = result_of(self._read(client, encode(DeadlinesRequest(all_key_bytes(keys), page.revision))))
+            found = etcd_result(self._read(client, encode(DeadlinesRequest(all_key_bytes(keys), page.revision))))
         except EtcdError as error:
             if (error.code, error.message) != LEVEL_TOO_LOW:
                 raise _dropped(page.revision) from None

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from commands.backups.backup_source import BackupSource, ProgressLine
 from commands.backups.restore_keys import HAS_KEYS, check_cluster, check_level, holds_only_locks, new_epoch
 from commands.backups.restore_upload import ClusterConnection
@@ -125,7 +125,7 @@ async def _raise_revision(client: Client, head: Head) -> None:
     if (await client.call("status")).get("level", 1) < STAGING_LEVEL:
         return
     with suppress(EtcdError):  # a program may keep these commands from its store
-        _, first = new_epoch(head, result_of(raised).revision)
+        _, first = new_epoch(head, etcd_result(raised).revision)
         # In one request, so that no write comes between them.  Loading no keys drops the past.
         steps = RaiseRevision(first), LoadRequest(after=first, revision=first + 1, kvs=[])
         await asyncio.gather(*(client.propose(ForStore(encode(step))) for step in steps))
@@ -237,7 +237,7 @@ async def _grant(client: Client, ttl_ms: int) -> int:
     if ttl_ms > TTL_MAX_MS:
         with suppress(EtcdError):  # only etcd's leases last so long, and level 1 has none
             command = ForStore(encode(LeaseGrantRequest(TTL=ttl_ms // 1000)))
-            return int(result_of(await client.propose(command)).ID)
+            return int(etcd_result(await client.propose(command)).ID)
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 
@@ -259,7 +259,7 @@ async def _way_to_put(client: Client, survey: Survey) -> _PutBatch:
 
 
 async def _deadlines(client: Client) -> DeadlinesResponse:
-    found: DeadlinesResponse = result_of(await client.read(ForStore(encode(DeadlinesRequest()))))
+    found: DeadlinesResponse = etcd_result(await client.read(ForStore(encode(DeadlinesRequest()))))
     return found
 
 

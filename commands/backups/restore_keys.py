@@ -8,12 +8,12 @@ from contextlib import closing
 from typing import BinaryIO, Final
 
 from actors.app import STORE
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from commands.backups.restore_upload import ClusterConnection, current_status
 from commands.common.printing import say
 from commands.common.remote import Remote
-from commands.kv import answer_of
 from quorate.errors import StoreFull
+from quorate.results import result_of
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
@@ -53,7 +53,7 @@ def restore_keys(
         if status["level"] < STAGING_LEVEL:
             return None
         try:
-            alive = result_of(cluster.ask(lambda client: client.read(encode(LeaseLeasesRequest()))))
+            alive = etcd_result(cluster.ask(lambda client: client.read(encode(LeaseLeasesRequest()))))
         except EtcdError:  # etcd's API has no revision 0
             alive = LeaseLeasesResponse(ResponseHeader())
         except Refused:  # by a key file for some prefixes
@@ -99,11 +99,11 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
     """Whether the store has no other keys than those of locks and elections, which a program takes as it starts."""
     start = ""
     while True:
-        page = answer_of(read(list_keys(start=start, limit=_LOCKS_AT_ONCE)), Page)
+        page = result_of(read(list_keys(start=start, limit=_LOCKS_AT_ONCE)), Page)
         for found in page.items:
             try:
                 # Only etcd's view of a key has its lease.  It is empty if the lock was released just now.
-                now = result_of(read(encode(RangeRequest(key_bytes(found.key), keys_only=True)))).kvs
+                now = etcd_result(read(encode(RangeRequest(key_bytes(found.key), keys_only=True)))).kvs
             except (EtcdError, BadRequest, Refused):  # a cluster at level 1
                 return False
             if not all(one.lease and is_lock(one.key, one.lease) for one in now):

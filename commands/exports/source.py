@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from msgspec import convert
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from commands.backups.backup_source import BackupSource, ProgressLine
 from commands.common.remote import Remote
 from commands.exports.rows import ExportRow, check_server
@@ -116,6 +116,6 @@ def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> 
 def _ask(client: OneServerClient, query: RangeFrom | DeadlinesRequest) -> Any:
     """The answer. After a refusal, such as of a view that was dropped, the copy begins again."""
     try:
-        return result_of(client.read(encode(query)))
+        return etcd_result(client.read(encode(query)))
     except EtcdError as error:
         raise NotFound(f"the server cannot show one revision ({error.message}): run it again") from None

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import missing_right
 from quorate.errors import Compacted
 from quorate.replicated.calls.links import decoded
@@ -55,7 +55,7 @@ class Store:
 
     def deadlines(self, keys: list[str]) -> DeadlinesResponse:
         """The deadlines of keys, and the revision."""
-        found: DeadlinesResponse = result_of(self._read(DeadlinesRequest(all_key_bytes(keys))))
+        found: DeadlinesResponse = etcd_result(self._read(DeadlinesRequest(all_key_bytes(keys))))
         return found
 
     def values(self, keys: list[str]) -> list[bytes | None]:

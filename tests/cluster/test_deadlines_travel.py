@@ -6,7 +6,7 @@ from io import BytesIO
 
 import pytest
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from quorate import Queue, Refused, Replicated, SyncClient, Table, command, query
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.kv.messages.claim_protocol import Claim
@@ -63,7 +63,7 @@ def deadlines(server):
     """Those of all keys."""
     keys = [*server.state()]
     with server.client() as client:
-        found = result_of(client.read(encode(DeadlinesRequest([key.encode() for key in keys]))))
+        found = etcd_result(client.read(encode(DeadlinesRequest([key.encode() for key in keys]))))
     return dict(zip(keys, found.deadlines, strict=True))
 
 

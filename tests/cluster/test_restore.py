@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from commands.backups.restore_keys import restore_keys
 from commands.common.remote import Remote
 from quorate import NotFound, SyncClient
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster
 def fields(server, key):
     """A key as etcd shows it, or None."""
     with server.client() as client:
-        return next(iter(result_of(client.read(encode(RangeRequest(key.encode())))).kvs), None)
+        return next(iter(etcd_result(client.read(encode(RangeRequest(key.encode())))).kvs), None)
 
 
 def written(path, count):

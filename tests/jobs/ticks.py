@@ -6,7 +6,7 @@ from contextlib import suppress
 from itertools import pairwise
 
 from quorate import ClientError
-from quorate.key_value import result_of
+from quorate.results import result_of
 from storage.kv.messages.protocol import Changes, Watch, encode
 from tests.jobs.service import TICK_S
 

@@ -24,10 +24,10 @@ from quorate.internals import (
     read_own_blocking,
     thread_of,
 )
-from quorate.key_value import result_of
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.transactions.store_source import finish_builds
+from quorate.results import result_of
 from quorate.sync_client import AnyClient, SyncClient
 from storage.kv.messages.commit_protocol import Fetched, Unindexed
 from storage.kv.messages.protocol import Failed, decode_result

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 from quorate.client import Client
 from quorate.errors import Compacted
 from quorate.internals import feeds_of, granted_prefixes, loop_of, next_changes, spawn
-from quorate.key_value import result_of
 from quorate.replicated.transactions.transaction import Transaction
+from quorate.results import result_of
 from quorate.watch import Watch
 from storage.kv.messages.keys import key_bytes, key_text, shared_prefix
 from storage.kv.messages.protocol import Change

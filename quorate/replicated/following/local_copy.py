@@ -20,8 +20,8 @@ from typing import Final, NamedTuple, TypeVar
 
 from quorate.client import Client
 from quorate.internals import copies_of, spawn, timeout_of
-from quorate.key_value import exception_of
 from quorate.replicated.following.excerpt import Excerpt
+from quorate.results import exception_of
 from quorate.watch import is_transient
 from storage.kv.messages.keys import key_bytes, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from quorate.client import Client
 from quorate.errors import Compacted
 from quorate.internals import copies_of
-from quorate.key_value import check_key, result_of
+from quorate.key_value import check_key
 from quorate.replicated.calls.client_loop import submit, wait_for
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.following.excerpt import Excerpt, Miss
@@ -25,6 +25,7 @@ from quorate.replicated.transactions.guesses import Guesses
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
+from quorate.results import result_of
 from storage.kv.messages.commit_protocol import CountFetch, Fetch, Fetched, PageRequest, Range, Rows
 from storage.kv.messages.index_entries import index_of
 from storage.kv.messages.keys import key_bytes

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import islice
 
-from quorate.key_value import result_of
 from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.transaction import Transaction, encode_commit
+from quorate.results import result_of
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import CountFetch, Fetched, IndexFetch, PageRequest, Range, Rows, Unindexed
 from storage.kv.messages.keys import key_bytes, key_text

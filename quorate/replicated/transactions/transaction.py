@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import asdict
 
-from quorate.key_value import check_key, checked_put, exception_of, refuse
+from quorate.key_value import check_key, checked_put, refuse
 from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex
+from quorate.results import exception_of
 from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,

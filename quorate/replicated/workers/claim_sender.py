@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.errors import StoreFull
-from quorate.key_value import result_of
 from quorate.replicated.calls.links import is_unknown_command
+from quorate.results import result_of
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.protocol import encode

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 from quorate.client import Client
 from quorate.errors import Compacted, StoreFull
 from quorate.internals import HostedClient, loop_of, next_changes, second_client, spawn, timeout_of
-from quorate.key_value import check_ttl, result_of
+from quorate.key_value import check_ttl
 from quorate.memory import AsyncMemoryClient, note_consumer
 from quorate.replicated.calls.client_loop import make_future, submit
 from quorate.replicated.calls.fence import FENCE
@@ -37,6 +37,7 @@ from quorate.replicated.workers.late_jobs import LateJobs
 from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, may_end
 from quorate.replicated.workers.renewals import Renewer, Watchdog
 from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
+from quorate.results import result_of
 from quorate.watch import Watch
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
 from transport.client.errors import ClientError

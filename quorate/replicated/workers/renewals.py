@@ -22,11 +22,11 @@ from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.internals import loop_of, second_client
-from quorate.key_value import result_of
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
 from quorate.replicated.workers.claims import LOOK_S, Claims, still_claimed
 from quorate.replicated.workers.handlers import Job
 from quorate.replicated.workers.stops import is_exiting
+from quorate.results import result_of
 from quorate.sync_client import SyncClient
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, Ending
 from storage.kv.messages.protocol import Delete, encode

@@ -19,7 +19,6 @@ from weakref import WeakValueDictionary
 from quorate.client import Client
 from quorate.errors import Compacted
 from quorate.internals import loop_of
-from quorate.key_value import result_of
 from quorate.memory import AsyncMemoryClient, memory_of
 from quorate.memory_store import MemoryStore
 from quorate.replicated.calls.client_loop import submit
@@ -28,6 +27,7 @@ from quorate.replicated.queues import Queue, QueueReference
 from quorate.replicated.workers.background import Background, until_stop
 from quorate.replicated.workers.cron import Cron
 from quorate.replicated.workers.timetable import SET_BACK_S, Timetable
+from quorate.results import result_of
 from quorate.watch import is_transient
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import Fetched, Retry, TimedCommit

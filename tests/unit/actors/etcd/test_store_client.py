@@ -3,7 +3,7 @@
 import pytest
 
 from actors.app import STORE
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import why_refused
 from actors.runtime.actor import Sender
 from storage.kv.messages import etcd_protocol as etcd
@@ -157,7 +157,7 @@ def test_a_query_cannot_write():
     """It would change one server alone, and need only the right to read."""
     store = Server(keys=1).store
     with pytest.raises(EtcdError, match="no query"):
-        result_of(store.read(kv.encode(TxnRequest([], ops(TxnRequest([], ops(PutRequest(b"new"))))))))
+        etcd_result(store.read(kv.encode(TxnRequest([], ops(TxnRequest([], ops(PutRequest(b"new"))))))))
     assert len(store) == 1
 
 
@@ -190,7 +190,7 @@ def test_a_watch_of_a_range_waits_for_its_keys():
     desk.apply(kv.txn([], [kv.Delete("c"), kv.Put("d", b""), kv.Put("b", b"2")]))
     desk.flush()
     desk.serve()
-    full, plain = (result_of(decode_payload(desk.answers[number].payload)).events for number in (0, 1))
+    full, plain = (etcd_result(decode_payload(desk.answers[number].payload)).events for number in (0, 1))
     assert full == [
         etcd.Event(etcd.EventType.DELETE, KeyValue(b"c", mod_revision=3), KeyValue(b"c", 1, 1, 1, b"1")),
         etcd.Event(etcd.EventType.PUT, KeyValue(b"b", 3, 3, 1, b"2")),

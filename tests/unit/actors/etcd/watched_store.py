@@ -11,7 +11,7 @@ from actors.etcd import messages as m
 from actors.etcd.auth import EtcdCaller
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.json_codec import dumps, plain
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from actors.etcd.watch import Watches
 from actors.gateway.admission.admission import Admission
 from actors.runtime.actor import Sender
@@ -89,7 +89,7 @@ class WatchedStore(AsyncExitStack):
         return etcd.Revisions(now.revision + self.ahead, now.compact_revision)
 
     async def _read(self, query):
-        return result_of(self.desk.store.read(encode(query)))
+        return etcd_result(self.desk.store.read(encode(query)))
 
     async def _end(self):
         self.is_stuck = False

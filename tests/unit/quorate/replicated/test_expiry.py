@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from quorate import Client, Replicated, Table, command, query
 from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.testing import MemoryClient, Servers, quorate_servers
@@ -148,7 +148,7 @@ async def test_the_calls_of_one_batch_leave_what_they_would_one_by_one(quorate_s
         await asyncio.gather(*(site.take.aio(*steps) for steps in calls), return_exceptions=True)
         page = await client.kv.list("replicated/site/batch/logins/")
         assert page.revision - before <= 3, "the calls were batched"
-        found = result_of(await client.read(encode(DeadlinesRequest([row.key.encode() for row in page.items]))))
+        found = etcd_result(await client.read(encode(DeadlinesRequest([row.key.encode() for row in page.items]))))
 
     left_s = [deadline and round((deadline - found.wall_ms) / 1000, -2) for deadline in found.deadlines]
     expected = {"anew": 0, "anew at once": 0, "ended": 0, "failed": 100, "kept": 900, "renewed": 500}

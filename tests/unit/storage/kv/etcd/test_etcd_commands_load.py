@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.etcd.store_client import encoded, result_of
+from actors.etcd.store_client import encoded, etcd_result
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.store import KeyValueStore
 
@@ -26,7 +26,7 @@ def test_a_loaded_key_survives_a_snapshot_and_goes_on_counting():
     store.apply(encoded(etcd.PutRequest(b"a", b"w")))
     store.apply(load)
 
-    assert result_of(store.read(encoded(etcd.RangeRequest(b"a")))).kvs == [etcd.KeyValue(b"a", 3, 21, 5, b"w")]
+    assert etcd_result(store.read(encoded(etcd.RangeRequest(b"a")))).kvs == [etcd.KeyValue(b"a", 3, 21, 5, b"w")]
 
 
 @pytest.mark.parametrize(
@@ -38,6 +38,6 @@ def test_an_impossible_load_changes_nothing(fault, revision):
     store = empty()
 
     with pytest.raises(etcd.EtcdError):
-        result_of(store.apply(encoded(etcd.LoadRequest([KEY, replace(KEY, **fault)], 1, revision))))
+        etcd_result(store.apply(encoded(etcd.LoadRequest([KEY, replace(KEY, **fault)], 1, revision))))
 
-    assert result_of(store.read(encoded(etcd.RangeRequest(b"a")))).kvs == []
+    assert etcd_result(store.read(encoded(etcd.RangeRequest(b"a")))).kvs == []

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import keys_in
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
@@ -171,4 +171,4 @@ def test_a_fetch_shows_its_revision_if_only_the_view_of_a_list_still_has_that(st
     flood(store)
 
     assert ask(store, query) == first
-    assert result_of(store.read(deadlines)).deadlines == [1_500]
+    assert etcd_result(store.read(deadlines)).deadlines == [1_500]

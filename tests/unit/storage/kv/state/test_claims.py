@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.etcd.store_client import result_of
+from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import keys_in, missing_right
 from actors.raft.apply.applier import Applier
 from actors.raft.core.configuration import Configuration
@@ -210,7 +210,7 @@ def test_claims_keep_what_they_have_left_across_the_rise_to_level_5_and_a_snapsh
     store.at_cluster_level(5)
     store.restore(old.snapshot())
     key = store.keyspace.records.timers.ended_claims(65, 1)
-    assert result_of(store.read(encode(etcd.DeadlinesRequest(key)))).deadlines == [1_100]
+    assert etcd_result(store.read(encode(etcd.DeadlinesRequest(key)))).deadlines == [1_100]
     for time_ms, ready, end_ms in (64, 0, 65), (65, count - 1, 65), (65, count, None):
         store.advance(time_ms)
         store.advance_wall(1 << 40)

@@ -234,6 +234,20 @@ async def test_status_shows_the_state_at_every_server(world):
 
 
 @story
+async def test_a_renewal_that_is_refused_for_its_own_first_try_keeps_the_lease(world):
+    hosts = await serve(world)
+    before = await states(hosts)
+    world.bucket.outage = Fate.REPEATED
+    for _ in range(6):
+        await asyncio.sleep(10)
+        assert await writes(hosts[0], within_s=1)
+    world.bucket.outage = None
+    await world.write("seat")
+    assert await world.is_shipped_after(15)
+    assert await states(hosts) == before
+
+
+@story
 async def test_a_hung_actor_prolongs_no_verdict(world):
     (host,) = await serve(world, size=1)
     world.patch(OwnershipActor, "_ask_raft", lambda _: asyncio.sleep(999))

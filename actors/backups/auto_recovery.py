@@ -61,7 +61,7 @@ class Remainder:
     """How far a server has brought its data to the target since it has lost its quorum.  Times are by `boot_now`."""
 
     def __init__(self) -> None:
-        self._why_unfit = NOT_ASKED
+        self._has_answer, self._why_unfit = False, ""
         self._began_at, self._observed_at = inf, -inf
         self._may_ship = self._is_free = self._is_released = False
         self._restored: int | None = None
@@ -74,7 +74,7 @@ class Remainder:
         """Take a read of the ownership lease."""
         self._began_at = min(self._began_at, now)
         self._observed_at, self._is_free, self._is_released = now, is_free, bool(found and found.released)
-        self._why_unfit, self._may_ship, self._restored = "", False, None
+        self._has_answer, self._why_unfit, self._may_ship, self._restored = True, "", False, None
         if not me.ships:
             self._why_unfit = f"the cluster ships no single writes below level {SHIPS_FROM_LEVEL}"
         elif found is None:
@@ -90,7 +90,7 @@ class Remainder:
 
     def observation_failed(self, why: str) -> None:
         """Take a failure of that read."""
-        self._why_unfit, self._may_ship = why or NOT_ASKED, False
+        self._has_answer, self._why_unfit, self._may_ship = False, why, False
 
     def must_ship(self, raft: RaftStatus, now: float) -> bool:
         """Whether to ship now."""
@@ -115,26 +115,35 @@ class Remainder:
         self._trial_error = why_not and f"the backup target does not restore: {why_not}"
         self._retrial_at = now + RETRIAL_S if why_not else inf
 
-    def _why_needed(self, raft: RaftStatus) -> str:
-        """Why the target cannot stand in for this server's data, or ""."""
+    def _fault(self, raft: RaftStatus) -> str:
+        """What is wrong with this server's data or with the target, or ""."""
         if doubt := _doubt(raft):
             return f"the copy is in doubt: {doubt}"
         if why := self._why_unfit or self._trial_error:
             return why
-        return "" if self._is_shipped(raft) else self._ship_error or NOT_SHIPPED
+        return "" if self._is_shipped(raft) else self._ship_error
+
+    def _why_needed(self, raft: RaftStatus) -> str:
+        """Why the target cannot stand in for this server's data, or ""."""
+        if fault := self._fault(raft):
+            return fault
+        if not self._has_answer:
+            return NOT_ASKED
+        return "" if self._is_shipped(raft) else NOT_SHIPPED
 
     def is_dispensable(self, raft: RaftStatus) -> bool:
         """Whether founders need not wait for this server."""
         has_fault = _doubt(raft) or self._why_unfit or self._trial_error or self._ship_error
-        is_first_try = not has_fault and self._observed_at < self._began_at + FIRST_TRY_S
+        is_first_try = self._has_answer and not has_fault and self._observed_at < self._began_at + FIRST_TRY_S
         return is_first_try or not self._why_needed(raft)
 
     def prospect(self, raft: RaftStatus, revision: int, now: float) -> Prospect:
         """How conditions 1 to 3 stand.  revision: the store's."""
         why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
+        is_blocked = bool(self._fault(raft))
         if not why and self._successor_lacks(revision):
-            why = "the successor lacks writes of this cluster"
-        return Prospect(True, why, self._is_free, has_successor=self._restored is not None)
+            why, is_blocked = "the successor lacks writes of this cluster", True
+        return Prospect(True, why, self._is_free, has_successor=self._restored is not None, is_blocked=is_blocked)
 
     def _is_shipped(self, raft: RaftStatus) -> bool:
         is_loaded = raft.applied_index >= raft.commit_index
@@ -173,14 +182,9 @@ def why_stay(prospect: Prospect, evidence: Evidence, expect: int) -> str:
     )
 
 
-def is_transient(fault: str | None) -> bool:
-    """Whether every automatic recovery passes through this `Standing.auto_recover_fault`."""
-    return fault in (Prospect().why_needed, NOT_ASKED, NOT_SHIPPED)
-
-
 def is_held_back(evidence: Evidence) -> bool:
     """Whether another server keeps --auto-recover from acting until an operator steps in."""
-    others = [one for one in _others(evidence) if not is_transient(one.auto_recover_fault)]
+    others = [one for one in _others(evidence) if one.auto_recover_blocked or not one.auto_recover_fault]
     return bool(_why_others_stay(evidence.own, others))
 
 

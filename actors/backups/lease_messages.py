@@ -81,7 +81,7 @@ class Prospect(Struct, frozen=True):
     """The target's side of --auto-recover (auto_recovery.py).
 
     is_lost: the server has had no quorum for longer than an election takes.
-    why_needed: why its data must stay, or "".
+    why_needed: why its data must stay, or "".  is_blocked: that is a fault, and no step of every recovery.
     is_free: whether the ownership lease is.  has_successor: a cluster has been restored from this one.
     """
 
@@ -89,6 +89,7 @@ class Prospect(Struct, frozen=True):
     why_needed: str = "the quorum is not lost"
     is_free: bool = False
     has_successor: bool = False
+    is_blocked: bool = False
 
 
 @message("mark.news_request", retry=False)

@@ -140,12 +140,12 @@ class OwnershipActor(Actor):
         if not (sender.is_local and self._core.has_lost_quorum):
             return Prospect()
         if msg.tries_restore and (why := await self._try_restore()):
-            return Prospect(is_lost=True, why_needed=why)
+            return Prospect(is_lost=True, why_needed=why, is_blocked=True)
         try:
             revision = await self._revision()
             await self._ask_raft()
         except AskError as error:
-            return Prospect(is_lost=True, why_needed=str(error))
+            return Prospect(is_lost=True, why_needed=str(error), is_blocked=True)
         return self._core.prospect(revision or 0, self._now())
 
     @handles(Hold)

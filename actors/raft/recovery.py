@@ -163,6 +163,8 @@ class Standing(Struct, frozen=True):
     """None without --backup-to."""
     auto_recover_fault: str | None = None
     """Why it could not be a founder of its cluster's successor; None without --auto-recover."""
+    auto_recover_blocked: bool = False
+    """That reason may need an operator.  Otherwise every automatic recovery passes through it."""
 
     @property
     def has_data(self) -> bool:

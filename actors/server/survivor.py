@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import ValidationError, convert
 
-from actors.backups.auto_recovery import NOT_ASKED, RETRIAL_S, is_held_back, is_transient, why_never, why_stay
+from actors.backups.auto_recovery import NOT_ASKED, RETRIAL_S, is_held_back, why_never, why_stay
 from actors.backups.lease_io import FILE_NAME as WATCHED
 from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
 from actors.backups.messages import IsOutrun
@@ -102,6 +102,7 @@ class Survivor:
         """The folder in which the latest recovery has kept the old data."""
         self.auto_fault = NOT_ASKED if host.config.auto_recover else None
         """As `Standing.auto_recover_fault`."""
+        self.is_auto_blocked = False
         self.warnings: list[str] = []
         """For `health`: why --auto-recover does not act."""
         self._is_held_back = False
@@ -110,7 +111,7 @@ class Survivor:
     @property
     def can_auto_recover(self) -> bool:
         """Whether --auto-recover needs only time and replacements, as far as this server knows."""
-        return (self.auto_fault == "" or is_transient(self.auto_fault)) and not self._is_held_back
+        return self.auto_fault is not None and not (self.is_auto_blocked or self._is_held_back)
 
     def start(self) -> None:
         """Follow a recovery for as long as this server is empty, and watch for a lost majority."""
@@ -118,7 +119,7 @@ class Survivor:
         if not self._host.config.auto_recover:
             return
         if why := why_never(self._host.config, self._host.identity.app):
-            self.auto_fault = f"--auto-recover cannot act: {why}"
+            self.auto_fault, self.is_auto_blocked = f"--auto-recover cannot act: {why}", True
             self._warn(self.auto_fault)
         else:
             self._tasks.add(asyncio.create_task(self._auto_recover(), name="auto-recover"))
@@ -238,12 +239,12 @@ class Survivor:
         host = self._host
         raft: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
         if raft.quorum:
-            self.auto_fault, self._is_held_back = Prospect().why_needed, False
+            self.auto_fault, self.is_auto_blocked, self._is_held_back = Prospect().why_needed, False, False
             return ""
         if not convert(await host._ask("status"), Standing).is_survivor:
             dry_run: DryRun = await self._ask_actor("mark", DryRunRequest(), TARGET_TIMEOUT_S)
             why = "the backup key, name or latest backup allows no restore" if dry_run.is_refused else NOT_ASKED
-            self.auto_fault = "" if dry_run.is_returning else why
+            self.auto_fault, self.is_auto_blocked = ("", False) if dry_run.is_returning else (why, dry_run.is_refused)
             return why if dry_run.is_refused and host.identity.cluster_id else ""
         prospect = await self._prospect()
         if prospect.why_needed:
@@ -257,7 +258,7 @@ class Survivor:
 
     async def _prospect(self) -> Prospect:
         prospect: Prospect = await self._ask_actor("mark", ProspectRequest())
-        self.auto_fault = prospect.why_needed
+        self.auto_fault, self.is_auto_blocked = prospect.why_needed, prospect.is_blocked
         return prospect
 
     async def _why_trial_fails(self) -> str:
@@ -295,7 +296,7 @@ class Survivor:
             host._on_recovered(left, "")
             await host._restart(empty)
         except QuorateError as error:
-            self.auto_fault = f"the server cannot begin anew: {error}"
+            self.auto_fault, self.is_auto_blocked = f"the server cannot begin anew: {error}", True
             self._warn(f"--auto-recover waits: {self.auto_fault}")
             if not isinstance(error, RecoveryError):
                 await asyncio.sleep(RETRIAL_S)

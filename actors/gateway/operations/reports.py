@@ -92,6 +92,7 @@ def status_report(
         recovery_fault=server.survivor.error,
         recovery_copy=server.survivor.copy,
         auto_recover_fault=server.survivor.auto_fault,
+        auto_recover_blocked=server.survivor.is_auto_blocked,
         monitor_port=server.config.monitor_port or None,
         data_dir=str(server.config.data_dir.absolute()),
         uptime_s=round(server.uptime_s(), 3),

@@ -63,6 +63,7 @@ class Survivor(Protocol):
     error: str
     copy: str
     auto_fault: str | None
+    is_auto_blocked: bool
     warnings: list[str]
 
     @property

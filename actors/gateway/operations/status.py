@@ -45,6 +45,7 @@ class ServerStatus(Struct, frozen=True, kw_only=True):
     recovery_fault: str = ""
     recovery_copy: str = ""
     auto_recover_fault: str | None = None
+    auto_recover_blocked: bool = False
     monitor_port: int | None = None
     data_dir: str | None = None
     uptime_s: float | None = None

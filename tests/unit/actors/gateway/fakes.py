@@ -294,7 +294,13 @@ class Server:
     def survivor(self) -> Any:
         """No recovery is played."""
         return SimpleNamespace(
-            is_recovering=False, error="", copy="", auto_fault=None, warnings=[], can_auto_recover=False
+            is_recovering=False,
+            error="",
+            copy="",
+            auto_fault=None,
+            is_auto_blocked=False,
+            warnings=[],
+            can_auto_recover=False,
         )
 
     @property

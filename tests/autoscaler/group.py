@@ -10,8 +10,17 @@ from signal import SIGKILL, SIGTERM, Signals
 
 from tests.ports import free_ports
 from tests.support.command import PROGRAM
-from tests.support.server import LOOK_TIMEOUT_S, Server
-from tests.support.waiting import wait_until
+from tests.support.process import end_all
+from tests.support.server import LOOK_TIMEOUT_S, Server, start_ready
+
+
+class ProbedServer(Server):
+    """A server that is probed by HTTP."""
+
+    def is_ready(self) -> bool:
+        with closing(HTTPConnection(self.http, timeout=LOOK_TIMEOUT_S)) as connection:
+            connection.request("GET", "/ready")
+            return connection.getresponse().status == 200
 
 
 class Group:
@@ -41,32 +50,19 @@ class Group:
                 self._start(1)
 
     def _start(self, number: int) -> None:
-        started = []
+        first = len(self.servers)
         for _ in range(number):
             peers = [f"--peer={server.address}" for server in self.servers]
             server = self._make(f"s{next(self._numbers)}", *peers, *self.options)
-            self._stack.callback(server.clean_up)
-            server.start()
+            server.program = self.program
+            self._stack.callback(server.kill)
             self.servers.append(server)
-            started.append(server)
-        wait_until(f"{started} are ready", lambda: all(map(_is_ready, started)))
+        start_ready(*self.servers[first:])
 
     def _stop(self, number: int, signal: Signals) -> None:
         oldest, self.servers = self.servers[:number], self.servers[number:]
-        for server in oldest:
-            server.signal(signal)
-        for server in oldest:
-            code = server.wait_exit()
-            assert code == 0 or signal == SIGKILL, f"{server} ended with {code}"
+        codes = end_all(oldest, signal)
+        assert signal == SIGKILL or not any(codes.values()), f"the exit codes are {codes}"
 
     def _make(self, name: str, *options: str) -> Server:
-        server = Server(self.folder, name, free_ports(2), *options)
-        server.program = self.program
-        return server
-
-
-def _is_ready(server: Server) -> bool:
-    assert server.is_running, f"{server} has ended by itself"
-    with closing(HTTPConnection(server.http, timeout=LOOK_TIMEOUT_S)) as connection:
-        connection.request("GET", "/ready")
-        return connection.getresponse().status == 200
+        return ProbedServer(self.folder, name, free_ports(2), *options)

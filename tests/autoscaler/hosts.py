@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from signal import SIGKILL, Signals
 
-from tests.autoscaler.group import Group
+from tests.autoscaler.group import Group, ProbedServer
 from tests.operating.hosts import Hosts
 from tests.support.server import Server
 from transport.address import DEFAULT_PORT
@@ -23,10 +23,10 @@ class HostGroup(Group):
     def _make(self, name: str, *options: str) -> Server:
         host = self._hosts.add(name)
         http = f"{host.address}:{DEFAULT_PORT + 1}"
-        server = Server(self.folder, name, DEFAULT_PORT, *options, "--insecure", "--http", http)
+        server = ProbedServer(self.folder, name, DEFAULT_PORT, *options, "--insecure", "--http", http)
         server.address, server.http = f"{host.address}:{DEFAULT_PORT}", http
-        # Fault hooks are for loopback only.
-        server.program = (*host.enter, "env", "--unset=QUORATE_FAULT_HOOKS", *self.program)
+        server.under = tuple(host.enter)
+        server.variables = {}  # Fault hooks are for loopback only.
         return server
 
     def _stop(self, number: int, signal: Signals) -> None:

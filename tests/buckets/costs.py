@@ -35,8 +35,9 @@ from storage.kv.messages.protocol import decode_result, put
 from storage.kv.state.records import first_head, next_record
 from tests.buckets.meter import metered
 from tests.support.cluster import Cluster
+from tests.support.process import end_all
 from tests.support.seaweed import seaweed
-from tests.support.server import Server
+from tests.support.server import found_together, start_ready
 from tests.support.waiting import wait_until
 from transport import keys
 from transport.errors import QuorateError
@@ -55,22 +56,18 @@ class Replicas:
         self.meter = stack.enter_context(metered(bench.s3.endpoint, DELAY_S))
         self.url = f"{bench.bucket}/{secrets.token_hex(4)}"
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=bench.folder)))
-        self.cluster = stack.enter_context(closing(Cluster(folder)))
-        self.servers = self.cluster.servers
-        self.servers += [Server(folder, f"s{at}", self.cluster.port(at), key=bench.key) for at in range(3)]
+        self.cluster = stack.enter_context(closing(Cluster(folder, key=bench.key)))
+        self.servers = [self.cluster.add() for _ in range(3)]
 
     def start(self, *, ships=True):
         """Returns the seconds until all are ready."""
-        options = ["--bootstrap-expect=3", "--leave-on-stop", *(f"--peer={one.address}" for one in self.servers)]
-        options += ["--profile=lan"]  # as in the recipes; on loopback the default is another
+        options = ["--leave-on-stop", "--profile=lan"]  # as in the recipes; on loopback the default profile is another
         if ships:
             options += [f"--backup-to={self.url}?endpoint={self.meter.endpoint}", "--backup-every=1d"]
             options += [f"--backup-key={self.bench.backup_key}"]
+        found_together(self.servers, *options)
         began = time.monotonic()
-        for server in self.servers:
-            server.options = options
-            server.start()
-        wait_until("all are ready", lambda: all(map(_is_ready, self.servers)), PATIENCE_S)
+        start_ready(*self.servers, timeout_s=PATIENCE_S)
         return time.monotonic() - began
 
     def start_with(self, rows, value):
@@ -101,17 +98,10 @@ class Replicas:
     def client(self):
         return Client(self.cluster.leader().address, key=self.bench.key, timeout_s=PATIENCE_S)
 
-    def signal(self, number):
-        """Returns when it was sent."""
-        sent_at = time.monotonic()
-        for server in self.cluster.running:
-            server.signal(number)
-        return sent_at
-
     def kill(self):
-        killed_at = self.signal(signal.SIGKILL)
-        for server in self.servers:
-            server.wait_exit()
+        """Returns when the signal was sent."""
+        killed_at = time.monotonic()
+        end_all(self.servers, signal.SIGKILL)
         return killed_at
 
     @contextmanager
@@ -228,8 +218,7 @@ class Bench:
         """Founders start on copies of a stopped cluster's target.  A day's log changes each of its keys once."""
         with ExitStack() as stack:
             old = Replicas(self, stack).start_with(DAY_S, VALUE)
-            old.signal(signal.SIGTERM)
-            assert [one.wait_exit() for one in old.servers] == [0, 0, 0]
+            assert not any(end_all(old.servers, signal.SIGTERM).values())
             changed = os.urandom(len(VALUE))
             day = _log_of_a_day(asyncio.run(old.restorable()), changed)
             runs = [(self._time_zero(old, day, changed), self._time_zero(old, {}, VALUE)) for _ in self._rounds]
@@ -250,11 +239,6 @@ def _key(number):
     return f"key-{number:09}"
 
 
-def _is_ready(server):
-    assert server.is_running, server.log_text()[-2000:]
-    return server.ask("health")["ready"]
-
-
 def _spread(figures, unit=""):
     return f"{median(figures):.2f}{unit} ({min(figures):.2f} to {max(figures):.2f})"
 
@@ -268,7 +252,9 @@ def _time_stop(replicas):
         replicas.settle()
     with replicas.writing(0.01) as acknowledged:
         time.sleep(1)
-        before, began = tails(), replicas.signal(signal.SIGTERM)
+        before, began = tails(), time.monotonic()
+        for server in replicas.servers:
+            server.signal(signal.SIGTERM)
         wait_until("the tail is shipped", lambda: tails() > before)
         took_s = replicas.kill() - began
     assert asyncio.run(replicas.restorable()).head.revision >= max(acknowledged), "the stop has lost a write"

@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
@@ -29,14 +30,18 @@ from threading import Event
 from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb, rss_mb
 from quorate import ClientError, Replicated, SyncClient, Table, command, query
 from tests.support.cluster import Cluster
+from tests.support.process import end_all
 from tests.support.seaweed import seaweed
-from tests.support.waiting import pass_time, wait_until
+from tests.support.server import found_together, start_ready
+from tests.support.waiting import wait_until
 
 MEMORY_MAX_MIB = 5 << 10
 PATIENCE_S = 3600.0
 BATCH_ROWS = 1_000
 SAMPLE_ROWS = 1_000
 CALLS_EVERY_S = 0.05
+LOOK_EVERY_S = 0.25
+"""Rarely, so that the figures have little of it."""
 
 _rng = Random(1)
 _SYLLABLES = [first + last for first in "bcdfghklmnprstvwz" for last in "aeiou"]
@@ -150,8 +155,7 @@ class Trial:
         with self.step("all stop"), self.calls(may_fail=True):
             _remove(*self.cluster.running)
         founders = [self.replica() for _ in range(3)]
-        for one in founders:
-            one.options = *self.options, "--bootstrap-expect=3", *(f"--peer={peer.address}" for peer in founders)
+        found_together(founders, *self.options)
         with self.step("return"):
             _start(*founders)
         with self.step("first calls"), self.calls():
@@ -237,26 +241,13 @@ class Trial:
             print(f"FAILED: {problem}", flush=True)
 
 
-def _wait(what, look):
-    """Looks rarely, so that the figures have little of it."""
-    wait_until(what, lambda: look() or pass_time(0.25), PATIENCE_S)
-
-
-def _start(*servers):
-    def is_ready(server):
-        assert server.is_running, f"{server} has ended"
-        return server.ask("health")["ready"]
-
-    for server in servers:
-        server.start()
-    _wait(f"{servers} are ready", lambda: all(map(is_ready, servers)))
+_wait = partial(wait_until, timeout_s=PATIENCE_S, period_s=LOOK_EVERY_S)
+_start = partial(start_ready, timeout_s=PATIENCE_S, period_s=LOOK_EVERY_S)
 
 
 def _remove(*servers):
+    end_all(servers, signal.SIGTERM)
     for server in servers:
-        server.signal(signal.SIGTERM)
-    for server in servers:
-        server.wait_exit()
         shutil.rmtree(server.data_dir)
 
 

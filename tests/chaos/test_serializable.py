@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import sys
 from pathlib import Path
 from random import Random
@@ -11,13 +10,13 @@ from time import monotonic_ns
 
 import pytest
 
-from bench.harness.fleet import Fleet
 from quorate.testing import Servers
 from tests.serializability.callers import call_in_every_way, check_against, read_history
 from tests.serializability.checker import Call
 from tests.serializability.venue import EVERYTHING
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
+from tests.support.process import Process, stop_all
 from tests.support.waiting import pass_time, wait_until
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
@@ -33,26 +32,27 @@ def test_threads_and_tasks(seed: int) -> None:
         check_against(servers.addresses, history)
 
 
-class Processes:
+class Callers:
     """Three calling processes. A killed one is replaced by one with a new seed and file."""
 
     def __init__(self, folder: Path, addresses: list[str], seed: int) -> None:
         self.files = [folder / f"{seed}-{index}" for index in range(3 + FAULTS.count("kill caller"))]
         program = [sys.executable, "-m", "tests.serializability.callers"]
-        self.fleet = Fleet(folder, [[*program, file.name, str(file), *addresses] for file in self.files])
+        self.processes = [Process(folder, file.name, *program, file.name, str(file), *addresses) for file in self.files]
         self.running = [0, 1, 2]
         self.undone: list[tuple[int, int]] = []
         for file in self.files:
             file.touch()
         for index in self.running:
-            self.fleet.start_one(index)
+            self.processes[index].start()
 
     def replace(self, index: int) -> None:
         """Kill one, and start the next."""
-        self.fleet.signal(index, signal.SIGKILL)
+        self.processes[index].check_running()
+        self.processes[index].kill()
         self.running.append(self.running[-1] + 1)
         self.running.remove(index)
-        self.fleet.start_one(self.running[-1])
+        self.processes[self.running[-1]].start()
 
     def wait_for_commits(self, paused: int | None = None) -> None:
         """Return when each has made 30 more commands."""
@@ -69,19 +69,19 @@ class Processes:
         return len(done) == len(EVERYTHING)
 
     def _commits(self, index: int) -> int:
-        self.fleet.process(index)  # raises with the log of a caller that has crashed
+        self.processes[index].check_running()
         return self.files[index].read_bytes().count(b'"committed"')
 
 
-def inflict(fault: str, cluster: Cluster, callers: Processes, rng: Random) -> None:
+def inflict(fault: str, cluster: Cluster, callers: Callers, rng: Random) -> None:
     """Cause one fault, and end it."""
     caller, leader = rng.choice(callers.running), cluster.leader()
     if fault == "kill caller":
         callers.replace(caller)
     elif fault == "pause caller":
-        callers.fleet.signal(caller, signal.SIGSTOP)
+        callers.processes[caller].pause()
         callers.wait_for_commits(paused=caller)
-        callers.fleet.signal(caller, signal.SIGCONT)
+        callers.processes[caller].resume()
     elif fault == "restore":
         began, backup = monotonic_ns(), str(cluster.folder / "backup")
         assert leader.cli("backup", backup).code == 0
@@ -101,7 +101,7 @@ def inflict(fault: str, cluster: Cluster, callers: Processes, rng: Random) -> No
             server.start()
 
 
-def upgrade(cluster: Cluster, callers: Processes, rng: Random) -> None:
+def upgrade(cluster: Cluster, callers: Callers, rng: Random) -> None:
     """Replace the servers one by one. Until the last, calls that need level 4 are refused, and lookups scan."""
     for server in rng.sample(cluster.servers, len(cluster.servers)):
         server.stop()
@@ -119,7 +119,7 @@ def test_processes_under_kills_pauses_and_a_restore(
     """Callers, consumers and servers die and freeze in the middle of calls, and every caller goes on committing."""
     cluster.program = level_3 if begins_old else PROGRAM
     rng, addresses = Random(seed), [server.address for server in cluster.form().servers]
-    callers = Processes(tmp_path, addresses, seed)
+    callers = Callers(tmp_path, addresses, seed)
     try:
         callers.wait_for_commits()
         if begins_old:
@@ -130,7 +130,7 @@ def test_processes_under_kills_pauses_and_a_restore(
             inflict(fault, cluster, callers, rng)
             callers.wait_for_commits()
     finally:
-        callers.fleet.stop()
+        stop_all(callers.processes)
     check_against(addresses, callers.history(), callers.undone)
     cluster.same_state()
     cluster.check_no_alarm()

@@ -17,7 +17,7 @@ from tests.cluster.harness import equals, get
 from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster
 from tests.support.command import run
-from tests.support.server import Server
+from tests.support.server import Server, start_ready
 from tests.support.waiting import pass_time, wait_until
 from transport.errors import QuorateError
 
@@ -34,17 +34,10 @@ def target_of(cluster: Cluster) -> Path:
     return cluster.folder / "backups"
 
 
-def start(*servers: Server) -> None:
-    """Start all, and wait until they are ready."""
-    for server in servers:
-        server.start()
-    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
-
-
 def form(cluster: Cluster, count: int, *options: str) -> list[Server]:
     """A ready cluster of level 4 or more, whose schedule makes no backup after the first."""
     servers = [cluster.add("--backup-to", str(target_of(cluster)), *PATIENT, *options) for _ in range(count)]
-    start(*servers)
+    start_ready(*servers)
     servers[0].wait_status("level 4", lambda status: status["level"] >= 4)
     return servers
 
@@ -53,7 +46,7 @@ def successor(cluster: Cluster) -> Server:
     """A new cluster of one empty server with the same target, which is ready."""
     server = cluster.add()
     server.options = ("--backup-to", str(target_of(cluster)), *PATIENT)
-    start(server)
+    start_ready(server)
     return server
 
 
@@ -157,7 +150,7 @@ def test_a_restart_that_ends_the_quorum_seals_the_cluster_until_it_is_back(clust
     new.start()
     new.wait_log("its cluster is sealed")
 
-    start(second)
+    start_ready(second)
     third.put("after", "1")
     wait_until("the new server is let in", lambda: new.ask("health")["ready"])
     wait_until("the latest backup is not final", lambda: "final" not in latest(cluster))
@@ -199,7 +192,7 @@ def test_old_disks_serve_nobody_once_another_cluster_has_had_the_target(cluster:
     assert latest(cluster) == final
 
     old.options = ()
-    start(old)
+    start_ready(old)
     old.put("seat", "bob")
 
 
@@ -243,7 +236,7 @@ def test_a_backup_of_a_copy_in_doubt_is_stored_but_is_not_final(cluster: Cluster
     options = "--backup-to", str(target_of(cluster)), "--stop-timeout", "6"
     bad, good = cluster.add(*options), cluster.add(*options)
     bad.program = BAD_MEMORY
-    start(bad, good)
+    start_ready(bad, good)
     for server in bad, good:
         server.wait_status("it is compared", lambda said: said["compared_index"] and not said["starting"])
     bad.put("k", FRAGILE)
@@ -270,7 +263,7 @@ def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Clust
     assert all("without a final backup" in server.log_text() for server in servers)
     assert "final" not in latest(cluster)
 
-    start(*servers)
+    start_ready(*servers)
     servers[0].put("more", "1")
     assert servers[0].get("kept") == b"1"
 
@@ -297,7 +290,7 @@ def test_a_replacement_seals_nothing(cluster: Cluster, at_once: int) -> None:
     """New servers come first, one by one or all together."""
     old = form(cluster, 3, LEAVE)
     for at in range(0, 3, at_once):
-        start(*(cluster.add(*old[0].options, join=old[at]) for _ in range(at_once)))
+        start_ready(*(cluster.add(*old[0].options, join=old[at]) for _ in range(at_once)))
         assert stop_together(*old[at : at + at_once]) == [0] * at_once
 
     cluster.running[0].put("kept", "1")
@@ -310,7 +303,7 @@ def test_empty_replicas_wait_for_the_last_old_server_and_found_the_next_cluster(
     servers = equals(cluster, 3)
     for server in servers:
         server.options += ("--backup-to", str(target_of(cluster)), *PATIENT)
-    start(*servers)
+    start_ready(*servers)
     servers[0].put("kept", "1")
     for group in (servers[:2], servers[2:]):
         assert {*stop_together(*group)} == {0}
@@ -343,10 +336,10 @@ def test_beside_0_3_0_the_backup_is_not_final(cluster: Cluster, level_3: tuple[s
     """The cluster is at level 3, which has no seal."""
     today, cluster.program = cluster.program, level_3
     old = cluster.add()
-    start(old)
+    start_ready(old)
     cluster.program = today
     new = [cluster.add("--backup-to", str(target_of(cluster)), *PATIENT) for _ in range(2)]
-    start(*new)
+    start_ready(*new)
     assert old.stop() == 0
     cluster.leader().put("kept", "1")
 
@@ -371,11 +364,11 @@ def test_erase_on_stop_deletes_a_copy_that_is_safe_elsewhere(cluster: Cluster) -
 
     assert servers[2].stop() == 0
     assert not has_on_disk(servers[2], b"ann@")
-    start(servers[2])
+    start_ready(servers[2])
     assert stop_together(*servers) == [0, 0, 0]
 
     assert not any(has_on_disk(server, b"ann@") for server in servers)
-    start(*servers)
+    start_ready(*servers)
     assert "guest" in servers[0].state()
     assert stop_together(*servers) == [0, 0, 0]
     assert not any(has_on_disk(server, b"ann@") for server in servers)
@@ -389,7 +382,7 @@ def test_erase_on_stop_keeps_the_data_without_a_final_backup(cluster: Cluster) -
             client.propose(put("guest", b"ann@example.org"))
         assert server.stop() == 74
 
-    start(server)
+    start_ready(server)
     assert "guest" in server.state()
 
 
@@ -417,5 +410,5 @@ def test_erase_on_stop_deletes_the_last_copy_only_if_the_target_restores(cluster
     if fault == "key replaced":
         assert has_on_disk(server, b"ann@")
     else:  # The leader may have stored a new base just in time.
-        start(server)
+        start_ready(server)
         assert "guest" in server.state()

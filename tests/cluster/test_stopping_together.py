@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS
-from tests.support.server import Server
+from tests.support.server import Server, start_ready
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -15,15 +15,8 @@ pytestmark = pytest.mark.cluster
 def add(cluster: Cluster, count: int, *options: str) -> list[Server]:
     """More servers, which are ready."""
     servers = [cluster.add(*options) for _ in range(count)]
-    start(servers)
+    start_ready(*servers)
     return servers
-
-
-def start(servers: list[Server]) -> None:
-    """Start all, and wait until they are ready."""
-    for server in servers:
-        server.start()
-    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
 
 
 def stop(servers: list[Server], at_once: int = 5) -> None:
@@ -43,7 +36,7 @@ def test_health_warns_of_no_tolerance_and_fails_no_probe(cluster: Cluster) -> No
     assert health.code == 0
     assert "[!]warning: the cluster would not survive the failure of one more voter: start or replace s2" in health.out
 
-    start([third])
+    start_ready(third)
     stop([first, second])
     assert third.status()["voters"] == ["s2"]
     assert third.ask("health")["warnings"] == []
@@ -57,7 +50,7 @@ def test_a_cluster_comes_back_after_all_have_stopped(cluster: Cluster, options: 
     servers = add(cluster, 5, *options)
     assert servers[0].cli("kv", "put", "kept", "yes").code == 0
     stop(servers, at_once)
-    start(servers)
+    start_ready(*servers)
 
     assert servers[0].cli("kv", "get", "kept").out.strip() == "yes"
     cluster.same_state()

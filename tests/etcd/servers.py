@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -13,6 +12,7 @@ from typing import Any
 
 from tests.ports import PortBlock
 from tests.support.cluster import Cluster
+from tests.support.process import Process
 from tests.support.server import ASK_TIMEOUT_S, HOST, Server
 from tests.support.waiting import wait_until
 
@@ -40,7 +40,7 @@ def form(cluster: Cluster, *options: str, count: int = 3) -> Cluster:
 def real_etcd(folder: Path, *options: str, also_at: str = "") -> Iterator[str]:
     """Run one etcd, and give its HOST:PORT. also_at: a second URL for clients."""
     folder.mkdir(parents=True, exist_ok=True)
-    with closing(PortBlock()) as ports, (folder / "etcd.log").open("ab") as log:
+    with closing(PortBlock()) as ports:
         address, peer = f"{HOST}:{ports.first}", f"http://{HOST}:{ports.first + 1}"
         command = [
             *("etcd", "--data-dir", str(folder / "data"), "--initial-cluster", f"default={peer}"),
@@ -48,12 +48,9 @@ def real_etcd(folder: Path, *options: str, also_at: str = "") -> Iterator[str]:
             *("--listen-client-urls", f"http://{address},{also_at}".rstrip(",")),
             *("--advertise-client-urls", f"http://{address}"),
         ]
-        with subprocess.Popen([*command, *options], stdout=log, stderr=log) as process:
-            try:
-                wait_serving(address)
-                yield address
-            finally:
-                process.kill()
+        with Process(folder, "etcd", *command, *options):
+            wait_serving(address)
+            yield address
 
 
 def wait_serving(address: str) -> None:

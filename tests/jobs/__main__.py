@@ -54,10 +54,10 @@ def deploys(fleet, *, rounds, longest, **_):
         fleet.go_on(2)
         met += len(fleet.until(f"{replica.name} has a job", lambda one=replica: fleet.running_at(one)))
         began = time.monotonic()
-        replica.process.terminate()
-        fleet.until(f"{replica.name} ends", replica.has_ended)
+        replica.signal(SIGTERM)
+        fleet.until(f"{replica.name} ends", lambda one=replica: not one.is_running)
         stops_s.append(time.monotonic() - began)
-        code, right = replica.process.returncode, EXIT_CODES[replica.name]
+        code, right = replica.exit_code, EXIT_CODES[replica.name]
         fleet.expect(code == right, f"{replica.name} has ended with {code}, not {right}")
         replica.start()
         fleet.wait_ready(replica)

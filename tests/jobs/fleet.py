@@ -2,18 +2,19 @@
 
 import json
 import socket
-import subprocess
 import sys
 import time
 from collections import defaultdict, namedtuple
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 from quorate import ClientError, SyncClient
 from tests.jobs.service import Job, Jobs
 from tests.jobs.ticks import TickLog
 from tests.ports import PortBlock
-from tests.support.command import PROGRAM, ROOT, environment
+from tests.support.command import ROOT
+from tests.support.process import start_all, stop_all
+from tests.support.server import Server, found_together
 from tests.support.waiting import wait_until
 
 GRACE_S = 30
@@ -23,35 +24,23 @@ BAD = "killer", "hung", "failing"
 Note = namedtuple("Note", "what job replica pid at")
 
 
-class Replica:
-    """It keeps its address and its disk from start to start."""
+class Replica(Server):
+    """A server under `quorate run`, named after its application's style. The application has the next port."""
 
-    def __init__(self, folder, name, address, port, arguments):
-        self.name, self.address, self.port = name, address, port
-        self._folder, self._arguments = folder, arguments
-        self.start()
+    def __init__(self, folder, style, port, time_limit_s, *options):
+        super().__init__(folder, style, port, *options)
+        self.cwd = ROOT
+        self.variables = {"QUORATE_NAME": style, "JOBS_RECORD": str(folder / "record"), "JOBS_PORT": str(port + 1)}
+        self._application = [sys.executable, "-m", "tests.jobs.service", style, *filter(None, [time_limit_s])]
+
+    @property
+    def command(self):
+        words = "run", "--bind", self.address, "--data-dir", self.data_dir, *self.options, "--", *self._application
+        return [*map(str, words)]
 
     def start(self):
         self.started_at = time.monotonic()
-        line = [*PROGRAM, "run", "--bind", self.address, "--data-dir", self._folder / self.name, *self._arguments]
-        variables = {"JOBS_RECORD": str(self._folder / "record"), "JOBS_PORT": str(self.port)}
-        with (self._folder / f"{self.name}.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [*map(str, line)],
-                cwd=ROOT,
-                env=environment({"QUORATE_NAME": self.name, **variables}),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    def has_ended(self):
-        return self.process.poll() is not None
-
-    def is_ready(self):
-        with SyncClient(self.address) as client:
-            return client.call("health")["ready"]
+        super().start()
 
 
 class Fleet:
@@ -74,43 +63,34 @@ class Fleet:
         self.problems = []
 
     def start(self, styles, *options, time_limit_s=None):
-        ports = PortBlock()
-        self._stack.callback(ports.close)
+        ports = self._stack.enter_context(closing(PortBlock()))
         self._stack.callback(self._stop)
-        addresses = [f"127.0.0.1:{ports.first + number}" for number in range(len(styles))]
-        line = ["--grace", GRACE_S, "--http", "off", "--profile", "lan", *options]
+        options = "--grace", GRACE_S, "--http", "off", "--profile", "lan", *options
+        for number, style in enumerate(styles):
+            self.replicas.append(Replica(self._folder, style, ports.first + 2 * number, time_limit_s, *options))
         if len(styles) > 1:
-            line += ["--bootstrap-expect", len(styles), *(f"--peer={address}" for address in addresses)]
-        for port, (style, address) in enumerate(zip(styles, addresses, strict=True), ports.first + len(styles)):
-            application = [sys.executable, "-m", "tests.jobs.service", style, *filter(None, [time_limit_s])]
-            self.replicas.append(Replica(self._folder, style, address, port, [*line, "--", *application]))
+            found_together(self.replicas, *options)
+        start_all(self.replicas)
         for replica in self.replicas:
             self.wait_ready(replica)
-        self.client = self._stack.enter_context(SyncClient(*addresses))
+        self.client = self._stack.enter_context(SyncClient(*(one.address for one in self.replicas)))
 
     def follow_ticks(self):
         return self._stack.enter_context(TickLog(self.client))
 
     def _stop(self):
-        for replica in self.replicas:
-            replica.process.terminate()
-        for replica in self.replicas:
-            try:
-                replica.process.wait(2 * GRACE_S)
-            except subprocess.TimeoutExpired:
-                replica.process.kill()
-                self.problems.append(f"{replica.name} has outlasted its grace")
+        self.problems += [f"{one} has outlasted its grace" for one in stop_all(self.replicas, 2 * GRACE_S)]
 
     def wait_ready(self, replica):
         def is_ready():
-            assert not replica.has_ended(), f"{replica.name} has ended at its start"
+            replica.check_running()
             return self.worker_pid(replica) and replica.is_ready()
 
         self.until(f"{replica.name} is ready", is_ready)
 
     def open_stream(self, replica):
         """It stays open until the replica or the stage ends."""
-        visitor = self._stack.enter_context(socket.create_connection(("127.0.0.1", replica.port), GRACE_S))
+        visitor = self._stack.enter_context(socket.create_connection(("127.0.0.1", replica.port + 1), GRACE_S))
         assert visitor.recv(1), f"{replica.name} has closed its stream"
 
     def worker_pid(self, replica):
@@ -144,9 +124,8 @@ class Fleet:
         *lines, self._unread = (self._unread + self._record.read()).split("\n")
         for one in (Note(*json.loads(line)) for line in lines):
             self.notes[one.job].append(one)
-        for replica in self.replicas:
-            if self.restarts_the_dead and replica.has_ended():
-                replica.start()
+        if self.restarts_the_dead:
+            start_all(self.replicas)
 
     def insist(self, what, call):
         """Repeat a call until it succeeds. The quorum may need a restart first."""

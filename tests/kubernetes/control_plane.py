@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import subprocess
 from pathlib import Path
 
 from tests.kubernetes.api import TIMEOUT_S, Api
@@ -13,8 +12,8 @@ from tests.kubernetes.store import Store
 from tests.ports import PortBlock
 from tests.support.certificates import issue
 from tests.support.pages import blocks
+from tests.support.process import Process, start_all, wait_for
 from tests.support.server import HOST
-from tests.support.waiting import pass_time, wait_until
 
 _CONTROLLER = (
     f"--bind-address={HOST}",
@@ -27,28 +26,12 @@ _CONTROLLER = (
 )
 
 
-class Component:
-    """One process.  All that it prints goes to `log`, start after start."""
+class Component(Process):
+    """One of Kubernetes' programs."""
 
     def __init__(self, folder: Path, name: str, program: str, *options: str) -> None:
-        self.name = name
-        self.log = folder / f"{name}.log"
-        self._command = [PROGRAMS / program, *options]
-        self._process: subprocess.Popen[bytes] | None = None
-
-    @property
-    def is_running(self) -> bool:
-        return self._process is not None and self._process.poll() is None
-
-    def start(self) -> None:
-        with self.log.open("ab") as log:
-            # Without the environment it knows no proxy, and no cluster that the tests may run in.
-            self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env={})
-
-    def kill(self) -> None:
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
+        # Without the environment it knows no proxy, and no cluster that the tests may run in.
+        super().__init__(folder, name, str(PROGRAMS / program), *options, env={})
 
 
 class Apiserver(Component):
@@ -57,12 +40,8 @@ class Apiserver(Component):
     api: Api
 
     def wait_ready(self) -> None:
-        def is_ready() -> bool:
-            assert self.is_running, f"{self.name} has ended"
-            pass_time(0.3)  # a handshake for each look would slow its start
-            return self.api.text("/readyz") == "ok"
-
-        wait_until(f"{self.name} is ready", is_ready, TIMEOUT_S)
+        # A handshake for each look would slow its start.
+        wait_for([self], f"{self} is ready", lambda: self.api.text("/readyz") == "ok", TIMEOUT_S, period_s=0.3)
 
 
 class ControlPlane:
@@ -97,9 +76,7 @@ class ControlPlane:
             if not apiserver.is_running:
                 apiserver.start()
                 apiserver.wait_ready()
-        for controller in self.controllers:
-            if not controller.is_running:
-                controller.start()
+        start_all(self.controllers)
 
     def kill(self) -> None:
         for component in self.components:

@@ -15,6 +15,7 @@ from itertools import count
 import pytest
 
 from tests.support.command import COMMAND_TIMEOUT_S, PROGRAM, Outcome, environment
+from tests.support.process import spawn
 
 NETWORK = "10.77.0"
 HOSTS_FILE_BYTES = 4096
@@ -59,10 +60,7 @@ class Host:
 
     def spawn(self, *command, env=None):
         """Start a process that prints to `log`, and is killed when the test ends."""
-        with self.log.open("a") as log:
-            process = subprocess.Popen(
-                [*self.enter, *command], env=environment(env), stdin=subprocess.PIPE, stdout=log, stderr=log
-            )
+        process = spawn([*self.enter, *command], self.log, subprocess.PIPE, env=environment(env))
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
         return process

@@ -19,8 +19,9 @@ from tests.bookings.guests import request
 from tests.operating.hosts import Hosts
 from tests.replicas.bucket import Bucket
 from tests.replicas.recipe import COMMAND, VARIABLES
+from tests.support.process import Process, end_all, wait_for
 from tests.support.seaweed import seaweed
-from tests.support.waiting import DEADLINE_S, pass_time, wait_until
+from tests.support.waiting import DEADLINE_S
 
 NAME, PORT = VARIABLES["QUORATE_PEER"].split(":")
 ZONES = "abc"
@@ -30,11 +31,12 @@ PROBE_S = 0.2
 _NUMBERS = count(1)
 
 
-class Replica:
+class Replica(Process):
     """A container: a network, process ids, mounts, a host name and a disk of its own, and no capabilities."""
 
     def __init__(self, host, zone, disk, key, variables):
-        self.host, self.name, self.zone, self.disk = host, host.name, zone, disk
+        super().__init__(host.log.parent, host.name)
+        self.host, self.zone, self.disk = host, zone, disk
         self._key, self._variables = key, variables
         (disk / "tmp").mkdir(parents=True)
 
@@ -42,30 +44,32 @@ class Replica:
     def server(self):
         return f"{self.host.address}:{PORT}"
 
-    @property
-    def has_ended(self):
-        return self.process.poll() is not None
-
     def start(self, program=COMMAND):
+        self._program = program
+        super().start()
+
+    def _spawn(self):
         secret = Path(VARIABLES["QUORATE_KEY"])
         variables = self._variables | {"HOME": self.disk, "TMPDIR": self.disk / "tmp"}
         # Linux may share the processors by session. In the trial's own, starting containers would starve the bucket.
         command = ["setsid", "setpriv", "--nnp", "--bounding-set=-all", "env", "-i", f"--chdir={self.disk}"]
-        command += [*(f"{name}={value}" for name, value in variables.items()), *program]
+        command += [*(f"{name}={value}" for name, value in variables.items()), *self._program]
         script = f"mount -t tmpfs none /run; install -D -m 400 {self._key} {secret}; exec {shlex.join(command)}"
-        self.process = self.host.spawn("unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script)
+        process = self.host.spawn("unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script)
+        self.stdin = process.stdin
+        return process
 
     def signal(self, number):
         """Signal its process 1, unless that has ended."""
-        pid = self.process.pid
-        while not self.has_ended:
+        pid = self.pid
+        while self.is_running:
             with suppress(ProcessLookupError, FileNotFoundError, ValueError):
                 os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), number)
                 return
 
     def signal_all(self, number):
         """Signal each of its processes, parents first."""
-        pids = [] if self.has_ended else [self.process.pid]
+        pids = [self.pid] if self.is_running else []
         while pids:
             with suppress(ProcessLookupError, FileNotFoundError):
                 os.kill(pid := pids.pop(), number)
@@ -74,15 +78,15 @@ class Replica:
 
     def inside(self, *command):
         """Run a command among its mounts."""
-        namespaces = f"/proc/{self.process.pid}/ns"
+        namespaces = f"/proc/{self.pid}/ns"
         subprocess.run(
             ["nsenter", f"--mount={namespaces}/mnt", f"--pid={namespaces}/pid_for_children", *command], check=True
         )
 
     def kill(self):
         self.signal(signal.SIGKILL)
-        self.process.send_signal(signal.SIGCONT)  # A frozen `unshare` would not end.
-        self.process.wait(GRACE_S)
+        super().signal(signal.SIGCONT)  # A frozen `unshare` would not end.
+        self.wait_exit(GRACE_S)
 
     def ask(self, method, path, body=None):
         """The application's status and text; 503 for no answer."""
@@ -190,14 +194,12 @@ class Fleet:
         """Wait for their probes, and send them guests."""
 
         def look():
-            pass_time(PROBE_S)
             for one in replicas:
-                assert one.process.poll() is None, f"{one.name} has ended with code {one.process.returncode}"
                 if one not in self.balanced and one.is_ready():
                     self.balanced = [*self.balanced, one]
             return set(replicas) <= set(self.balanced)
 
-        wait_until(f"{', '.join(one.name for one in replicas)} are ready", look, READY_S)
+        wait_for(replicas, f"{replicas} are ready", look, READY_S, PROBE_S)
 
     def scale(self, number, **variables):
         """Start new replicas, or stop the oldest, all at once."""
@@ -209,12 +211,7 @@ class Fleet:
     def stop(self, replicas):
         """SIGTERM for all at once.  Each has to end well within the grace."""
         self.balanced = [one for one in self.balanced if one not in replicas]
-        for one in replicas:
-            one.signal(signal.SIGTERM)
-        for one in replicas:
-            with suppress(subprocess.TimeoutExpired):
-                one.process.wait(GRACE_S)
-        codes = {one.name: one.process.poll() for one in replicas}
+        codes = end_all(replicas, signal.SIGTERM, GRACE_S)
         assert set(codes.values()) <= {0}, f"the exit codes after SIGTERM are {codes}"
         self.remove(replicas)
 
@@ -238,7 +235,7 @@ class Fleet:
         self.unplug(replicas)
         self.publish([one for one in self.running if one not in replicas])
         for one in replicas:
-            one.process.wait(GRACE_S)
+            one.wait_exit(GRACE_S)
             shutil.rmtree(one.disk)
 
     def publish(self, replicas):

@@ -9,6 +9,7 @@ from quorate import SyncClient
 from tests.replicas.chores import Chores
 from tests.replicas.fleet import GRACE_S
 from tests.replicas.ledger import Ledger
+from tests.support.process import wait_for
 from tests.support.waiting import DEADLINE_S, wait_until
 
 CHORES = ("python", "-m", "chores")
@@ -29,17 +30,15 @@ class Clients:
     def check_progress(self, task):
         """The task submits a chore.  Production's store has to show that the worker has done each one once."""
         self._submitted.append(chore := f"chore {len(self._submitted)} of {task.name}")
-        task.process.stdin.write(f"{chore}\n".encode())
-        task.process.stdin.flush()
+        task.stdin.write(f"{chore}\n".encode())
+        task.stdin.flush()
 
         def look():
-            for one in (self._worker, *self._tasks):
-                assert one.process.poll() is None, f"{one.name} has ended with code {one.process.returncode}"
             return chore in (done := chores.done()) and done
 
         with self._fleet.client() as client:
             chores = Chores.on(client)
-            done = wait_until(f"the worker has done {chore}", look)
+            done = wait_for([self._worker, *self._tasks], f"the worker has done {chore}", look)
         assert all(done.get(one) == 1 for one in self._submitted), done
 
     def stop(self):
@@ -50,8 +49,8 @@ class Clients:
             assert not (one.disk / "quorate-data").exists(), f"{one.name} has a data directory"
         self._worker.signal(signal.SIGTERM)
         for task in self._tasks:
-            task.process.stdin.close()
-        codes = {one.name: one.process.wait(GRACE_S) for one in everyone}
+            task.stdin.close()
+        codes = {one.name: one.wait_exit(GRACE_S) for one in everyone}
         assert set(codes.values()) == {0}, f"the exit codes are {codes}"
 
 

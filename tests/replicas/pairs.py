@@ -67,7 +67,7 @@ class Pair:
         service.fill()
         yield from self._settle()
         wait_until("a booking is shipped", service.bucket.in_log)
-        before = {one.process for one in service.hosts}
+        before = {one.pid for one in service.hosts}
         self._tasks.append(first := self._inject(self.first))
         yield
         yield from self._expect(f"the moment {self.moment!r}", partial(self._is_moment, before, time.monotonic()))
@@ -86,9 +86,7 @@ class Pair:
 
     def _is_moment(self, before, since):
         service = self._service
-        new = {
-            one.name: service.said[one] for one in service.hosts if one.process not in before and one in service.said
-        }
+        new = {one.name: service.said[one] for one in service.hosts if one.pid not in before and one in service.said}
         return {
             AT_ONCE: True,
             ANSWERS: bool(new),

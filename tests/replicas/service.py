@@ -118,7 +118,7 @@ class Service:
     def replace(self, replicas):
         """Kill them, delete their disks, and start others."""
         self.fleet.remove(replicas := [one for one in replicas if one in self.hosts])
-        codes = {one.name: one.process.returncode for one in replicas}
+        codes = {one.name: one.exit_code for one in replicas}
         self.note(f"disks are deleted after the exit codes {codes}")
         if any(codes.values()):
             self.shocks.append(time.monotonic())
@@ -131,7 +131,7 @@ class Service:
         self.held_down.update(replicas)
         for one in replicas:
             one.signal(signal.SIGTERM)
-        yield from until(lambda: all(one.has_ended for one in replicas), GRACE_S)
+        yield from until(lambda: not any(one.is_running for one in replicas), GRACE_S)
         for one in replicas:
             one.kill()
 
@@ -143,8 +143,8 @@ class Service:
         while True:
             yield from pause(1.0)
             for one in self.hosts:
-                if one.has_ended and one not in self.held_down:
-                    self.note(f"{one.name} starts again after exit code {one.process.returncode}")
+                if not one.is_running and one not in self.held_down:
+                    self.note(f"{one.name} starts again after exit code {one.exit_code}")
                     self.said.pop(one, None)
                     one.start(KIOSK)
 

@@ -70,9 +70,9 @@ class Trial:
         with self._under_bookings():
             for _ in range(rounds):
                 (broken,) = fleet.start(1, **FAILS_AT_IMPORT)
-                assert broken.process.wait(READY_S) != 0, "the application's failure is not the container's"
+                assert broken.wait_exit(READY_S) != 0, "the application's failure is not the container's"
                 broken.start()
-                assert broken.process.wait(READY_S) != 0
+                assert broken.wait_exit(READY_S) != 0
                 fleet.remove([broken])
             fleet.remove([self._leader()])
             for _ in range(rounds):

@@ -7,12 +7,13 @@ what must hold under it (load.py, verdict.py).
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from commands.cluster import why_not_ready
-from tests.ports import PortBlock
+from tests.ports import SIZE, PortBlock
 from tests.support.command import PROGRAM
 from tests.support.server import Server
 from tests.support.waiting import wait_until
@@ -20,7 +21,6 @@ from transport.errors import QuorateError
 
 PORT_STEP = 10
 VOTERS_MAX = 5
-TAIL_LINES = 60
 
 State = dict[str, tuple[bytes, int]]
 
@@ -31,19 +31,22 @@ class Cluster:
     program: what those run that are added from now on (patient.py, few_sessions.py, releases.py).
     """
 
+    server_class = Server
+
     def __init__(self, folder: Path, *, key: Path | None = None) -> None:
         self.folder = folder
         self.key = key
-        self.program: tuple[str, str] = PROGRAM
+        self.program: tuple[str, ...] = PROGRAM
         self.servers: list[Server] = []
-        self._ports = PortBlock()
+        self._blocks: defaultdict[int, PortBlock] = defaultdict(PortBlock)
         folder.mkdir(parents=True, exist_ok=True)
         self.may_differ = False
         """Whether the test makes replicas differ on purpose."""
 
     def port(self, index: int) -> int:
         """The port of server `index`; the nine after it are its own too."""
-        return self._ports.first + PORT_STEP * index
+        block, offset = divmod(PORT_STEP * index, SIZE)
+        return self._blocks[block].first + offset
 
     def add(self, *options: str, join: Server | None = None, index: int | None = None) -> Server:
         """One more server, not started. It joins by `join`, or by the first server when there is one.
@@ -53,7 +56,7 @@ class Cluster:
         index = len(self.servers) if index is None else index
         peer = join or (self.servers[0] if self.servers else None)
         peers = ["--peer", peer.address] if peer else []
-        server = Server(self.folder, f"s{index}", self.port(index), *peers, *options, key=self.key)
+        server = self.server_class(self.folder, f"s{index}", self.port(index), *peers, *options, key=self.key)
         server.program = self.program
         self.servers.append(server)
         return server
@@ -68,15 +71,13 @@ class Cluster:
     def close(self) -> None:
         """End every process."""
         for server in self.servers:
-            server.clean_up()
-        self._ports.close()
+            server.kill()
+        for block in self._blocks.values():
+            block.close()
 
     def tails(self) -> list[tuple[str, str]]:
         """The end of each server's log, for the report of a failed test."""
-        return [
-            (f"log of {server} at {server.address}", "\n".join(server.log_text().splitlines()[-TAIL_LINES:]))
-            for server in self.servers
-        ]
+        return [(f"log of {server} at {server.address}", server.tail()) for server in self.servers]
 
     # --- what the servers agree on ----------------------------------------------------------------------------------
 
@@ -84,6 +85,11 @@ class Cluster:
     def running(self) -> list[Server]:
         """The servers whose processes live."""
         return [server for server in self.servers if server.is_running]
+
+    @property
+    def addresses(self) -> list[str]:
+        """Where clients reach the servers, in order."""
+        return [server.address for server in self.servers]
 
     def disagreement(self, servers: Iterable[Server] | None = None) -> str:
         """What keeps the servers (all that run if not given) from agreeing; "" when they agree."""

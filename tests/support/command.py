@@ -77,8 +77,8 @@ def run(
 ) -> Outcome:
     """Run `python cli.py ARGUMENTS` to its end."""
     variables = environment({"QUORATE_TIMEOUT": str(PATIENCE_S), **(env or {})})
-    # Input comes through a pipe, as from a shell.  Other variables may be read while Python starts.
-    if can_launch(program) and not stdin and all(name.startswith("QUORATE_") for name in env or ()):
+    # Input comes through a pipe, as from a shell.
+    if can_launch(program, env or ()) and not stdin:
         return _launch([*program, *arguments], variables)
     done = subprocess.run(
         [*program, *arguments],

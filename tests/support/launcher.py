@@ -16,7 +16,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
@@ -70,8 +70,11 @@ def end_launchers() -> None:
         link.close()
 
 
-def can_launch(program: Sequence[str]) -> bool:
-    """Whether a launcher's child would be what a new Python is."""
+def can_launch(program: Sequence[str], variables: Iterable[str]) -> bool:
+    """Whether a launcher's child would be what a new Python is.  variables: the names of its extra ones."""
+    # Other variables may be read while Python starts.
+    if not all(name.startswith("QUORATE_") for name in variables):
+        return False
     return _usual is not None and tuple(program) in _PROGRAMS and _surroundings() == _usual
 
 

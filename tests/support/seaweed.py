@@ -6,18 +6,16 @@ import json
 import os
 import secrets
 import shutil
-import signal
-import subprocess
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from attrs import frozen
 
 from tests.ports import PortBlock
 from tests.support.command import ROOT
-from tests.support.waiting import wait_until
+from tests.support.process import Process, wait_for
 
 ACCESS_KEY, SECRET_KEY = "quorate-tests", "a-secret-of-the-tests"
 _PORTS = ("master.port", "volume.port", "filer.port", "s3.port")
@@ -73,21 +71,13 @@ def seaweed(folder: Path, host: str = "127.0.0.1") -> Iterator[Seaweed]:
         *(f"-{name}={port}" for name, port in ports.items()),
         *(f"-{name}.grpc={port + 1}" for name, port in ports.items()),
     ]
-    with (folder / "weed.log").open("wb") as log:
-        process = subprocess.Popen(command, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-    try:
+    with closing(block), Process(folder, "weed", *command, cwd=folder) as process:
         server = Seaweed(f"http://{host}:{ports['s3.port']}", f"http://{host}:{ports['filer.port']}", process.pid)
 
         def answers() -> bool:
-            assert process.poll() is None, (folder / "weed.log").read_text()[-2000:]
             _DIRECT.open(f"{server.endpoint}/healthz", timeout=5).close()
             with _DIRECT.open(f"http://{host}:{ports['master.port']}/dir/status", timeout=5) as status:
                 return bool(json.load(status)["Topology"]["Max"])
 
-        wait_until("SeaweedFS answers, and has room", answers)
+        wait_for([process], "SeaweedFS answers, and has room", answers)
         yield server
-    finally:
-        with suppress(ProcessLookupError):
-            process.send_signal(signal.SIGKILL)
-        process.wait()
-        block.close()

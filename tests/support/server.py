@@ -1,11 +1,10 @@
-"""One real server process: started with a command line, signalled, asked, and looked at when it has ended."""
+"""One real server: its command line, and what tests and benchmarks ask it."""
 
 from __future__ import annotations
 
 import re
-import signal
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,8 @@ from typing import Any
 from storage.kv.messages.protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
 from tests.support.command import PROGRAM, Outcome, environment, run
 from tests.support.launcher import Launched, can_launch
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.process import Process, spawn, wait_for
+from tests.support.waiting import DEADLINE_S, PERIOD_S, wait_until
 from transport.client.errors import NoLeader, NotFound, OutcomeUnknown
 from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError
@@ -29,27 +29,29 @@ PAGE = 1_000
 LEADER_LINE = re.compile(r"quorate\.raft: term (\d+): (\S+) leads")
 
 
-class Server:
+class Server(Process):
     """A server with its own folder under `folder`; `options` are further options of `start`.
 
-    `start` uses the same command line each time. Everything the process prints goes to `log`, start after start.
-    program: what it runs from its next start on; another release's can be put here (releases.py).
+    These hold from its next start on:
+    program: what it runs; another release's can be put here (releases.py).
+    under: a command that runs the program, such as `nsenter`.
+    variables: what is added to its environment.
     """
 
+    has_own_session = True
+    """Linux may share the processors by session, so this bears on what a benchmark measures."""
+
     def __init__(self, folder: Path, name: str, port: int, *options: str, key: Path | None = None) -> None:
-        self.name = name
+        super().__init__(folder, name)
         self.port = port
         self.address = f"{HOST}:{port}"
         self.http = f"{HOST}:{port + 1}"
         self.data_dir = folder / name
-        self.log = folder / f"{name}.log"
         self.key = key
         self.options = options
         self.program: tuple[str, ...] = PROGRAM
-        self._process: subprocess.Popen[bytes] | Launched | None = None
-
-    def __repr__(self) -> str:
-        return self.name
+        self.under: tuple[str, ...] = ()
+        self.variables = {"QUORATE_FAULT_HOOKS": "1"}
 
     # --- the process ------------------------------------------------------------------------------------------------
 
@@ -59,70 +61,15 @@ class Server:
         line = ["start", "--name", self.name, "--bind", self.address, "--data-dir", str(self.data_dir), *self.options]
         return [*line, "--key", str(self.key)] if self.key else line
 
-    @property
-    def is_running(self) -> bool:
-        """Whether the process lives (a paused one does)."""
-        return self._process is not None and self._process.poll() is None
+    def _environment(self) -> dict[str, str]:
+        return environment(self.variables)
 
-    @property
-    def pid(self) -> int:
-        """The id of the process that was started last."""
-        assert self._process is not None, f"{self} was never started"
-        return self._process.pid
-
-    def start(self) -> None:
-        """Start the process; returns at once."""
-        assert not self.is_running, f"{self} runs already"
-        line, env = [*self.program, *self.command], environment({"QUORATE_FAULT_HOOKS": "1"})
-        if can_launch(self.program):
-            self._process = Launched(line, env, self.log, self.log)
-            return
-        with self.log.open("ab") as output:
-            self._process = subprocess.Popen(
-                line,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=env,
-                start_new_session=True,
-            )
-
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal."""
-        assert self._process is not None, f"{self} was never started"
-        self._process.send_signal(number)
-
-    def kill(self) -> None:
-        """End the process as a power cut would, and return when it is gone."""
-        self.signal(signal.SIGKILL)
-        self.wait_exit()
-
-    def pause(self) -> None:
-        """Stop the process, so that it is there and does nothing."""
-        self.signal(signal.SIGSTOP)
-
-    def resume(self) -> None:
-        """Let a paused process go on."""
-        self.signal(signal.SIGCONT)
-
-    def stop(self) -> int:
-        """Ask the process to end, as Ctrl-C would; returns its exit code."""
-        self.signal(signal.SIGTERM)
-        return self.wait_exit()
-
-    def wait_exit(self, timeout_s: float = DEADLINE_S) -> int:
-        """The exit code, once the process has ended. Raises AssertionError when it does not end in time."""
-        assert self._process is not None, f"{self} was never started"
-        try:
-            return self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            raise AssertionError(f"{self} has not ended within {timeout_s:g} s") from None
-
-    def clean_up(self) -> None:
-        """End the process, whatever state it is in; never raises."""
-        if self._process is not None and self._process.poll() is None:
-            self._process.kill()
-            self._process.wait()
+    def _spawn(self) -> subprocess.Popen[bytes] | Launched:
+        program, env = [*self.under, *self.program], self._environment()
+        line = [*program, *self.command]
+        if self.cwd is None and can_launch(program, self.variables):
+            return Launched(line, env, self.log, self.log)
+        return spawn(line, self.log, cwd=self.cwd, env=env, start_new_session=self.has_own_session)
 
     # --- what it says -----------------------------------------------------------------------------------------------
 
@@ -146,6 +93,10 @@ class Server:
             return self.status(LOOK_TIMEOUT_S)
         except QuorateError:
             return None
+
+    def is_ready(self) -> bool:
+        """Whether it says that it can serve."""
+        return bool(self.ask("health")["ready"])
 
     def wait_status(self, what: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Wait until something holds of what this server says of itself; returns what it said."""
@@ -209,10 +160,6 @@ class Server:
 
         wait_until(f"{self} refuses a call with {words!r}", refused)
 
-    def log_text(self) -> str:
-        """Everything the process has printed."""
-        return self.log.read_text("utf-8", "replace") if self.log.exists() else ""
-
     def wait_log(self, pattern: str) -> re.Match[str]:
         """Wait until the log has a line that matches."""
         return wait_until(f"{self} logs {pattern!r}", lambda: re.search(pattern, self.log_text()))
@@ -273,6 +220,20 @@ class Server:
                 if not page.next:
                     return found
                 start = page.next
+
+
+def found_together(servers: Sequence[Server], *options: str) -> None:
+    """Give all the same options: these, and those by which they found one cluster."""
+    peers = [f"--peer={server.address}" for server in servers]
+    for server in servers:
+        server.options = (*options, f"--bootstrap-expect={len(servers)}", *peers)
+
+
+def start_ready(*servers: Server, timeout_s: float = DEADLINE_S, period_s: float = PERIOD_S) -> None:
+    """Start all at once, and wait until they are ready."""
+    for server in servers:
+        server.start()
+    wait_for(servers, f"{[*servers]} are ready", lambda: all(one.is_ready() for one in servers), timeout_s, period_s)
 
 
 def _value(encoded: bytes) -> bytes | None:

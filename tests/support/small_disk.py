@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Literal
 
 from tests.support.cluster import Cluster
-from tests.support.command import environment
 from tests.support.server import Server
 
 Way = Literal["tmpfs", "limit", "sync"]
@@ -55,20 +54,13 @@ class CrampedServer(Server):
 
     def start(self) -> None:
         """Start the process, on a disk of its own if that is the way."""
-        if self._way == "limit":
-            super().start()
-            return
-        self.data_dir.mkdir(exist_ok=True)
-        around = [*_NAMESPACE, str(self._disk_kib), str(self.data_dir)] if self._way == "tmpfs" else []
-        with self.log.open("ab") as output:
-            self._process = subprocess.Popen(
-                [*around, *self.program, *self.command],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=environment({"QUORATE_FAULT_HOOKS": "1"} | (self._full_at_sync() if self._way == "sync" else {})),
-                start_new_session=True,
-            )
+        if self._way != "limit":
+            self.data_dir.mkdir(exist_ok=True)
+        if self._way == "tmpfs":
+            self.under = (*_NAMESPACE, str(self._disk_kib), str(self.data_dir))
+        if self._way == "sync":
+            self.variables |= self._full_at_sync()
+        super().start()
 
     @property
     def _full_mark(self) -> Path:

@@ -23,7 +23,7 @@ LOOK_MAX_S = 2.0
 """A look counts for no more: a machine that stands still for a while, and the servers with it, is no failure either."""
 
 
-def wait_until(what: str, look: Callable[[], T | None], timeout_s: float = DEADLINE_S) -> T:
+def wait_until(what: str, look: Callable[[], T | None], timeout_s: float = DEADLINE_S, period_s: float = PERIOD_S) -> T:
     """Look again and again until what is seen is true, and return it.
 
     A server that does not answer or a file that is not there yet is not yet, no failure. Raises AssertionError after
@@ -41,7 +41,7 @@ def wait_until(what: str, look: Callable[[], T | None], timeout_s: float = DEADL
             seen = error
         if left_s < 0:
             raise AssertionError(f"waited {timeout_s:g} s for this: {what}; seen last: {seen!r}")
-        time.sleep(PERIOD_S)
+        time.sleep(period_s)
         left_s -= min(time.monotonic() - began, LOOK_MAX_S)
 
 

@@ -6,13 +6,25 @@ run holds its ports in blocks, by a lock on a file, which ends with the run howe
 
 from __future__ import annotations
 
-import fcntl
 import random
 import socket
+import sys
 import tempfile
 from collections import deque
 from pathlib import Path
 from typing import TextIO
+
+if sys.platform == "win32":
+    import msvcrt
+
+    def _lock_file(descriptor: int) -> None:
+        msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+else:
+    import fcntl
+
+    def _lock_file(descriptor: int) -> None:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
 
 # Below the ports that the examples choose from, and those that the kernel takes for outgoing connections.
 FIRST, LAST, SIZE = 10_000, 20_000, 100
@@ -76,7 +88,7 @@ def _lock(first: int) -> TextIO | None:
     except OSError:
         return None
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock_file(lock.fileno())
     except OSError:
         lock.close()
         return None

@@ -14,20 +14,37 @@ concurrency:
 
 jobs:
   linux:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    container:
-      # The tests compare with Debian's etcd. They make network namespaces, and need a process 1 that reaps orphans.
-      image: python:3.11-bookworm
-      options: --privileged --init
+    uses: ./.github/workflows/linux.yml
+
+  # The tests that make laptops runs on simulated systems.
+  laptops:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-15, windows-2025]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the tests of upgrades run earlier releases
           persist-credentials: false
-      - name: Let git read a checkout that another user owns
-        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-python@v6
         with:
-          init-shell: none
-      - run: .ci/run
+          python-version: "3.11"
+      - name: Install
+        run: |
+          python -m pip install --constraint constraints.txt pip
+          python -m pip install --constraint constraints.txt --group dev .
+          quorate --version
+      - name: Clients
+        run: python -m pytest tests/unit/transport/client tests/unit/quorate/test_{memory,sync_client,watch}.py
+      - name: Servers
+        if: runner.os == 'macOS'
+        run: |
+          python -m pytest tests/unit/quorate/test_sync_client_threads.py tests/unit/transport/test_host_names.py tests/cluster/test_forks.py
+          quorate cluster up 3
+          quorate kv put greeting hello
+          quorate cluster down

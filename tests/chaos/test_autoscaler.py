@@ -13,7 +13,7 @@ from storage.levels import LEVEL
 from tests.autoscaler.group import Group
 from tests.autoscaler.writer import Writer
 from tests.support.command import PROGRAM
-from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS
+from tests.support.releases import VERSIONS
 
 pytestmark = pytest.mark.chaos
 
@@ -60,7 +60,7 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", [LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS], indirect=True)
+@pytest.mark.parametrize("earlier", list(VERSIONS)[1:], indirect=True)
 def test_an_upgrade_by_replacement(tmp_path: Path, earlier: tuple[str, str]) -> None:
     """Servers of 0.2.0 hand over no vote.  The level rises once an operator has said that they will not be back."""
     with three_under_writes(tmp_path, program=earlier) as (group, _):

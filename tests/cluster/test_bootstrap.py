@@ -6,12 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from storage.levels import LEVEL
 from tests.cluster.harness import equals
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.patient import PATIENT
-from tests.support.releases import LEVEL_3, PREVIOUS, VERSIONS
+from tests.support.releases import LEVEL_3, PREVIOUS, VERSIONS, level_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -96,4 +95,5 @@ def test_founders_of_two_releases_with_a_backup_target_found_one_cluster(cluster
 
     cluster.agree()
     assert servers[1].cli("kv", "put", "k", "v").code == 0
-    assert [(server.get("k") is not None, server.status()["level"]) for server in servers] == [(True, LEVEL - 1)] * 3
+    level = level_of(PREVIOUS)
+    assert [(server.get("k") is not None, server.status()["level"]) for server in servers] == [(True, level)] * 3

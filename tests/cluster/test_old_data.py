@@ -24,7 +24,7 @@ from tests.releases.shop import Shop
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
-from tests.support.releases import LEVEL_3, LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, unpack
+from tests.support.releases import LEVEL_3, LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, level_of, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.protocol import SESSION_PROPOSE, SessionCommands
 
@@ -65,7 +65,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     """Two were killed and have a WAL.  Keys, values and revisions, members and tags, the lease and the session: all."""
     expected = left.expected["store"]
     directories = [path.parent for path in left.folder.glob("*/*/raft.db")]
-    assert len(directories) == 6 + len(left.expected.keys() & {"etcd", "shop", "club", "depot"})
+    assert len(directories) == 3 + len(left.expected) + ("market" in left.expected)
     for directory in directories:
         checked = run("check", str(directory))
         assert (checked.code, checked.err) == (0, ""), checked
@@ -262,6 +262,7 @@ def test_releases_alternate_on_one_data_directory(cluster: Cluster, earlier: tup
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("earlier", [one for one in VERSIONS if level_of(one) < LEVEL], indirect=True)
 def test_an_earlier_release_refuses_data_of_this_level_and_takes_its_backup(
     cluster: Cluster, earlier: tuple[str, str], tmp_path: Path
 ) -> None:

@@ -10,6 +10,7 @@ from quorate import Client, Node, NodeConfig, Replicated, SyncClient, Table, com
 from storage.kv.messages.protocol import Found
 from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
+from tests.support.releases import LEVEL_5
 from tests.support.tiny_pages import TINY_PAGES, damage, use_tiny_pages
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -71,9 +72,10 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
         await until_health_says(node, "'healthy': True")
 
 
-def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
+@pytest.mark.parametrize("earlier", [LEVEL_5], indirect=True)
+def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, earlier):
     """After the upgrade the level rises, and a server starts from a snapshot of pages."""
-    cluster.program = previous
+    cluster.program = earlier
     founder = cluster.form(1).leader()
     cluster.program = TINY_PAGES
     new = cluster.add()
@@ -94,7 +96,7 @@ def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
         wait_until("the replicas agree", lambda: new.cli("verify").code == 0)
 
     index = new.ask("raft.snapshot")["index"]
-    cluster.program = previous
+    cluster.program = earlier
     late = cluster.add()
     late.start()
     check_loaded(late, index)
@@ -113,8 +115,9 @@ def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, previous):
     cluster.check_no_alarm()
 
 
-def test_a_restore_beside_0_5_0_leaves_equal_rows_and_indexes(cluster, previous, tmp_path):
-    cluster.program = previous
+@pytest.mark.parametrize("earlier", [LEVEL_5], indirect=True)
+def test_a_restore_beside_0_5_0_leaves_equal_rows_and_indexes(cluster, earlier, tmp_path):
+    cluster.program = earlier
     old = cluster.form(1).leader()
     cluster.program = TINY_PAGES
     new = cluster.add()

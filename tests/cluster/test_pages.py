@@ -27,7 +27,7 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         terminal.type(*replace)
         assert second.wait_exit() == 0
         terminal.type(*commands("docs/reference/backups.md", "Back up and restore"))
-        terminal.type(*commands("docs/how-to/upgrades.md", "Upgrade from 0.5.0"))
+        terminal.type(*commands("docs/how-to/upgrades.md", "Upgrade a cluster"))
         terminal.type(*commands("docs/how-to/limit-a-client.md", "Key files for clients"))
         assert first.get("shop/cart") == b"1"
         terminal.type(*commands("docs/how-to/rotate-the-key.md", "Rotate the cluster key"))

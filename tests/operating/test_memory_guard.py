@@ -10,7 +10,7 @@ import pytest
 
 from quorate import Client, Queue, Replicated, StoreFull, SyncClient, Table, command, consume, query
 from tests.support.other_ports import etcdctl, http
-from tests.support.releases import PREVIOUS, program_of
+from tests.support.releases import LEVEL_5, program_of
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.operating, pytest.mark.slow]
@@ -165,7 +165,7 @@ def test_an_index_an_import_and_a_restore_are_refused_if_they_do_not_fit(cluster
 
 def test_an_upgraded_cluster_over_its_budget_takes_writes_until_near_the_kill(cluster, limit, tmp_path):
     server = cluster.add()
-    server.program = program_of(tmp_path / "old", PREVIOUS)
+    server.program = program_of(tmp_path / "old", LEVEL_5)
     server.start()
     cluster.agree()
     burst(server, 12)

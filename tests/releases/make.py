@@ -1,11 +1,6 @@
 """Makes what a release leaves on its users' disks, for the tests that open it with the code of today.
 
-Run it in a checkout of that release, with its own environment and its own code.  For a release before 0.5.0, take
-this file as it was when that release's archive was added (`git log` finds it).
-
-    git worktree add --detach ../old COMMIT
-    cd ../old && make setup
-    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/COMMIT.tar.xz
+`make release` runs it.  Before that, add here whatever the release is the first to store.
 
 Only what a user could do is done to the servers.  What they said of their content is kept beside it, in expected.json:
 so a test compares with the word of the old release, not with what today's code reads out of its files.
@@ -25,6 +20,9 @@ so a test compares with the word of the old release, not with what today's code 
   target with a log behind the base.  Both have a stored shape, the indexes and claims of level 5, and the bookmark of
   an interrupted `change_rows`.
 - depot.jsonl, depot.shape.json, from 0.5.0 on: what `export` and `check_shape` have written.
+- market/, from 0.6.0 on: one killed server with compressed pages, the indexes of level 6, a counter of keys and a
+  schedule (market.py).  market.target, .backup, .jsonl and .shape.json go with it.
+- market-restored/, from 0.6.0 on: one killed server whose log has the compressed parts of a restore.
 """
 
 from __future__ import annotations
@@ -38,11 +36,13 @@ import tarfile
 import tempfile
 import time
 from base64 import b64encode
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from runpy import run_path
 from typing import Any
+from unittest import mock
+
+from zstandard import FRAME_HEADER
 
 from quorate import SyncClient, change_rows, consume
 from quorate.testing import check_shape
@@ -62,10 +62,14 @@ from storage.kv.messages.protocol import (
     txn,
 )
 from tests.etcd.servers import call, endpoint, form
+from tests.releases.club import Club
 from tests.releases.depot import Depot, raise_fee
+from tests.releases.market import Market, reporting
+from tests.releases.shop import Shop
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
+from tests.support.tiny_pages import TINY_PAGES
 from tests.support.waiting import DEADLINE_S, pass_time, wait_until
 from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, SessionCommands
 
@@ -243,14 +247,12 @@ def make_etcd(folder: Path) -> dict[str, Any]:
 
 def make_shop(folder: Path) -> dict[str, Any]:
     """Rows from before a restore, in a snapshot and in the log; the restore has made their revisions wide."""
-    # The package `tests` is the old checkout's.
-    shop_class = run_path(str(Path(__file__).with_name("shop.py")))["Shop"]
     backup, snapshot = str(folder.parent / "shop.backup"), str(folder.parent / "shop.snapshot")
     cluster = Cluster(folder)
     try:
         (server,) = form(cluster, count=1).servers
         with SyncClient(server.address) as client:
-            shop = shop_class.on(client, "Ann's")
+            shop = Shop.on(client, "Ann's")
             shop.order("ann", "tea", "milk")
             assert server.cli("backup", backup).code == server.cli("restore", backup, "--replace").code == 0
             shop.order("Bob Lee", "bread")
@@ -270,7 +272,6 @@ def make_shop(folder: Path) -> dict[str, Any]:
 
 def make_club(folder: Path) -> dict[str, Any]:
     """Deadlines that pass after the stop and in ten years, in a snapshot and in the log."""
-    club_class = run_path(str(Path(__file__).with_name("club.py")))["Club"]
     target = folder.with_suffix(".target")
     target.mkdir()
 
@@ -283,7 +284,7 @@ def make_club(folder: Path) -> dict[str, Any]:
         server.start()
         cluster.agree()
         with SyncClient(server.address) as client:
-            club = club_class.on(client)
+            club = Club.on(client)
             club.join(1, "ann@club.example", "red", 0.001)
             with consume(club.mails, refuse, attempts=1):
                 wait_until("the mail has failed", lambda: club.content()["failed"])
@@ -321,7 +322,7 @@ def make_depot(folder: Path) -> dict[str, Any]:
     target, key = folder.with_suffix(".target"), folder.with_name("backup.key")
     target.mkdir()
     assert run("keys", "generate", str(key)).code == 0
-    check_shape(Depot, folder.with_suffix(".shape.json"))
+    write_shape(Depot, folder)
     cluster = Cluster(folder)
     try:
         server = cluster.add("--cluster-name", "production")
@@ -351,10 +352,6 @@ def make_depot(folder: Path) -> dict[str, Any]:
 def fill_depot(server: Server, target: Path) -> dict[str, Any]:
     """Changes in merged segments and in single ones; returns when all are shipped."""
 
-    def ship() -> None:
-        revision = server.put("tick", str(time.time()))
-        server.wait_status("it is shipped", lambda status: (status["backups"]["shipped_revision"] or 0) >= revision)
-
     def interrupt(done: int, total: int) -> None:
         assert 0 < done < total
         raise InterruptedError
@@ -362,13 +359,13 @@ def fill_depot(server: Server, target: Path) -> dict[str, Any]:
     with SyncClient(server.address) as client:
         depot = Depot.on(client)
         depot.store(range(20, 40))
-        ship()
+        ship(server)
         # A change is dated up to a second late.
         pass_time(2)
         earlier = {"at": time.time(), "content": depot.content()}
         pass_time(2)
         for _ in range(MERGED_SEGMENTS):
-            ship()
+            ship(server)
         with suppress(InterruptedError):
             change_rows(depot, Depot.parcels, raise_fee, name="fees of 2030", progress=interrupt)
         for job, ttl_s in (("claimed", CLAIM_S), ("lost", 2)):
@@ -376,7 +373,7 @@ def fill_depot(server: Server, target: Path) -> dict[str, Any]:
             leave_a_claim(server, ttl_s)
         wait_until("the short claim has run out", lambda: depot.content()["ready"] == ["lost"])
         content = depot.content()
-    ship()
+    ship(server)
     wait_until("segments are merged", lambda: any(target.glob("log/*.from-*")))
     return {
         "cluster_name": server.status()["cluster_name"],
@@ -385,6 +382,60 @@ def fill_depot(server: Server, target: Path) -> dict[str, Any]:
         "earlier": earlier,
         "jobs": ["runs alone", "claimed", "lost"],
     }
+
+
+def make_market(folder: Path) -> dict[str, Any]:
+    """Half of it is in a snapshot, and the rest in the log.  A second cluster restores its backup."""
+    target, backup = folder.with_suffix(".target"), str(folder.with_suffix(".backup"))
+    target.mkdir()
+    write_shape(Market, folder)
+    with closing(Cluster(folder)) as cluster:
+        cluster.program = TINY_PAGES  # Else only a store of over 64 MiB has pages.
+        server = cluster.add("--backup-to", str(target), "--ship-every", "0.1")
+        server.start()
+        cluster.agree()
+        expected = fill_market(server)
+        assert server.cli("backup", backup).code == server.cli("export", str(folder.with_suffix(".jsonl"))).code == 0
+        ship(server)
+        server.kill()
+        assert all(magic in stored_bytes(server) for magic in (b"QKV7", FRAME_HEADER))
+    with closing(Cluster(folder.with_name("market-restored"))) as cluster:
+        server = cluster.form(1).leader()
+        assert server.cli("restore", backup).code == 0
+        server.kill()
+        assert FRAME_HEADER in stored_bytes(server)
+    return expected
+
+
+def fill_market(server: Server) -> dict[str, Any]:
+    """The row with the highest key is deleted, so only the counter knows that key."""
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        market = Market.on(client)
+        for number in range(100):
+            key = market.offer(f"{'Äpfel' if number % 2 else 'äpfel'} {number}", number)
+            if number == 50:
+                assert server.ask("raft.snapshot")["ok"]
+        market.withdraw(key)
+        with reporting(market):
+            wait_until("a report is due", lambda: market.content()["reports"])
+        return {"content": market.content(), "withdrawn": key, "keys": list(server.state())}
+
+
+def write_shape(replicated: type, folder: Path) -> None:
+    """As on a developer's machine: in CI, `check_shape` writes nothing."""
+    with mock.patch.dict(os.environ, CI=""):
+        check_shape(replicated, folder.with_suffix(".shape.json"))
+
+
+def stored_bytes(server: Server) -> bytes:
+    """Its raft.db and the WAL, read without SQLite, which would merge them."""
+    return b"".join(file.read_bytes() for file in server.data_dir.glob("raft.db*"))
+
+
+def ship(server: Server) -> None:
+    """Write a key, and wait until the backup target has it."""
+    revision = server.put("tick", str(time.time()))
+    server.wait_status("it is shipped", lambda status: (status["backups"]["shipped_revision"] or 0) >= revision)
 
 
 def pack(folder: Path, out: Path) -> None:
@@ -414,6 +465,7 @@ def main(out: Path) -> None:
             "shop": make_shop(folder / "shop"),
             "club": make_club(folder / "club"),
             "depot": make_depot(folder / "depot"),
+            "market": make_market(folder / "market"),
         }
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)

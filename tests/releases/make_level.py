@@ -332,6 +332,23 @@ def with_counts(run: Callable[[int, Plain], Plain]) -> None:
             run(0, [tag, revision, [], [], [], [[name + "/i011#", name + "/i011$", row % 4]]])
 
 
+def with_prices_and_tags(run: Callable[[int, Plain], Plain]) -> None:
+    """An index of each kind of level 6, whose entries the snapshot keeps. Commits at the limit of items and over it."""
+    scope = "replicated/h/i/"
+    values = ["null", "1", "-0.0", "2.5e-7", "1e999", '"1.50"', '"-Inf"', '"NaN"', '"Straße"', '"İΣ#"', "[]"]
+    values += ['["a","A","a"]', '[1,1.0,"1.00",null]', f"{[0] * 1_001}"]
+    run(0, ["put_many", [f"{scope}t/{row}" for row in range(len(values))], [f"[{one}]".encode() for one in values]])
+    kinds = (b"float", b"decimal", b"folded", b"each:plain", b"each:decimal", b"each:folded")
+    for table, kind in [*(("t", kind) for kind in kinds), ("u", b"each:plain")]:
+        definition = b'[[0,"%s",null]]' % kind
+        run(100, ["put", f"{scope}~index/{table}/{sha256(definition).hexdigest()[:16]}", definition])
+    for count in (21, 20):
+        rows = {f"{scope}u/{row}": f"[{[*range(1_000)]}]".encode() for row in range(count)}
+        run(100, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 150)])
+    for _ in range(30):
+        run(100, ["put", "now", b""])
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -385,6 +402,8 @@ def main(level: int, folder: Path) -> None:
             with_turns(run)
             with_stored_forms(run)
             with_counts(run)
+        if level > 5:
+            with_prices_and_tags(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

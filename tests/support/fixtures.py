@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.launcher import launching
 from tests.support.patient import PATIENT
-from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS, RELEASE, program_of
+from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, OLDER, PREVIOUS, RELEASE, program_of
 
 MakeCluster = Callable[..., Cluster]
 
@@ -83,9 +83,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     return _program(tmp_path_factory, PREVIOUS)
 
 
-@pytest.fixture(
-    params=[*(pytest.param(one, marks=pytest.mark.long) for one in (RELEASE, LEVEL_2, LEVEL_3, LEVEL_4)), PREVIOUS]
-)
+@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.long) for one in OLDER), PREVIOUS])
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of each earlier release."""
     return _program(tmp_path_factory, request.param)

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from tests.support.archives import extract
 from tests.support.command import ROOT
+from transport.version import __version__
 
 RELEASE = "d1b26c3"
 """The first one whose users were promised that the next ones open their data and talk to their servers."""
@@ -26,12 +28,18 @@ LEVEL_2 = "a90897a"
 LEVEL_3 = "d84fc73e"
 LEVEL_4 = "caf6abd4"
 LEVEL_5 = "d927d23f"
-PREVIOUS = LEVEL_5
-"""The latest one before this."""
-VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", LEVEL_3: "0.3.0", LEVEL_4: "0.4.0", LEVEL_5: "0.5.0"}
+SINCE_LEVEL_6 = sorted(
+    (file.name.removesuffix(".tar.xz") for file in (ROOT / "tests/releases").glob("*.*.*.tar.xz")), key=Version
+)
+"""These go by their versions. `make release` adds each one's archive in the commit that is the release."""
 
-RECORDED = {**VERSIONS}
-"""The releases whose files are in tests/releases/. A new one joins `VERSIONS` when work on the next begins."""
+RECORDED = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", LEVEL_3: "0.3.0", LEVEL_4: "0.4.0", LEVEL_5: "0.5.0"}
+"""The releases whose files are in tests/releases/, with their versions."""
+RECORDED |= {version: version for version in SINCE_LEVEL_6}
+
+VERSIONS = {release: version for release, version in RECORDED.items() if version != __version__}
+"""The releases before this one."""
+*OLDER, PREVIOUS = VERSIONS
 
 _CODE = ("actors", "cli.py", "commands", "examples", "quorate", "storage", "transport")
 
@@ -44,6 +52,21 @@ def unpack(folder: Path, release: str = RELEASE) -> dict[str, Any]:
     return expected
 
 
+def level_of(release: str) -> int:
+    """The highest level that a release knows, by the manual's table. Not every release brings one."""
+    levels = (ROOT / "docs/reference/levels.md").read_text("utf-8").partition("| highest level |")[2].split("|")
+    return int(levels[list(RECORDED).index(release)])
+
+
+def commit_of(release: str) -> str:
+    """What git calls a release. A clone may lack the tags, so this looks for the commit that added its archive."""
+    if "." not in release:
+        return release
+    # The first commit of a shallow clone has no parent, and seems to add every file.
+    log = ["git", "log", "-1", "--format=%H", "--diff-filter=A", "--min-parents=1", f"tests/releases/{release}.tar.xz"]
+    return subprocess.run(log, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip() or f"v{release}"
+
+
 def export(folder: Path, release: str, *paths: str) -> Path:
     """Put the sources of a release, or some paths of them, into a folder, and return that.
 
@@ -52,7 +75,9 @@ def export(folder: Path, release: str, *paths: str) -> Path:
     missing = f"the code of {release} is not here: this takes git and a clone with its history (git fetch --unshallow)"
     if shutil.which("git") is None:
         pytest.skip(missing)
-    archived = subprocess.run(["git", "-C", str(ROOT), "archive", release, *paths], capture_output=True, check=False)
+    archived = subprocess.run(
+        ["git", "archive", commit_of(release), *paths], cwd=ROOT, capture_output=True, check=False
+    )
     if archived.returncode != 0:
         pytest.skip(f"{missing}; git says: {archived.stderr.decode(errors='replace').strip()}")
     folder.mkdir(parents=True, exist_ok=True)

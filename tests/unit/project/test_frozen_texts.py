@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from packaging.version import Version
 
 from quorate.replicated.encoding.values import ValueCodec
 from storage.kv import store
@@ -224,7 +225,8 @@ WITHIN = {
 @pytest.mark.parametrize("release", [*reversed(VERSIONS)], ids=VERSIONS.get)
 def test_a_release_has_each_text_that_is_frozen_for_it(release: str, tmp_path: Path) -> None:
     """A reworded text is not among the literals of the release's code."""
-    needed = {one: getattr(frozen_texts, one) for one, since in needed_since().items() if since <= VERSIONS[release]}
+    version = Version(VERSIONS[release])
+    needed = {one: getattr(frozen_texts, one) for one, since in needed_since().items() if Version(since) <= version}
     needed = {one: value.decode() if isinstance(value, bytes) else value for one, value in needed.items()}
     assert needed
 

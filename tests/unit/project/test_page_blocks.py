@@ -296,7 +296,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/reference/replicated.md": {
         "Replicated classes": [REPLICATED],
     },
-    "docs/how-to/upgrades.md": {"Upgrade from 0.5.0": [OPERATORS]},
+    "docs/how-to/upgrades.md": {"Upgrade a cluster": [OPERATORS]},
 }
 
 

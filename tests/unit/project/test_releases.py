@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from storage.levels import LEVEL
 from tests.support.pages import CHANGELOG, PAGES, section
 from tests.support.releases import RECORDED, VERSIONS
 from tests.unit.project.sources import ROOT
@@ -29,8 +30,13 @@ def test_an_earlier_release_has_its_steps(version: str) -> None:
     assert section(UPGRADES, f"Upgrade from {version}")
 
 
-@pytest.mark.parametrize(("commit", "version"), RECORDED.items())
-def test_a_release_has_its_commit(commit: str, version: str) -> None:
-    """Both pages name the commit whose files the tests open."""
-    assert f"`{commit}`" in PAGES[ROOT / "docs/reference/levels.md"]
-    assert f"`{commit}`" in section(CHANGELOG, version)
+def test_the_table_of_releases_has_each_with_its_commit_or_tag() -> None:
+    """The tests of upgrades take each release's level from there."""
+    lines = PAGES[ROOT / "docs/reference/levels.md"].splitlines()
+    versions, commits, levels, *_ = (line.strip("| ").split(" | ")[1:] for line in lines if line.startswith("| "))
+    expected = {version: f"`v{version}`" if one == version else f"`{one}`" for one, version in RECORDED.items()}
+    if ".dev" in __version__:
+        expected[__version__.partition(".dev")[0]] = "in development"
+
+    assert list(zip(versions, commits, strict=True)) == list(expected.items())
+    assert int(levels[-1]) == LEVEL

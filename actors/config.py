@@ -186,7 +186,7 @@ class NodeConfig:
     history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.  None is
         256 MiB, or a twelfth of the process's memory limit if that is less.
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
-    backup_to: a folder or s3://BUCKET/PREFIX, to which the leader backs up; "" for none.
+    backup_to: a folder, s3://BUCKET/PREFIX or gs://BUCKET/PREFIX, to which the leader backs up; "" for none.
     backup_every, backup_keep: the seconds between two backups, and how many of them are kept.
     backup_retain: for how many seconds a state can be restored; 0 for as long as `backup_keep` reaches.  None is 7
         days, or 0 if `backup_keep` differs from its default.

@@ -312,7 +312,7 @@ def _revisions(level: int) -> str:
         return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
     return (
         f"and lease ids may repeat at level {level}: stop the cluster's clients, and see "
-        f"{MANUAL}/reference/recovery.md#clusters-below-level-3"
+        f"{MANUAL}/reference/levels.md#clusters-below-level-3"
     )
 
 

@@ -116,8 +116,7 @@ class KeyValue:
 
             await client.kv.put_many({"users/7/name": "Ann", "users/7/city": "Oslo"})
 
-        Together the keys and values may have 1.5 MiB, or a little less than 1 MiB in a cluster below level 3.  If they
-        have more, TooLarge is raised, and nothing is changed.
+        Together the keys and values may have 1.5 MiB.  If they have more, TooLarge is raised, and nothing is changed.
         """
         if not isinstance(pairs, Mapping):
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(pairs).__name__}")
@@ -248,8 +247,6 @@ class KeyValue:
         """As `list`, in descending order: from `start` down, or from the last key.  `limit=1` finds the last key.
 
         until: leave out keys that were changed after this revision.  Such a page may be empty and still have a `next`.
-
-        BadRequest is raised if the server is of an earlier release, which does not know this call.
         """
         check_key(prefix)
         _check_utf8(start)
@@ -289,9 +286,9 @@ class KeyValue:
         after: begin after this revision, not now.  To go on later, or in another program, give the `revision` of the
         watch.
 
-        Compacted is raised when the watch is so slow that the servers have dropped changes, and BadRequest when the
-        store has not reached `after`, as when it was restored from an older backup.  In both cases read the keys anew,
-        and watch after the revision of that page.
+        Compacted is raised after a restore, or when the watch is so slow that the servers have dropped changes.
+        BadRequest is raised if the store has not reached `after`.  In both cases read the keys anew, and watch after
+        the revision of that page.
         """
         check_key(key)
         if not isinstance(self._machine, WatchClient):

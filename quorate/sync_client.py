@@ -168,7 +168,7 @@ AnyClient: TypeAlias = Client | SyncClient
 class SyncKeyValue:
     """The key-value store, for programs without asyncio: `client.kv`.
 
-    The calls have the arguments, results and errors of `KeyValue`, whose docstrings say more.
+    It has all calls of `KeyValue`, without `await`, and with the same arguments, results and errors.
     """
 
     def __init__(self, client: BlockingClient[Client]) -> None:

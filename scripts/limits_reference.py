@@ -115,24 +115,12 @@ SECTIONS: Final = {
         ),
     ),
     "Keys and values": (
-        Limit(
-            "a value below [level 3](levels.md)",
-            _size,
-            "storage.kv.messages.protocol OLD_VALUE_BYTES_MAX",
-            "refused",
-        ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
-        Limit(
-            "a command below [level 3](levels.md)",
-            _size,
-            "transport.limits OLD_COMMAND_BYTES_MAX",
-            "refused",
-        ),
         Limit(
             "all values that a transaction reads",
             _size,
             "storage.kv.messages.protocol TXN_ANSWER_BYTES_MAX",
-            "refused, at [level 2](levels.md)",
+            "refused",
         ),
         Limit(
             "backups that read one server at a time",
@@ -268,7 +256,7 @@ SECTIONS: Final = {
             "a further one stops if the server that was asked dies",
         ),
         Limit(
-            "keys in each later step of such a delete, from level 4 on",
+            "keys in each later step of such a delete",
             _count,
             "storage.kv.etcd.etcd_commands SWEPT_KEYS_MAX",
             "the others follow in further steps",
@@ -422,19 +410,13 @@ SECTIONS: Final = {
             "keys deleted in one step when their lease ends",
             _count,
             "storage.kv.state.leases ENDED_KEYS_MAX",
-            "the others follow in further steps, at [level 2](levels.md)",
+            "the others follow in further steps",
         ),
         Limit(
             "client sessions (each write is applied once)",
             _count,
             "storage.sessions SessionLimits.sessions_max",
             "the one that wrote longest ago is dropped; its client opens another by itself",
-        ),
-        Limit(
-            "client sessions at [level 1](levels.md)",
-            _count,
-            "storage.sessions FIRST_SESSIONS_MAX",
-            "as above",
         ),
     ),
     "Requests to a server": (

@@ -130,6 +130,8 @@ def _callable(module: str, name: str, kind: str) -> Iterator[str]:
 
 def _class(module: str, node: ast.ClassDef) -> Iterator[str]:
     members = {name: one for name, one in _members(module, node).items() if f"{node.name}.{name}" not in INTERNAL}
+    if node.name == "SyncKeyValue":  # Its other calls have the signatures of KeyValue.
+        members = {"watch": members["watch"]}
     if node.name not in TITLES:
         yield _code(_declaration(node, members.get("__init__")))
     yield _markdown(ast.get_docstring(node) or "")

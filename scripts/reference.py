@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -45,6 +45,7 @@ The commands of `quorate`. Each also describes itself with `--help`.
 | 5 | unhealthy |
 | 6 | the store is full |
 | 70 | the server stopped on an error that it cannot recover from |
+| 74 | the cluster has stopped without its [final backup](backups.md#the-final-backup) |
 | 122 | the lock is held by someone else |
 | 126, 127 | the application of `run` cannot be executed, or does not exist |
 | 130 | interrupted |
@@ -131,7 +132,7 @@ REMOTE: Final = {parameter.name: parameter for parameter in _any_remote.params}
 
 def cli_reference() -> str:
     """docs/reference/cli.md."""
-    parts = [CLI_HEAD, _table(_any_remote)]
+    parts = [CLI_HEAD, _table(click.Context(_any_remote))]
     for context in _commands(click.Context(root, info_name="quorate")):
         parts += _section(context)
     return "\n\n".join(filter(None, parts)) + "\n"
@@ -164,7 +165,10 @@ def _section(context: click.Context) -> list[str]:
     help_text = inspect.cleandoc(command.help or "").replace("\b\n", "")
     if isinstance(command, click.Group):
         return [f"{level} `{words}`", help_text]
-    return [f"{level} `{words}`", f"    {usage}", help_text, _remote_note(command), _table(command, context)]
+    note, shared = _remote_note(command), set(REMOTE if _is_remote(command) else ())
+    if words == "run":
+        note, shared = "Takes the options of [`start`](#start) too.", {parameter.name for parameter in start.params}
+    return [f"{level} `{words}`", f"    {usage}", help_text, note, _table(context, shared)]
 
 
 def _remote_note(command: click.Command) -> str:
@@ -183,14 +187,12 @@ def _is_remote(command: click.Command) -> bool:
     return {parameter.name for parameter in command.params} >= REMOTE.keys()
 
 
-def _table(command: click.Command, context: click.Context | None = None) -> str:
-    """The options, but for those that all commands for a server have."""
-    hidden = REMOTE.keys() if command is not _any_remote and _is_remote(command) else set()
-    context = context or click.Context(command)
+def _table(context: click.Context, shared: Container[str | None] = ()) -> str:
+    """A command's options, but for those that it shares with another table."""
     records = [
         record
-        for parameter in command.params
-        if parameter.name not in hidden and (record := parameter.get_help_record(context)) is not None and record[1]
+        for parameter in context.command.params
+        if parameter.name not in shared and (record := parameter.get_help_record(context)) is not None and record[1]
     ]
     return _rows(
         ("option", "what it does"),

@@ -62,9 +62,9 @@ def restore(
     that ends in .backup names the file.  If the cluster ships its changes, it says how to undo the restore.
     It has the cluster ship them first, and refuses a time whose writes cannot be shipped.
 
-    FILE can be - for stdin.  It is checked first, and then restored all at once or not at all.  Below level 3, with a
-    key file for some prefixes, or into a subclass of the store, the keys arrive in batches: if that is interrupted, run
-    it again and add --force.
+    FILE can be - for stdin.  It is checked first, and then restored all at once or not at all.  With a key file for
+    some prefixes, or into a subclass of the store, the keys arrive in batches: if that is interrupted, run it again
+    and add --force.
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """

@@ -289,14 +289,14 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--ship-every",
-        type=Seconds(),
+        type=Seconds(min=0),
         show_default="1s",
         metavar="SECONDS",
         help="Send the latest changes to --backup-to at this interval.  The loss of all disks costs about so much.",
     ),
     _option(
         "--backup-every",
-        type=Seconds(),
+        type=Seconds(min=0),
         show_default="5min",
         metavar="SECONDS",
         help="Back up at this interval, if the store has changed.",
@@ -309,7 +309,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--backup-retain",
-        type=Seconds(),
+        type=Seconds(min=0),
         metavar="SECONDS",
         help="Keep the changes of this time at --backup-to, and a backup of each day.  With 0, keep only what "
         "--backup-keep reaches.  [default: 7d, or 0 if --backup-keep is given]",

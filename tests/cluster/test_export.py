@@ -425,9 +425,9 @@ def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
         assert terminal.type(*commands("docs/how-to/sql.md")[:2]).strip() == "red|4"
         terminal.type(*commands("docs/how-to/sql.md")[2:])
         assert "default,2,bob,red" in (terminal.folder / "users.csv").read_text()
-        search, delete = commands("docs/how-to/erasing.md")
+        search, delete, compact = commands("docs/how-to/erasing.md")
         assert delete.split()[-1] in terminal.type(search)
-        terminal.type(delete)
+        terminal.type(delete, compact)
         assert "ann@" not in server.cli("export", "-").out
 
 

@@ -70,5 +70,6 @@ def test_ten_thousand_keys_are_written_once_while_leaders_are_killed(cluster: Cl
     assert celery.log.count("shipping ") == KEYS
     state = cluster.same_state()
     assert {key for key in state if key.startswith("visits/page-")} == {f"visits/page-{n}" for n in range(KEYS)}
-    assert {key for key in state if key.startswith("shipped/")} == {f"shipped/{n}" for n in range(KEYS)}
-    assert max(revision for _, revision in state.values()) == 2 * KEYS + 1
+    shipped = "replicated/orders/default/shipped/"
+    assert {key for key in state if key.startswith(shipped)} == {f"{shipped}{n}" for n in range(KEYS)}
+    assert max(revision for _, revision in state.values()) == len(state), "each key has taken one revision"

@@ -69,6 +69,8 @@ MET_BY_NOBODY = {
     "UNSCREENED_BYTES_MAX",
 }
 """Limits of what servers say to each other, or that others in the table keep everybody from."""
+OF_OLD_LEVELS = {"FIRST_SESSIONS_MAX", "OLD_COMMAND_BYTES_MAX", "OLD_VALUE_BYTES_MAX"}
+"""docs/reference/levels.md has these."""
 
 
 def test_the_table_of_limits_leaves_none_out() -> None:
@@ -78,7 +80,7 @@ def test_the_table_of_limits_leaves_none_out() -> None:
     for module in {name.split()[0] for name in listed}:
         text = (ROOT / f"{module.replace('.', '/')}.py").read_text("utf-8")
         there = re.findall(r"^([A-Z][A-Z_]*_MAX(?:_M?S)?)\b.* = ", text, re.MULTILINE)
-        defined |= {f"{module} {name}" for name in there if name not in MET_BY_NOBODY}
+        defined |= {f"{module} {name}" for name in there if name not in MET_BY_NOBODY | OF_OLD_LEVELS}
     assert sorted(defined - listed) == [], "scripts/limits_reference.py"
 
 
@@ -89,6 +91,7 @@ def test_the_reference_has_every_command_and_key() -> None:
     assert all(f"`{name}`\n" in cli for name in ("start", "members", "kv put", "raft peers", "cluster up", "lock"))
     assert all(f"| `{key}` |" in config for key in ("data-dir", "app", "tag", "timeout"))
     assert "fault-hooks" not in cli + config
+    assert "x<=" not in cli, "click's spelling of a range, such as x<=None for one without bounds"
 
 
 def test_the_python_reference_has_every_public_name() -> None:

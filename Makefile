@@ -31,15 +31,25 @@ AS_MACOS := tests/unit/quorate/test_sync_client_threads.py tests/unit/transport/
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
+# Only the command line sets it: some systems export their host's name as NAME.
+NAME :=
+MAKEFLAGS += --no-print-directory
+# Turns the headings and the targets' comments of this file into a list.
+DESCRIBE := sed -n -e 's/^\#\#@ //p' -e 's/^\([a-z-]*\):[^\#]*\#\# /  \1	/p'
+unknown = $(error there is no $1 "$2"; see `make $3`)
+
+.DEFAULT:
+	$(call unknown,target,$@,help)
+
 ##@ Daily work
 .PHONY: help setup demo test unit lint format check reference docs hooks clean
 
-help:           ## Show the targets
-	@sed -n -e 's/^##@ /\n/p' -e 's/^\([a-z-]*\):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | tail -n +2 | expand -t 20
+help:
+	@sed '/^##@ Suites that/,$$d' Makefile | $(DESCRIBE) | expand -t 13
 
 setup: $(READY) ## Create .venv and install the dependencies
 
-demo: $(or $(wildcard $(READY)),$(SERVERS_READY)) ## Three servers, a killed leader, nothing lost: the main job, in under a minute
+demo: $(or $(wildcard $(READY)),$(SERVERS_READY)) ## Three servers, a killed leader, nothing lost (under a minute)
 	@$(RUN) scripts/demo.py
 
 # Tests of real servers wait as much as they work: one worker more than there are processors leaves none of these idle.
@@ -62,10 +72,10 @@ format: $(READY) ## Put the code into the project's format
 
 check: lint test ## Style, types and make test: run it before you propose a change
 
-reference: $(READY) ## Make the references of Python, commands, configuration, HTTP and metrics anew, in docs/
+reference: $(READY) ## Generate the reference pages in docs/
 	@$(RUN) -m scripts.reference
 
-docs: $(DOCS_READY) ## Build the manual into a searchable site, build/site; a broken link or a page outside the navigation fails
+docs: $(DOCS_READY) ## Build the manual into build/site, and check its links
 	@rm -rf build/site build/doctrees
 	@$(RUN) -m sphinx --quiet --fail-on-warning --conf-dir scripts/site --doctree-dir build/doctrees . build/site
 	@echo "open build/site/index.html"
@@ -77,8 +87,28 @@ hooks: $(READY) ## Let git run ruff before each commit
 clean:          ## Remove the virtual environment and what the tools left
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
+##@ Suites and benchmarks
+.PHONY: list suite bench figures
+
+list:           ## Show their names, their variables and what they need
+	@sed -n '/^##@ Suites that/,$$p' Makefile | $(DESCRIBE) | expand -t 21
+
+suite:          ## Run one: make suite NAME=simulate, or make simulate
+	@$(MAKE) $(or $(filter $(NAME),$(CI_SUITES) $(LONG_SUITES)),$(call unknown,suite,$(NAME),list))
+
+bench: NAME = puts
+bench:          ## Run one: make bench NAME=calls, or make bench-calls
+	@$(MAKE) $(or $(filter $(NAME) bench-$(NAME),$(BENCHMARKS)),$(call unknown,benchmark,$(NAME),list))
+
+figures:        ## Measure the published figures again (30 minutes, idle machine)
+	@failed=; for one in $(FIGURES) $(if $(CGROUP),bench-capacity); do \
+		echo "$$(date +%T) make $$one"; $(MAKE) $$one || failed="$$failed $$one"; \
+	done; \
+	test -z "$$failed" || { echo "some benchmarks have failed; to repeat them: make$$failed" >&2; exit 1; }
+
 ##@ Suites that CI runs too
-.PHONY: slow recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
+CI_SUITES := slow recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
+.PHONY: $(CI_SUITES)
 
 slow: $(READY) ## The tests that take too long for make test (15 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
@@ -130,7 +160,9 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 	@$(ACTIONLINT) .github/workflows/*.yml
 
 ##@ Longer suites
-.PHONY: long long-extras live simulate mutate linearizable chaos platform bookings jobs large-store neighbours soak fuzz page beat patroni deployments containers
+LONG_SUITES := long long-extras live simulate mutate linearizable chaos platform jobs large-store neighbours scale \
+	gossip-scale soak fuzz page beat patroni deployments containers
+.PHONY: $(LONG_SUITES)
 
 long: $(READY) ## The tests that take too long for CI (an hour)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
@@ -165,10 +197,6 @@ chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each test (over
 platform: $(READY) ## Replace all servers ROUNDS=20 times by probe and signal, then scale; HOSTS=1: on hosts of their own (root)
 	@$(RUN) -m tests.autoscaler --rounds $(ROUNDS) $(if $(HOSTS),--hosts)
 
-bookings: $(READY) ## The example on three hosts takes 10,000 bookings through kills, replacements and an upgrade (root; Debian: iproute2)
-	@$(INSTALL) --editable '.[bookings-tests]'
-	@$(RUN) -m tests.bookings
-
 jobs: ROUNDS = 10
 jobs: MINUTES = 8
 jobs: $(READY)  ## A job service through ROUNDS=10 rolling deploys, faults and a soak of MINUTES=8, side by side; STAGES="deploys faults soak"
@@ -180,6 +208,12 @@ large-store: $(READY) $(WEED) ## Three replicas with ROWS=10000000 orders throug
 
 neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (5 minutes); ROWS="grpc json/ranges" runs some
 	@$(RUN) -m bench.neighbours $(ROWS)
+
+scale: $(READY) ## Everything that may grow, at ten and a hundred times its size, causes no election (4 minutes)
+	@$(RUN) -m bench.scale
+
+gossip-scale: $(READY) ## Gossip of up to 3,000 simulated members meets its goals of detection, load and dissemination (20 minutes)
+	@$(RUN) -m tests.membership
 
 soak: $(READY)  ## Everything at once for MINUTES=30 on busy processors: all are told within LATE=1 s, and nothing grows
 	@$(RUN) -m tests.soak --minutes $(MINUTES) --late $(LATE)
@@ -207,67 +241,63 @@ containers: LAB ?= build/container-lab
 containers: $(READY) ## The replicas' recipes under Docker's engine and kubelets; RECIPES="compose kubernetes", STEPS="drain zero" (root; micromamba; Debian: mmdebstrap, iproute2)
 	@$(RUN) -m tests.containers --folder "$(LAB)" $(addprefix --recipe=,$(RECIPES)) $(addprefix --step=,$(STEPS))
 
-##@ Benchmarks
-.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-work-before bench-million bench-bucket bench-serf failover distance growth scale snapshots gossip-scale
+##@ Benchmarks, which rewrite their figures in docs/; with ROWS they only print those rows
+FIGURES := bench-calls bench-work bench-million bench-replicated bench-puts bench-etcd failover bench-backups \
+	bench-exports growth bench-large bench-bucket bench-serf
+BENCHMARKS := $(FIGURES) bench-capacity bench-before bench-work-before
+PUBLISH := --out docs/results
+.PHONY: $(BENCHMARKS)
 
-bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/internals/performance.md
-	@$(RUN) -m bench.needs
-	@$(RUN) -m bench.compare --idle-seconds 30 --out docs/results
+bench-calls: $(BENCH_READY) ## An application's calls beside PostgreSQL's; ROWS="booking hot-2ms" (3 minutes; Debian: postgresql, gcc)
+	@$(RUN) -m bench.calls $(or $(ROWS),$(PUBLISH))
 
-bench-before: $(READY) ## Compare puts, gets, .aio calls and gRPC with 0.5.0 (3 minutes; Debian: nghttp2-client); ROWS="aio gRPC" measures only some
+bench-work: $(BENCH_READY) ## Consumers, indexes, expiry and add, beside PostgreSQL and plain calls; ROWS="jobs idle" (3 minutes; Debian: postgresql)
+	@$(RUN) -m bench.work $(or $(ROWS),$(PUBLISH))
+
+bench-million: $(BENCH_READY) ## Calls on a million rows beside PostgreSQL's; ROWS="lookup expiry claim" (3 minutes; Debian: postgresql)
+	@$(RUN) -m bench.million $(or $(ROWS),$(PUBLISH))
+
+bench-replicated: $(READY) ## Replicated classes beside PySyncObj's and a state machine; ROWS="lone 64" (1 minute)
+	@$(RUN) -m bench.replicated $(or $(ROWS),lone-pysyncobj 64-pysyncobj 64 $(PUBLISH))
+
+bench-puts: $(BENCH_READY) ## Puts and gets beside etcd's; the default of make bench (2 minutes; Debian: etcd-server, nghttp2-client)
+	@$(RUN) -m bench.compare --systems quorate,etcd --loads put-1,put-64,put-512,get-1,get-64,get-512 \
+		--repeats 3 --seconds 2 $(PUBLISH)
+
+bench-etcd: $(ETCD_READY) ## etcd's API by gRPC beside etcd's own (1 minute; Debian: etcd-server, nghttp2-client)
+	@$(RUN) -m bench.etcd_api --apis gRPC --loads put-1 put-512 get-1 get-512 txn-64 $(PUBLISH)
+
+failover: $(READY) ## Failovers of Quorate and etcd (1 minute; Debian: etcd-server)
+	@$(RUN) -m bench.failover --runs 5 $(PUBLISH)
+
+bench-backups: $(READY) ## Backup and restore of a million keys (2 minutes)
+	@$(RUN) -m bench.backups $(PUBLISH)
+
+bench-exports: $(READY) ## Export and import of 200,000 rows (2 minutes)
+	@$(RUN) -m bench.exports $(PUBLISH)
+
+growth: $(READY) ## Memory and disk over millions of puts (2 minutes)
+	@$(RUN) -m bench.growth --keys 250000 --puts 2500000 $(PUBLISH)
+
+bench-large: $(READY) $(WEED) ## The steps of make large-store, with a million orders (3 minutes; micromamba)
+	@$(RUN) -m tests.buckets.large_store --rows 1000000 $(PUBLISH)
+
+bench-capacity: $(READY) ## How many rows fit into 1 GiB; CGROUP is the folder of an empty cgroup with that limit (root)
+	@$(RUN) -m tests.buckets.capacity $(CGROUP)
+
+bench-bucket: MEGABYTES = 200
+bench-bucket: $(READY) $(WEED) ## What shipping a store of MEGABYTES=200 to a bucket saves and costs; ROWS="lost stop" (5 minutes; micromamba)
+	@$(RUN) -m tests.buckets.costs --megabytes $(MEGABYTES) $(or $(ROWS),$(PUBLISH))
+
+bench-serf: $(READY) ## Membership of ten servers beside Serf's (4 minutes; Debian: serf)
+	@$(RUN) -m bench.serf --sizes 10 --repeats 3 --idle-seconds 20 $(PUBLISH)
+
+##@ Benchmarks that fail below 0.95 of the release before
+bench-before: $(READY) ## Puts, gets, .aio calls and gRPC; ROWS="aio gRPC" (3 minutes; Debian: nghttp2-client)
 	@$(RUN) -m bench.before $(ROWS)
 
-bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/internals/performance.md
-	@$(RUN) -m bench.etcd_api --out docs/results
-
-bench-watchers: $(ETCD_READY) ## Compare the cost of 5,000 watchers with etcd's (half a minute)
-	@$(RUN) -m bench.etcd_watchers
-
-bench-disks: $(ETCD_READY) ## Compare with etcd on slow and stalling disks (2 minutes; Debian: gcc), into docs/internals/performance.md
-	@$(RUN) -m bench.disks --out docs/results
-
-bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj (2 minutes); ROWS="lone 64" measures only some
-	@$(RUN) -m bench.replicated $(ROWS)
-
-bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's (5 minutes; Debian: postgresql, gcc), into docs/internals/performance.md; ROWS="booking hot-2ms" only prints some
-	@$(RUN) -m bench.calls $(or $(ROWS),--out docs/results)
-
-bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="jobs idle" only prints some
-	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
-
-bench-work-before: $(READY) ## Jobs, lookups and changes a second beside 0.5.0's; it fails below 0.95 of those (2 minutes)
+bench-work-before: $(READY) ## Jobs, lookups and changes (2 minutes)
 	@$(RUN) -m bench.work_before $(ROWS)
-
-bench-million: $(BENCH_READY) ## Calls on a million rows beside PostgreSQL (3 minutes; Debian: postgresql), into docs/internals/performance.md; ROWS="lookup expiry claim" prints those beside a thousand rows
-	@$(RUN) -m bench.million $(or $(ROWS),--out docs/results)
-
-bench-bucket: MEGABYTES = 1000
-bench-bucket: $(READY) $(WEED) ## What shipping to a bucket saves and costs (7 minutes; micromamba), into docs/internals/performance.md; MEGABYTES=1000; ROWS="lost stop" only prints some
-	@$(RUN) -m tests.buckets.costs --megabytes $(MEGABYTES) $(or $(ROWS),--out docs/results)
-
-bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/internals/performance.md
-	@$(RUN) -m bench.serf --out docs/results
-
-failover: $(BENCH_READY) ## Time failovers of Quorate and etcd (5 minutes), into docs/internals/performance.md
-	@$(RUN) -m bench.needs
-	@$(RUN) -m bench.failover
-
-distance: $(READY) ## Failovers of both profiles on slow links (8 minutes; root; Debian: vde-switch, vde-wirefilter), into docs/internals/performance.md
-	@$(RUN) -m tests.operating.distance
-
-growth: $(BENCH_READY) ## Five million puts: does anything grow for ever? (10 minutes), into docs/internals/performance.md
-	@$(RUN) bench/growth.py --out docs/results/growth
-
-scale: $(READY) ## Everything that may grow at ten and a hundred times its size (4 minutes), into docs/internals/performance.md
-	@$(RUN) -m bench.scale --out docs/results
-
-snapshots: $(READY) ## A million keys: stalls and times of snapshots made, sent and restored (3 minutes)
-	@$(RUN) -m bench.snapshots
-
-gossip-scale: $(READY) ## Gossip of up to 3,000 simulated members: detection, load, dissemination (20 minutes), into docs/internals/performance.md
-	@$(RUN) -c 'import matplotlib' 2>/dev/null \
-		|| $(INSTALL) --editable '.[bench]'
-	@$(RUN) -m tests.membership
 
 # What the targets install.
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from bench import pages
 from bench.adapters.watched_cluster import WatchedCluster
 from bench.harness import machine
+from bench.reports.figures import Figures
 from bench.workloads.loads import VALUE
 from quorate import Client
 from storage.backup.file_format import BackupReader, Pair
@@ -66,7 +67,7 @@ def pairs_in(path: Path) -> Iterator[Pair]:
         yield from chain.from_iterable(BackupReader(file, path.name).pairs())
 
 
-async def measure(folder: Path, keys: int) -> pages.Timings:
+async def measure(folder: Path, keys: int) -> Figures:
     """Back up one cluster, and restore into it and into a new one."""
     file, again, firsts = folder / "first", folder / "again", range(0, keys, BATCH)
     host, seconds = machine.look(folder), {}
@@ -88,20 +89,19 @@ async def measure(folder: Path, keys: int) -> pages.Timings:
     async with new_cluster() as address:
         seconds["`restore` into a new cluster"] = await restored(address)
     what = f"{keys:,} keys with values of {len(VALUE)} bytes, a file of {file.stat().st_size >> 20} MiB, three servers"
-    return pages.Timings(f"{what}; one run of {host.commit}, Python {host.python}. {host}.", seconds)
+    return Figures(host, f"{what}; one run.", ("what", "time"), [(one, f"{took} s") for one, took in seconds.items()])
 
 
 def main() -> None:
     """Measure, and publish the result."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--out", type=Path, default=Path("docs/results"))
+    parser.add_argument("--out", type=Path)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-backups-") as folder:
         result = asyncio.run(measure(Path(folder), options.keys))
-    print(result.table())
-    pages.keep(result, options.out / pages.BACKUPS)
-    pages.write(options.out)
+    print(result)
+    pages.publish(result, options.out, pages.BACKUPS)
 
 
 if __name__ == "__main__":

@@ -46,45 +46,31 @@ from bench.harness.sample import SampleError
 from bench.harness.slow_link import HOSTS, Network
 from bench.needs import postgres_version, require
 from bench.reports.calls import CallsResult, Comparison, Run, table
-from bench.side_by_side import ROOT, CheckoutSide, checkout_of
-from bench.workloads.loads import parse_load
 from bench.workloads.shop import ARTICLES, PART_KINDS, PARTS, Calls, Door, carry_out
 
 T = TypeVar("T")
 
 QUORATE: Final = "Quorate"
 POSTGRES: Final = "PostgreSQL"
-RELEASE_0_2_0: Final = "a90897a"
 FAR_MS: Final = 20
 """The delay at which round trips are taken. It dwarfs the time that a call computes."""
 
 
-class Puts(NamedTuple):
-    """`kv.put` at the leader, with the servers and the client of a folder or a commit."""
-
-    source: str
-    in_flight: int
-
-
-Load = Calls | Puts
-
-
 class Row(NamedTuple):
-    """A load and its baseline. longer, more_rounds: factors for a row that needs more than the others."""
+    """A load and its baseline. longer: a factor for a row that needs more time than the others."""
 
     title: str
-    load: Load
+    load: Calls
     baseline_title: str
-    baseline: Load
+    baseline: Calls
     delay_ms: float = 0
     longer: int = 1
-    more_rounds: int = 1
     hosts: int = HOSTS
 
     @property
     def has_round_trips(self) -> bool:
         """Whether they can be taken: a lone caller waits for nothing else."""
-        return bool(self.delay_ms) and isinstance(self.load, Calls) and self.load == Calls(*self.load[:2])
+        return bool(self.delay_ms) and self.load == Calls(*self.load[:2])
 
 
 def beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int = 1, tasks: int = 0) -> Row:
@@ -97,10 +83,6 @@ def beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int =
 def _web(where: str, web_hosts: int) -> Row:
     ours, theirs = (Calls(system, "visit", tasks=8, web_hosts=web_hosts) for system in (QUORATE, POSTGRES))
     return Row(f"a Flask application {where}, 8 visitors, 90 % reads", ours, POSTGRES, theirs, 2, longer=2)
-
-
-def _beside_0_2_0(title: str, in_flight: int) -> Row:
-    return Row(title, Puts(str(ROOT), in_flight), "Quorate 0.2.0", Puts(RELEASE_0_2_0, in_flight), more_rounds=3)
 
 
 ROWS: Final = {
@@ -126,8 +108,6 @@ ROWS: Final = {
         "no watches",
         Calls(QUORATE, "restock", tasks=1),
     ),
-    "put": _beside_0_2_0("a lone `kv.put`", 1),
-    "put-512": _beside_0_2_0("512 `kv.put` in flight", 512),
 }
 
 
@@ -180,20 +160,13 @@ class Testbed:
         loads, ports = [load for row in rows for load in (row.load, row.baseline)], Ports()
         has_delay = any(row.delay_ms for row in rows)
         self._sites: dict[str, Site] = {}
-        self._checkouts: dict[str, CheckoutSide] = {}
         for load in loads:
-            if isinstance(load, Calls) and load.system not in self._sites:
+            if load.system not in self._sites:
                 self._sites[load.system] = Site(stack, load.system, ports, has_delay=has_delay, hosts=rows[0].hosts)
-                if any(isinstance(one, Calls) and one.kind in PART_KINDS for one in loads):
+                if any(one.kind in PART_KINDS for one in loads):
                     self._sites[load.system].add_parts()
-            elif isinstance(load, Puts) and load.source not in self._checkouts:
-                side = CheckoutSide(load.source, checkout_of(load.source, _folder(stack)), _folder(stack), ports)
-                self._checkouts[load.source] = side
-                stack.callback(side.stop)
-                side.start()
-                side.run_round(parse_load(f"put-{load.in_flight}"), 0.5)  # warms up
         context = multiprocessing.get_context("spawn")
-        processes = max(load.processes if isinstance(load, Calls) else 1 for load in loads)
+        processes = max(load.processes for load in loads)
         self._manager = stack.enter_context(context.Manager())
         self._pool = stack.enter_context(ProcessPoolExecutor(processes, context))
 
@@ -203,9 +176,9 @@ class Testbed:
             load: partial(self._run, load, row.delay_ms, seconds * row.longer) for load in (row.load, row.baseline)
         }
         for load in loads:
-            if isinstance(load, Calls) and load.web_hosts:
+            if load.web_hosts:
                 self._run(load._replace(tasks=16 * load.web_hosts), row.delay_ms, 1)  # Every thread connects.
-        runs = dict(zip(loads, alternate(loads, rounds * row.more_rounds), strict=True))
+        runs = dict(zip(loads, alternate(loads, rounds), strict=True))
         round_trips = []
         for load in runs if row.has_round_trips else ():
             added_s = self._run(load, FAR_MS, seconds).p50_s - median(run.p50_s for run in runs[load])
@@ -214,9 +187,7 @@ class Testbed:
             site.check()
         return Comparison(row.title, row.delay_ms, row.baseline_title, runs[row.load], runs[row.baseline], round_trips)
 
-    def _run(self, load: Load, delay_ms: float, seconds: float) -> Run:
-        if isinstance(load, Puts):
-            return Run(self._checkouts[load.source].run_round(parse_load(f"put-{load.in_flight}"), seconds).rate)
+    def _run(self, load: Calls, delay_ms: float, seconds: float) -> Run:
         site, start = self._sites[load.system], self._manager.Barrier(load.processes)
         door = site.door_of(load)
         site.network.delay(delay_ms)
@@ -257,7 +228,7 @@ def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     """Measure these rows. Only the clusters that neighbouring rows share run at a time."""
     require(["cc"] if any(row.delay_ms for row in rows) else [])
     result = new_result(rounds, has_postgres=any(row.baseline_title == POSTGRES for row in rows))
-    for _, group in groupby(rows, lambda row: (type(row.load), bool(row.delay_ms), row.hosts)):
+    for _, group in groupby(rows, lambda row: (bool(row.delay_ms), row.hosts)):
         with ExitStack() as stack:
             testbed = Testbed(stack, neighbours := list(group))
             result.comparisons.extend(testbed.compare(row, rounds, seconds) for row in neighbours)
@@ -268,21 +239,20 @@ def run_command(
     description: str,
     rows: Mapping[str, T],
     measure: Callable[[list[T], int, float], CallsResult],
-    file: str = "",
+    file: str,
     rounds: int = 7,
     on_request: tuple[str, ...] = (),
 ) -> None:
     """Measure, print, and keep a table.
 
-    file: its name among the results, if it is published. on_request: rows that run only if they are named.
+    file: its name among the results. on_request: rows that run only if they are named.
     """
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    default = f"all but {' and '.join(on_request)}" if on_request else "all"
+    default = f"all but {', '.join(on_request)}" if on_request else "all"
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(rows)}; {default} by default")
     parser.add_argument("--rounds", type=int, default=rounds)
     parser.add_argument("--seconds", type=float, default=0.5, help="of each run")
-    if file:
-        parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
+    parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
     options = parser.parse_args()
     if unknown := set(options.rows) - rows.keys():
         parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(rows)}")
@@ -292,10 +262,14 @@ def run_command(
     names = options.rows or [name for name in rows if name not in on_request]
     result = measure([rows[name] for name in names], options.rounds, options.seconds)
     print(table(result))
-    if file and options.out:
-        pages.keep(result, options.out / file)
-        pages.write(options.out)
+    pages.publish(result, options.out, file)
 
 
 if __name__ == "__main__":
-    run_command(__doc__, ROWS, compare, pages.CALLS, on_request=("put", "put-512"))
+    run_command(
+        __doc__,
+        ROWS,
+        compare,
+        pages.CALLS,
+        on_request=("transfer-2ms", "order10-2ms", "transfer", "order10", "watches"),
+    )

@@ -27,7 +27,7 @@ from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.sample import Measured, Sample, SampleError
 from bench.needs import COMPARE, require
-from bench.pages import ETCD_API, keep, write
+from bench.pages import ETCD_API, publish
 from bench.reports.compare import QUORATE
 from bench.reports.etcd_api import EtcdApiResult, tables
 from bench.workloads.loads import VALUE, Kind, Load, parse_load
@@ -133,9 +133,7 @@ def main() -> None:
         except (FleetError, SampleError) as error:
             sys.exit(f"the figures would mean nothing: {error}")
     print(tables(result))
-    if options.out:
-        keep(result, options.out / ETCD_API)
-        write(options.out)
+    publish(result, options.out, ETCD_API)
 
 
 if __name__ == "__main__":

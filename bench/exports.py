@@ -22,6 +22,7 @@ from msgspec import json
 from bench import pages
 from bench.backups import BATCH, CLI, new_cluster
 from bench.harness import machine
+from bench.reports.figures import Figures
 from quorate import Replicated, SyncClient, Table, command, delete_instance, query
 from storage.levels import LEVEL
 
@@ -91,7 +92,7 @@ def measure(address: str, folder: Path, rows: int) -> dict[str, float]:
     return seconds
 
 
-async def compare(folder: Path, rows: int) -> pages.Timings:
+async def compare(folder: Path, rows: int) -> Figures:
     """Measure a size, and ten times that."""
     host, seconds = machine.look(folder), dict[str, float]()
     for size in (rows, 10 * rows):
@@ -99,20 +100,19 @@ async def compare(folder: Path, rows: int) -> pages.Timings:
             seconds |= await asyncio.to_thread(measure, address, folder, size)
     what = "Rows of 130 bytes with a unique index, three servers; each command's peak memory and times"
     ordered = dict(sorted(seconds.items(), key=lambda one: one[0].partition(",")[0]))
-    return pages.Timings(f"{what}; one run of {host.commit}, Python {host.python}. {host}.", ordered)
+    return Figures(host, f"{what}; one run.", ("what", "time"), [(one, f"{took} s") for one, took in ordered.items()])
 
 
 def main() -> None:
     """Measure, and publish the result."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=20_000)
-    parser.add_argument("--out", type=Path, default=Path("docs/results"))
+    parser.add_argument("--out", type=Path)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-exports-") as folder:
         result = asyncio.run(compare(Path(folder), options.rows))
-    print(result.table())
-    pages.keep(result, options.out / pages.EXPORTS)
-    pages.write(options.out)
+    print(result)
+    pages.publish(result, options.out, pages.EXPORTS)
 
 
 if __name__ == "__main__":

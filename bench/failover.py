@@ -5,7 +5,7 @@
 A run ends the leader with SIGKILL, or stops it with SIGSTOP, and sends a write every 20 ms without waiting for those
 before; the time from the signal to the first acknowledgement counts, and what was acknowledged has to be there when the
 server is back.  Quorate's client knows all three servers and has to find out who leads now; etcd is asked on the two
-servers that stay.  Prints a table, and writes failover.json and the tables made of it (pages.py).
+servers that stay.  Prints a table, and with --out publishes it (pages.py).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from bench.adapters.system import running
 from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.needs import require
-from bench.pages import FAILOVERS, keep, write
+from bench.pages import FAILOVERS, publish
 from bench.reports.failover import FailoverResult, table
 from quorate import QuorateError
 
@@ -119,7 +119,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--how", default=",".join(SIGNALS), help="kill, pause or both")
     parser.add_argument("--seed", type=int, default=1, help="of the moments at which the leader goes")
-    parser.add_argument("--out", type=Path, default=Path("docs/results"), help="the folder for the result")
+    parser.add_argument("--out", type=Path, help="the folder for the result")
     return parser.parse_args()
 
 
@@ -137,8 +137,7 @@ def main() -> None:
             seconds = measure_failovers(clusters, options.how.split(","), options.runs, rng)
     result = FailoverResult(began, machine, etcd_version(), options.seed, seconds)
     print(table(result))
-    keep(result, options.out / FAILOVERS)
-    write(options.out)
+    publish(result, options.out, FAILOVERS)
 
 
 if __name__ == "__main__":

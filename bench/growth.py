@@ -1,31 +1,28 @@
 """Whether log and memory stay bounded: a local cluster under millions of puts, measured as it goes.
 
-    python bench/growth.py [--puts 5000000] [--keys 1000000] [--servers 3] [--in-flight 2048] [--points 50] [--out NAME]
+    python -m bench.growth [--puts 5000000] [--keys 1000000] [--servers 3] [--in-flight 2048] [--points 50] [--out DIR]
 
 Prints a row for each part of the way: puts a second and their latency, and of every server the worst memory, raft.db,
-its write-ahead log, log entries in memory, and the worst lag of an event loop.  With --out it writes NAME.csv and the
-conditions to NAME.txt, draws NAME.svg (bench/reports/growth_plot.py) and puts a table into
-docs/internals/performance.md.  What is stored grows until every key was written once; nothing may grow after that.
+its write-ahead log, log entries in memory, and the worst lag of an event loop.  With --out it publishes a table
+(pages.py).  What is stored grows until the history is full; nothing may grow after that.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.sample import quantile
 from bench.harness.usage import rss_mb
-from bench.pages import write
-from bench.reports.growth import Point, save
+from bench.pages import GROWTH, publish
+from bench.reports.figures import Figures
+from bench.reports.growth import HEADS, Point, fifths
 from bench.workloads.loads import VALUE
 from commands.cluster import StatusReader, wait_until_ready
 from commands.local_cluster import PORT_STEP, LocalCluster, LocalServer, Settings
@@ -142,18 +139,11 @@ def main() -> None:
                 points = asyncio.run(measure(cluster, options))
             finally:
                 cluster.down()
-    if options.out:
-        save(points, options.out.with_suffix(".csv"))
-        options.out.with_suffix(".txt").write_text(
-            f"Quorate {machine.quorate} ({machine.commit}), Python {machine.python}. {machine}. {options.keys:,} keys "
-            f"with values of {len(VALUE)} bytes, {options.in_flight:,} puts in flight, {options.servers} servers.\n",
-            "utf-8",
-        )
-        # Only the extra "bench" has what it needs.
-        from bench.reports.growth_plot import draw
-
-        draw(points, options.out.with_suffix(".svg"))
-        write(options.out.parent)
+    about = (
+        f"{options.keys:,} keys with values of {len(VALUE)} bytes, {options.in_flight:,} puts in flight, "
+        f"{options.servers} servers."
+    )
+    publish(Figures(machine, about, HEADS, fifths(points)), options.out, GROWTH)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
     python -m bench.pages [docs/results]
 
 Every figure comes from a result that is kept in docs/results/, so no figure is written by hand.  A page has a place for
-each command that measures: between `<!-- made by make bench -->` and `<!-- end of make bench -->`, for instance.
+each command that measures: between `<!-- made by make growth -->` and `<!-- end of make growth -->`, for instance.
 """
 
 from __future__ import annotations
@@ -21,29 +21,28 @@ from bench.harness.machine import Machine
 from bench.reports.calls import CallsResult
 from bench.reports.calls import table as calls_table
 from bench.reports.compare import ETCD, QUORATE, Result, median_row, speed_tables
-from bench.reports.disks import DisksResult
-from bench.reports.disks import table as disks_table
 from bench.reports.etcd_api import EtcdApiResult
 from bench.reports.etcd_api import tables as etcd_api_tables
 from bench.reports.failover import FailoverResult
 from bench.reports.failover import table as failover_table
-from bench.reports.growth import load
-from bench.reports.growth import table as growth_table
-from bench.reports.scale import ScaleResult, largest_sizes
+from bench.reports.figures import Figures, markdown
+from bench.reports.replicated import ReplicatedResult
+from bench.reports.replicated import table as replicated_table
 from bench.reports.serf import SerfResult
 from bench.reports.serf import tables as serf_tables
 
 T = TypeVar("T")
 
 PAGE = "internals/performance.md"
+CONDITIONS = "make figures"
 HEADLINES = "python -m bench.pages"
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
-DISKS = "disks.json"
+REPLICATED = "replicated.json"
 FAILOVERS = "failover.json"
 MEMBERSHIP = "membership.json"
-GROWTH = "growth.csv"
-SCALE = "scale.json"
+GROWTH = "growth.json"
+LARGE = "large-store.json"
 CALLS = "calls.json"
 WORK = "work.json"
 MILLION = "million.json"
@@ -58,28 +57,15 @@ HEADLINE_CALLS: Sequence[tuple[str, float]] = (
 """The loads that the README shows beside PostgreSQL, as title and ms between hosts. The worst of all is added."""
 
 
-class Timings(msgspec.Struct, frozen=True):
-    """How long some commands took."""
-
-    conditions: str
-    seconds: dict[str, float]
-
-    def table(self) -> str:
-        """As the page shows them."""
-        rows = [f"| {what} | {took_s} s |" for what, took_s in self.seconds.items()]
-        return "\n".join([self.conditions, "", "| what | time |", "|---|---|", *rows])
+class _AnyResult(msgspec.Struct):
+    machine: Machine
 
 
-class Figures(msgspec.Struct, frozen=True):
-    """Rows that can be measured one by one, so each names its commit and how busy the machine was."""
-
-    conditions: str
-    rows: dict[str, tuple[str, str, str, str]]
-
-    def table(self) -> str:
-        """As the page shows them."""
-        heads = "what", "median (least to most)", "commit", "load average after it"
-        return f"{self.conditions}\n\n{_table(heads, [*self.rows.values()])}"
+def publish(result: msgspec.Struct, folder: Path | None, file: str) -> None:
+    """Keep a result in the folder, if one is given, and show it in the pages."""
+    if folder:
+        keep(result, folder / file)
+        write(folder)
 
 
 def write(folder: Path) -> None:
@@ -95,7 +81,24 @@ def write(folder: Path) -> None:
 
 def figures_of(folder: Path) -> dict[str, str]:
     """What each command's kept result says, by the command."""
-    return {command: show(folder / file) for command, (file, show) in RESULTS.items() if (folder / file).exists()}
+    kept = {command: show(folder / file) for command, (file, show) in RESULTS.items() if (folder / file).exists()}
+    return kept | {CONDITIONS: conditions(folder)}
+
+
+def conditions(folder: Path) -> str:
+    """The release and the machine, once.  If the results differ in those, a list says which is of which."""
+    groups: dict[str, dict[str, Machine]] = {}
+    for command, (file, _) in RESULTS.items():
+        if (folder / file).exists():
+            one = read(folder / file, _AnyResult).machine
+            where = f"{_build(one)}, {one.memory_gb} GB, Linux {one.kernel}, {one.filesystem}"
+            groups.setdefault(where, {})[f"`{command}`"] = one
+    lines = []
+    for where, machines in groups.items():
+        what = "All figures are of" if len(groups) == 1 else f"- {', '.join(machines)}:"
+        sync_ms = statistics.median(one.fdatasync_p50_ms for one in machines.values())
+        lines.append(f"{what} {where}. A sync takes {sync_ms:.2f} ms.")
+    return "\n".join(lines)
 
 
 def with_figures(text: str, command: str, figures: str) -> str:
@@ -123,7 +126,13 @@ def headlines(folder: Path) -> str:
     """The README's figures: an application's calls, if they were measured, and then the store's."""
     results = [read(folder / file, CallsResult) for file in (CALLS, WORK, MILLION) if (folder / file).exists()]
     calls = [_beside_postgres(results)] if results else []
-    return "\n\n".join([*calls, _beside_etcd(folder)])
+    shown = (folder / file for file in (CALLS, WORK, MILLION, COMPARED, ETCD_API, FAILOVERS))
+    builds = dict.fromkeys(_build(read(path, _AnyResult).machine) for path in shown if path.exists())
+    notes = (
+        "Below a ratio of 1, Quorate is slower. Each table includes Quorate's worst load.\n"
+        f"Measured with {', and with '.join(builds)}."
+    )
+    return "\n\n".join([*calls, _beside_etcd(folder), notes])
 
 
 def _beside_postgres(results: list[CallsResult]) -> str:
@@ -136,12 +145,7 @@ def _beside_postgres(results: list[CallsResult]) -> str:
         rates = (f"{statistics.median(side):,.0f}/s" for side in (ours, theirs))
         rows.append((row.load, f"{row.delay_ms:g} ms", *rates, f"{ratio:.2f}"))
     heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "ratio"
-    builds = " and ".join(dict.fromkeys(_build(result.machine) for result in results))
-    notes = [
-        "A ratio is the median over the rounds; below 1, Quorate is slower. Each table includes Quorate's worst load.",
-        f"Measured with {builds}.",
-    ]
-    return "\n".join([_table(heads, rows), "", *notes])
+    return markdown(heads, rows)
 
 
 def _beside_etcd(folder: Path) -> str:
@@ -160,86 +164,52 @@ def _beside_etcd(folder: Path) -> str:
     ]
     silent = (f"{statistics.median(failovers.seconds['kill'][system]):.2f} s" for system in (QUORATE, ETCD))
     rows.append(("no writes after the leader is killed", "`Client`", *silent))
-    others = {"Figures by gRPC are": _build(api.machine), "The failover is": _build(failovers.machine)}
-    build = _build(native.machine)
-    notes = [f"Measured with {build}.", *(f"{what} of {other}." for what, other in others.items() if other != build)]
     heads = "the store, median", "Quorate asked by", "Quorate", f"etcd {native.etcd}"
-    return "\n".join([_table(heads, rows), "", *notes])
+    return markdown(heads, rows)
 
 
 def _build(machine: Machine) -> str:
-    """The release and the Python.  A machine names the build only if it is not optimised."""
-    python = machine.python if " " in machine.python else f"{machine.python} with profile-guided optimisation"
-    return f"Quorate {machine.quorate} on Python {python}"
-
-
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    head, *lines = (f"| {' | '.join(cells)} |" for cells in (heads, *rows))
-    return "\n".join([head, "|---" * len(heads) + "|", *lines])
+    return f"Quorate {machine.quorate} on Python {machine.python}: {machine.processor}, {machine.cores} cores"
 
 
 def of_loads(result: Result) -> str:
-    """Puts and gets beside etcd's and PySyncObj's."""
-    machine = result.machine
+    """Puts and gets beside etcd's."""
     again = f" Runs that failed and were made again: {'; '.join(result.run_again)}." if result.run_again else ""
-    conditions = (
-        f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, PySyncObj {machine.pysyncobj}, Python "
-        f"{machine.python}; {result.began}. {machine}. Medians of {result.repeats} repeats of {result.seconds:g} s; "
-        f"ratios are of one repeat each: median (least to most).{again}"
-    )
-    return "\n\n".join(
-        [conditions, "![Throughput and latency under each load](../results/benchmarks.svg)", speed_tables(result)]
-    )
+    picture = "![Throughput and latency under each load](../results/benchmarks.svg)"
+    about = f"etcd {result.etcd}; {result.repeats} rounds of {result.seconds:g} s.{again}"
+    return "\n\n".join([about, speed_tables(result), picture])
 
 
 def of_failovers(result: FailoverResult) -> str:
     """How long there is no write, beside etcd."""
-    machine = result.machine
-    conditions = (
-        f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, Python {machine.python}; {result.began}. "
-        f"{machine}. {result.runs} runs of each, alternately: median (least to most)."
-    )
-    return f"{conditions}\n\n{failover_table(result)}"
+    return f"etcd {result.etcd}; {result.runs} rounds.\n\n{failover_table(result)}"
 
 
 def of_membership(result: SerfResult) -> str:
     """How soon all servers know, beside Serf."""
-    machine = result.machine
-    repeats = ", ".join(f"{count} with {size} servers" for size, count in result.repeats.items())
-    idle = result.idle
-    idle_run = f" Idle servers were watched in another run: {idle.commit}, {idle.began}, load average {idle.load}."
-    if idle.began == result.began:
-        idle_run = ""
-    again = f" Repeats that were made again: {'; '.join(result.told_again)}." if result.told_again else ""
-    conditions = (
-        f"Quorate {machine.quorate} ({machine.commit}), Serf {result.serf}, Python {machine.python}; {result.began}. "
-        f"{machine}. Medians of the repeats ({repeats}), the least and the most; a ratio below 1 is in Quorate's "
-        f"favour, and is the median of the ratios of each repeat.{idle_run}{again}"
-    )
-    return "\n\n".join(
-        [conditions, "![Seconds until all know, Quorate and Serf](../results/membership.svg)", serf_tables(result)]
-    )
+    rounds = ", ".join(f"{count} with {size} servers" for size, count in result.repeats.items())
+    again = f" Rounds that were made again: {'; '.join(result.told_again)}." if result.told_again else ""
+    return f"Serf {result.serf}; rounds: {rounds}.{again}\n\n{serf_tables(result)}"
 
 
-def of_growth(path: Path) -> str:
-    """Memory and disk over millions of puts.  The conditions are in a text file beside the points."""
-    return f"{path.with_suffix('.txt').read_text('utf-8')}\n{growth_table(load(path))}"
+def _of_figures(path: Path) -> str:
+    return str(read(path, Figures))
 
 
 RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
-    "make bench": (COMPARED, lambda path: of_loads(read(path, Result))),
+    "make bench-puts": (COMPARED, lambda path: of_loads(read(path, Result))),
     "make bench-etcd": (ETCD_API, lambda path: etcd_api_tables(read(path, EtcdApiResult))),
-    "make bench-disks": (DISKS, lambda path: disks_table(read(path, DisksResult))),
+    "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
     "make bench-work": (WORK, lambda path: calls_table(read(path, CallsResult))),
     "make bench-million": (MILLION, lambda path: calls_table(read(path, CallsResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
-    "make growth": (GROWTH, of_growth),
-    "make scale": (SCALE, lambda path: largest_sizes(read(path, ScaleResult))),
-    "python -m bench.backups": (BACKUPS, lambda path: read(path, Timings).table()),
-    "python -m bench.exports": (EXPORTS, lambda path: read(path, Timings).table()),
-    "make bench-bucket": (BUCKET, lambda path: read(path, Figures).table()),
+    "make growth": (GROWTH, _of_figures),
+    "make bench-large": (LARGE, _of_figures),
+    "make bench-backups": (BACKUPS, _of_figures),
+    "make bench-exports": (EXPORTS, _of_figures),
+    "make bench-bucket": (BUCKET, _of_figures),
 }
 """By the command that measures: the file that keeps its result, and how that is shown."""
 

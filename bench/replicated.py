@@ -1,6 +1,6 @@
 """Replicated classes beside plain keys, a state machine of bytes and PySyncObj's `@replicated`.
 
-    python -m bench.replicated [ROW ...]
+    python -m bench.replicated [--out docs/results] [ROW ...]
 
 Every cluster has three server processes. Each round runs all loads, and every other round runs them backwards.
 PySyncObj is started anew for each run, because it uses the processors while it is idle. Its best configuration counts.
@@ -25,6 +25,7 @@ from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
 from bench.adapters.quorate_cluster import SERVERS, QuorateCluster
 from bench.harness.machine import look
 from bench.harness.ports import HOST, Ports
+from bench.pages import REPLICATED, publish
 from bench.reports.replicated import Comparison, ReplicatedResult, Run, median_rate, table
 from bench.workloads.bookings import Calls, fill, measure
 
@@ -141,6 +142,7 @@ def main() -> None:
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)}; all by default")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=0.8, help="of each run")
+    parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
     options = parser.parse_args()
     if unknown := set(options.rows) - ROWS.keys():
         parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(ROWS)}")
@@ -148,6 +150,7 @@ def main() -> None:
         parser.error("--rounds and --seconds must be above 0")
     result = compare([ROWS[name] for name in options.rows or ROWS], options.rounds, options.seconds)
     print(table(result))
+    publish(result, options.out, REPLICATED)
 
 
 if __name__ == "__main__":

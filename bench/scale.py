@@ -1,8 +1,7 @@
-"""What a cluster costs at its usual size, and at 10 and 100 times it: python -m bench.scale [--out docs/results]
+"""What a cluster costs at its usual size, and at 10 and 100 times it: python -m bench.scale
 
 For each dimension in which a cluster may grow three servers are started anew, and one story is told at each size
-(workloads/scale_stories.py), beside a client that puts one key after the other.  Prints a table; `--out` keeps the
-result there and shows it in the page beside it (pages.py).
+(workloads/scale_stories.py), beside a client that puts one key after the other.  Prints a table.
 
 Ends with exit code 1 when the leader changed in one of them.  No figure decides anything: the machine may be busy.
 
@@ -34,7 +33,6 @@ from typing import Final
 from bench.adapters.watched_cluster import WatchedCluster
 from bench.harness.machine import look
 from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
-from bench.pages import SCALE, keep, read, write
 from bench.reports.scale import Cost, ScaleResult, row, table
 from bench.workloads import scale_stories as stories
 from bench.workloads.steady_writer import steady_writer
@@ -161,24 +159,13 @@ async def tell(name: str, sizes: Sequence[int], folder: Path, base: int) -> dict
     return costs
 
 
-def begun(out: Path | None) -> ScaleResult:
-    """What was measured so far of this very commit, or nothing: a run may be made in parts."""
-    machine = look(Path(tempfile.gettempdir()))
-    if out is not None and (out / SCALE).exists():
-        kept = read(out / SCALE, ScaleResult)
-        if kept.machine.commit == machine.commit:
-            return kept
-    return ScaleResult(datetime.now(UTC).isoformat(timespec="seconds"), machine, {})
-
-
 def main() -> int:
-    """Measure, print, and keep the table."""
+    """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
-    parser.add_argument("--out", type=Path, help="the folder of the result and its page")
     parser.add_argument("--only", action="append", choices=DIMENSIONS, help="this dimension alone; may be repeated")
     parser.add_argument("--base-port", type=int, default=0, help="0: some that are free")
     arguments = parser.parse_args()
-    result = begun(arguments.out)
+    result = ScaleResult(datetime.now(UTC).isoformat(timespec="seconds"), look(Path(tempfile.gettempdir())), {})
     print(table(result), flush=True)
     for name in arguments.only or DIMENSIONS:
         usual, story = DIMENSIONS[name]
@@ -189,10 +176,6 @@ def main() -> int:
             with tempfile.TemporaryDirectory(prefix="quorate-scale-") as folder:
                 costs |= asyncio.run(tell(name, part, Path(folder), arguments.base_port))
         result.costs[name] = costs
-        result.costs = {one: result.costs[one] for one in DIMENSIONS if one in result.costs}
-        if arguments.out:
-            keep(result, arguments.out / SCALE)
-            write(arguments.out)
     return int(any(cost.elections for costs in result.costs.values() for cost in costs.values()))
 
 

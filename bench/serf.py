@@ -4,11 +4,10 @@
                          [--out docs/results]
 
 Both with their LAN profile and defaults otherwise, on loopback without a key.  They alternate, each started anew for
-each repeat, and nothing of the other runs meanwhile.  Prints tables; with --out it also writes membership.json and its
-picture, and puts the figures into docs/internals/performance.md (pages.py).
+each repeat, and nothing of the other runs meanwhile.  Prints tables; with --out it publishes them (pages.py).
 
 One size in two minutes, while working on it: python -m bench.serf --sizes 10 --repeats 1; with --idle-only what idle
-servers cost is measured alone, and with --out it replaces only that in the result that is there.
+servers cost is measured alone, and not published.
 
 How to read the figures:
 
@@ -29,7 +28,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 
-import msgspec
 from attrs import field, frozen
 
 from bench.adapters.membership import Membership, StoryError, pause
@@ -41,7 +39,7 @@ from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s, rss_mb
 from bench.needs import compile_modules, require
-from bench.pages import MEMBERSHIP, keep, read, write
+from bench.pages import MEMBERSHIP, publish
 from bench.reports.serf import Idle, MembersIdle, SerfResult, Times, idle_table, tables
 from bench.workloads.membership_stories import SETTLE_S, STORIES, Story, form
 from transport.client.errors import ClientError
@@ -130,7 +128,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--idle-seconds", type=float, default=40.0, help="watch idle servers for so long; 0 for not")
     parser.add_argument("--idle-only", action="store_true", help="tell no stories, watch idle servers only")
     parser.add_argument("--seed", type=int, default=1, help="of who is killed and who is stopped")
-    parser.add_argument("--out", type=Path, help="the folder for the result and its picture")
+    parser.add_argument("--out", type=Path, help="the folder for the result")
     options = parser.parse_args()
     if 0 < options.idle_seconds < 20:
         parser.error("--idle-seconds must be 0 or at least 20: Serf counts its bytes in intervals of 10 s")
@@ -142,9 +140,6 @@ def main() -> None:
     options = _options()
     require(["serf"])
     compile_modules()
-    if options.out is not None:
-        # Before the long part: a missing matplotlib is to be known now.
-        import bench.reports.serf_plot  # noqa: F401
     asked = [1] if options.idle_only else options.repeats
     repeats = dict(zip(options.sizes, asked + asked[-1:] * len(options.sizes), strict=False))
     stories = {} if options.idle_only else STORIES
@@ -156,8 +151,6 @@ def main() -> None:
     idle = Idle(began, machine.commit, machine.load, options.idle_seconds, comparison.idle)
     if options.idle_only:
         print(idle_table(idle))
-        if options.out is not None:
-            publish(msgspec.structs.replace(read(options.out / MEMBERSHIP, SerfResult), idle=idle), options.out)
         return
     result = SerfResult(
         began=began,
@@ -169,18 +162,7 @@ def main() -> None:
         told_again=comparison.told_again,
     )
     print(tables(result))
-    if options.out is not None:
-        publish(result, options.out)
-
-
-def publish(result: SerfResult, folder: Path) -> None:
-    """Keep the result in a folder, draw it, and have the pages there say it."""
-    # Only the extra "bench" has what it needs.
-    from bench.reports.serf_plot import draw
-
-    keep(result, folder / MEMBERSHIP)
-    draw(result, folder / "membership.svg")
-    write(folder)
+    publish(result, options.out, MEMBERSHIP)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ class GossipConfig:
         suspicion_mult: shortest suspicion = suspicion_mult * (1 + max(0, log10 n - 1) / 2) * probe_interval_s, and the
             number of confirmations that lead to it is suspicion_mult - 2 (none are awaited when n - 2 members cannot
             give them). memberlist's grows with log10 n, twice as fast above 10 members. In a larger cluster an
-            objection takes longer to reach all, but by fractions of a second (docs/internals/performance.md), and with
+            objection takes longer to reach all, but by fractions of a second (`make gossip-scale`), and with
             memberlist's formula one silent host in a hundred is not known failed for more than 13 s among 100 members.
         suspicion_max_mult: longest suspicion = suspicion_max_mult * shortest.
         process_gone_grace_s: what a suspected member has left to speak up once two members have seen that its process

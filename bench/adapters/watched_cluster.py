@@ -1,7 +1,7 @@
 """Quorate's servers with a probe on each event loop, for measuring what a user's cluster does under a lasting load.
 
-What lives here: starting, killing and looking into them.  What does not: the measurements (bench/snapshots.py,
-bench/growth.py).
+What lives here: starting, killing and looking into them.  What does not: the measurements (bench/scale.py,
+bench/backups.py).
 """
 
 from __future__ import annotations

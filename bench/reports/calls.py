@@ -7,6 +7,7 @@ from statistics import median
 import msgspec
 
 from bench.harness.machine import Machine
+from bench.reports.figures import markdown
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -44,20 +45,15 @@ class CallsResult(msgspec.Struct, frozen=True):
 
 
 def table(result: CallsResult) -> str:
-    """The conditions and the figures, as Markdown."""
-    machine = result.machine
-    postgres = f"PostgreSQL {result.postgres}, " if result.postgres else ""
-    conditions = (
-        f"Quorate {machine.quorate} ({machine.commit}), {postgres}Python {machine.python}; {result.began}. {machine}. "
-        f"Medians of at least {result.rounds} alternating rounds; ratios are of one round each: median (least to most)."
-    )
+    """The figures as Markdown."""
+    postgres = f"PostgreSQL {result.postgres}; " if result.postgres else ""
     heads = "between hosts", "load", "calls", "compared with", "calls", "ratio", "round trips of each", "slowest calls"
-    lines = [conditions, "", _line(*heads), "|---" * len(heads) + "|"]
+    lines = []
     for row in result.comparisons:
         ratios = row.ratios
         slowest_s = [max(run.slowest_s for run in runs) for runs in (row.runs, row.baseline_runs)]
         lines.append(
-            _line(
+            (
                 f"{row.delay_ms:g} ms",
                 row.load,
                 _rate(row.runs),
@@ -68,12 +64,8 @@ def table(result: CallsResult) -> str:
                 ", ".join(f"{1_000 * seconds:,.0f} ms" for seconds in slowest_s if seconds),
             )
         )
-    return "\n".join(lines)
+    return f"{postgres}{result.rounds} rounds.\n\n{markdown(heads, lines)}"
 
 
 def _rate(runs: list[Run]) -> str:
     return f"{median(run.rate for run in runs):,.0f}/s"
-
-
-def _line(*cells: str) -> str:
-    return f"| {' | '.join(cells)} |"

@@ -24,13 +24,7 @@ class EtcdApiResult(msgspec.Struct):
 
 def tables(result: EtcdApiResult) -> str:
     """The result as Markdown."""
-    machine = result.machine
-    conditions = (
-        f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, Python {machine.python}; {result.began}. "
-        f"{machine}. Three servers each; the leader is asked by {result.clients}. Medians of {result.repeats} rounds "
-        f"of {result.seconds:g} s, twice that for h2load with 512 in flight; ratios are of one round each: median "
-        "(least to most)."
-    )
+    conditions = f"etcd {result.etcd}; {result.repeats} rounds of {result.seconds:g} s."
     lines = [conditions, "", "| API | load | Quorate: /s, p50, p99 in ms | etcd | ratio | leaders' CPU, us a call |"]
     lines.append("|---|---|---|---|---|---|")
     for api, loads in result.runs.items():

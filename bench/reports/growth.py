@@ -1,10 +1,8 @@
-"""What is known of a cluster at some point of a long way of puts, its file with a line a point, and its table."""
+"""What is known of a cluster at some point of a long way of puts, and its table."""
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Sequence
-from pathlib import Path
 from statistics import median
 
 import msgspec
@@ -26,32 +24,21 @@ class Point(msgspec.Struct, frozen=True):
     loop_lag_ms: float
 
 
-def save(points: Sequence[Point], file: Path) -> None:
-    """Write the points as CSV."""
-    with file.open("w", newline="") as out:
-        writer = csv.writer(out, lineterminator="\n")
-        writer.writerow(Point.__struct_fields__)
-        writer.writerows([round(value, 1) for value in msgspec.structs.astuple(point)] for point in points)
+HEADS = "after so many puts", "puts a second", "put p50, p99", "memory", "raft.db", "its WAL", "log entries"
 
 
-def load(file: Path) -> list[Point]:
-    """Read them again."""
-    with file.open(newline="") as lines:
-        return msgspec.convert(list(csv.DictReader(lines)), list[Point], strict=False)
-
-
-def table(points: Sequence[Point]) -> str:
-    """Each fifth of the way as Markdown: medians of speed, the most of what is stored."""
-    lines = [
-        "| after so many puts | puts a second | put p50, p99 | memory | raft.db | its WAL | log entries |",
-        "|---|---|---|---|---|---|---|",
-    ]
+def fifths(points: Sequence[Point]) -> list[tuple[str, ...]]:
+    """A row for each fifth of the way: medians of speed, and the most of what is stored."""
     fifth = max(1, len(points) // 5)
-    for part in (points[begin : begin + fifth] for begin in range(0, len(points), fifth)):
-        lines.append(
-            f"| {part[-1].puts:,} | {median(point.puts_per_s for point in part):,.0f} "
-            f"| {median(point.p50_ms for point in part):.0f} ms, {median(point.p99_ms for point in part):.0f} ms "
-            f"| {max(point.memory_mb for point in part):.0f} MiB | {max(point.raft_db_mb for point in part):.0f} MiB "
-            f"| {max(point.wal_mb for point in part):.1f} MiB | {max(point.log_entries for point in part):,} |"
+    return [
+        (
+            f"{part[-1].puts:,}",
+            f"{median(point.puts_per_s for point in part):,.0f}",
+            f"{median(point.p50_ms for point in part):.0f} ms, {median(point.p99_ms for point in part):.0f} ms",
+            f"{max(point.memory_mb for point in part):.0f} MiB",
+            f"{max(point.raft_db_mb for point in part):.0f} MiB",
+            f"{max(point.wal_mb for point in part):.1f} MiB",
+            f"{max(point.log_entries for point in part):,}",
         )
-    return "\n".join(lines)
+        for part in (points[begin : begin + fifth] for begin in range(0, len(points), fifth))
+    ]

@@ -40,13 +40,8 @@ def median_rate(runs: list[Run]) -> float:
 
 
 def table(result: ReplicatedResult) -> str:
-    """The conditions and the figures, as Markdown."""
-    machine = result.machine
-    conditions = (
-        f"Quorate {machine.quorate} ({machine.commit}), PySyncObj {machine.pysyncobj}, Python {machine.python}; "
-        f"{result.began}. {machine}. Medians of {len(result.comparisons[0].runs)} alternating rounds; ratios are of "
-        "one round each: median (least to most)."
-    )
+    """The figures as Markdown."""
+    conditions = f"PySyncObj {result.machine.pysyncobj}; {len(result.comparisons[0].runs)} rounds."
     lines = [conditions, "", "| load | calls | slowest call | compared with | calls | ratio |", "|---" * 6 + "|"]
     for row in result.comparisons:
         ratios = [ours.rate / theirs.rate for ours, theirs in zip(row.runs, row.baseline_runs, strict=True)]

@@ -1,8 +1,4 @@
-"""What growth costs, as figures and as a table.
-
-What lives here: what was measured, and how it is shown.  What does not: measuring (bench/scale.py), and the page that
-it is shown in (bench/pages.py).
-"""
+"""What growth costs, as figures and as a table."""
 
 from __future__ import annotations
 
@@ -35,7 +31,7 @@ class Cost(msgspec.Struct):
 
     took_s: float = 0.0
     put_s: float = 0.0
-    stall_ms: float = msgspec.field(default=0.0, name="turn_ms")
+    stall_ms: float = 0.0
     queued_ms: float = 0.0
     cpu_s: float = 0.0
     memory_mb: float = 0.0
@@ -75,17 +71,6 @@ def table(result: ScaleResult) -> str:
     """The result as Markdown."""
     lines = [_conditions(result), "", f"| {' | '.join(_HEAD)} |", "|---" * len(_HEAD) + "|"]
     lines += [row(name, size, cost) for name, costs in result.costs.items() for size, cost in costs.items()]
-    return "\n".join(lines)
-
-
-def largest_sizes(result: ScaleResult) -> str:
-    """The part that is published: of each story, the largest size that was not refused."""
-    heads = "what", "how many", "took", "slowest put of another client", "elections"
-    lines = [_conditions(result), "", f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
-    for name, costs in result.costs.items():
-        if sizes := [size for size, cost in costs.items() if not cost.refused]:
-            cost = costs[max(sizes)]
-            lines.append(f"| {name} | {max(sizes):,} | {cost.took_s:.2f} s | {_put(cost)} | {cost.elections} |")
     return "\n".join(lines)
 
 

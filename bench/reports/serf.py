@@ -1,7 +1,7 @@
 """The comparison of membership as figures: medians over the repeats, ratios within each, shown as tables.
 
 What lives here: what was measured, and what follows from it.  What does not: measuring (bench/serf.py), and the page
-and the picture (bench/pages.py, serf_plot.py).
+(bench/pages.py).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class MembersIdle(msgspec.Struct, frozen=True):
 
 
 class Idle(msgspec.Struct, frozen=True):
-    """What idle servers cost, in a run that may be another one than the stories'.
+    """What idle servers cost.
 
     members: by the number of servers, by the system's name.
     """

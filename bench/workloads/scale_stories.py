@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -15,7 +16,6 @@ from typing import Any, Final, Protocol
 
 import zmq
 
-from bench.readers import readers
 from quorate import Client, Get, KeyValue, Lock, Put
 from storage.kv.messages.protocol import put
 from transport.client.errors import error_of
@@ -41,7 +41,7 @@ HANDOVERS: Final = 10
 SEATS_S: Final = 3.0
 """Until all watches have begun, or all wait in a queue."""
 TIMES: Final = 20
-READ_S: Final = 5.0
+READ_S: Final = 7.0
 PAGES_KEYS: Final = 8_192
 LOOK_PERIOD_S: Final = 0.05
 TIMEOUT_MS: Final = 60_000
@@ -176,13 +176,18 @@ async def listed(stage: Stage, size: int) -> None:
 
 
 async def slow_readers(stage: Stage, size: int) -> None:
-    """So many ask for ten pages of a megabyte a second and take one (listers.py), for five seconds."""
+    """So many ask for ten pages of a megabyte a second and take one (listers.py), for some seconds."""
     value = bytes(1_024)
     for part in _parts(PAGES_KEYS):
         await stage.client.kv.put_many({f"page/{number:06}": value for number in part})
     async with stage.measured():
-        with readers(size, 0, [stage.leader, stage.follower]):
+        command = "-m", "bench.workloads.listers", str(size), "0", stage.leader, stage.follower
+        listers = await asyncio.create_subprocess_exec(sys.executable, *command)
+        try:
             await asyncio.sleep(READ_S)
+        finally:
+            listers.kill()
+            await listers.wait()
 
 
 async def old_revision(stage: Stage, size: int) -> None:

@@ -1,9 +1,10 @@
 """Fills a server under a real memory limit until the store is full, and brings it back from its backups.
 
-    python -m tests.buckets.capacity CGROUP orders|BYTES
+    python -m tests.buckets.capacity CGROUP [orders|BYTES]
 
 CGROUP is the folder of an empty cgroup with a memory limit, which the servers join.  The rows are orders with two
-indexes, or so many random bytes.
+indexes, or so many random bytes.  Without that argument the limit must be 1 GiB, and the figures of all KINDS go into
+docs/how-to/sizing.md.
 """
 
 import argparse
@@ -14,10 +15,21 @@ from itertools import count
 from pathlib import Path
 
 from bench.harness.usage import peak_rss_mb
+from bench.pages import with_figures
+from bench.reports.figures import markdown
 from quorate import StoreFull, SyncClient
 from tests.buckets.large_store import BATCH_ROWS, PATIENCE_S, BareShop, Shop
 from tests.support.cluster import Cluster
+from tests.support.command import ROOT
 from tests.support.waiting import wait_until
+
+PAGE = ROOT / "docs/how-to/sizing.md"
+HEADS = "Data", "Rows for 1 GiB", "Peak while filling", "Peak of a return from backups"
+KINDS = {
+    "orders": "orders of 235 bytes of JSON, with two indexes",
+    "256": "values of 256 bytes that do not compress",
+    "8192": "values of 8 KiB that do not compress",
+}
 
 
 def fill(client, kind):
@@ -31,7 +43,7 @@ def fill(client, kind):
 
 
 def serve(folder, target, cgroup, kind=None):
-    """Start a server with an empty disk, fill it if a kind is given, and stop it.  Returns its number of keys."""
+    """Start a server with an empty disk, fill it if a kind is given, and stop it.  Returns its keys and its peak."""
     folder.mkdir()
     with closing(Cluster(folder)) as cluster:
         server = cluster.add("--profile=lan", f"--backup-to={target}", "--backup-every=1d", "--stop-timeout=50")
@@ -41,20 +53,33 @@ def serve(folder, target, cgroup, kind=None):
         if kind:
             with SyncClient(server.address, timeout_s=60) as client, suppress(StoreFull):
                 fill(client, kind)
-        keys = server.status()["store_keys"]
-        print(f"{folder.name}: {keys:,} keys, at most {peak_rss_mb(server.pid):.0f} MiB", flush=True)
+        keys, peak = server.status()["store_keys"], f"{peak_rss_mb(server.pid):.0f} MiB"
+        print(f"{folder.name}: {keys:,} keys, at most {peak}", flush=True)
         assert server.stop() == 0
-        return keys
+        return keys, peak
+
+
+def measure(cgroup, kind):
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as target:
+        keys, filling = serve(Path(folder, "full"), target, cgroup, kind)
+        restored, returning = serve(Path(folder, "back"), target, cgroup)
+    assert restored == keys
+    return f"{round(keys, -2):,}", filling, returning
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cgroup")
-    parser.add_argument("kind")
+    parser.add_argument("kind", nargs="?")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as target:
-        keys = serve(Path(folder, "full"), target, options.cgroup, options.kind)
-        assert serve(Path(folder, "back"), target, options.cgroup) == keys
+    if options.kind:
+        measure(options.cgroup, options.kind)
+        return
+    limits = (Path(options.cgroup, name) for name in ("memory.max", "memory.limit_in_bytes"))
+    if not any(path.exists() and path.read_text().strip() == str(1 << 30) for path in limits):
+        parser.error(f"{options.cgroup} is no cgroup with a memory limit of 1 GiB")
+    rows = [(title, *measure(options.cgroup, kind)) for kind, title in KINDS.items()]
+    PAGE.write_text(with_figures(PAGE.read_text("utf-8"), "make bench-capacity", markdown(HEADS, rows)), "utf-8")
 
 
 if __name__ == "__main__":

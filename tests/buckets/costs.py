@@ -2,7 +2,7 @@
 
     python -m tests.buckets.costs [--megabytes 1000] [--rounds 3] [--out docs/results] [ROW ...]
 
-Each row's docstring has its method.  With --out, the measured rows replace those of the page, and the others stay.
+Each row's docstring has its method.  With --out, the measured rows become the table of the page.
 """
 
 import argparse
@@ -22,6 +22,7 @@ from threading import Event
 
 from bench import pages
 from bench.harness import machine
+from bench.reports.figures import Figures
 from bench.workloads.loads import VALUE
 from bench.workloads.service import Service
 from quorate import Client
@@ -303,7 +304,7 @@ ROWS = ("idle", "lost", "uploads", "stop", "commands", "zero")
 
 
 def main():
-    """Measure, and publish each row as it comes."""
+    """Measure, and print each row as it comes."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(ROWS))
     parser.add_argument("--megabytes", type=int, default=1000, help="the size of the large store")
@@ -317,23 +318,18 @@ def main():
     rows = [row for row in ROWS if row in (options.rows or ROWS)]
     with ExitStack() as stack, ThreadPoolExecutor(1) as aside:
         bench = Bench(stack, options.megabytes, options.rounds)
-        host = machine.look(bench.folder)
+        host, figures = machine.look(bench.folder), []
 
-        def publish(row, title, figure):
+        def note(title, figure):
             print(f"{title}: {figure}", flush=True)
-            if options.out:
-                path = options.out / pages.BUCKET
-                kept = pages.read(path, pages.Figures).rows if path.exists() else {}
-                kept[row] = title, figure, host.commit, f"{os.getloadavg()[0]:.1f}"
-                conditions = f"Quorate {host.quorate}, Python {host.python}. {host}."
-                pages.keep(pages.Figures(conditions, {one: kept[one] for one in ROWS if one in kept}), path)
-                pages.write(options.out)
+            figures.append((title, figure))
 
         idle = aside.submit(bench.idle) if "idle" in rows else None  # It only waits.
         for row in rows[bool(idle) :]:
-            publish(row, *getattr(bench, row)())
+            note(*getattr(bench, row)())
         if idle:
-            publish("idle", *idle.result())
+            note(*idle.result())
+    pages.publish(Figures(host, "", ("what", "median (least to most)"), figures), options.out, pages.BUCKET)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Three replicas with a large table go through a rollout without volumes, a killed leader and a return from the bucket.
 
-    python -m tests.buckets.large_store [--rows 10000000]
+    python -m tests.buckets.large_store [--rows 10000000] [--out docs/results]
 
 One server is filled, and two join it.  From then on a client places and reads orders.  No call may fail unless a server
 is killed or all are stopped, and no server may take over 5 GiB.  After each step the table must have the right size,
@@ -27,7 +27,10 @@ from pathlib import Path
 from random import Random
 from threading import Event
 
+from bench import pages
+from bench.harness import machine
 from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb, rss_mb
+from bench.reports.figures import Figures
 from quorate import ClientError, Replicated, SyncClient, Table, command, query
 from tests.support.cluster import Cluster
 from tests.support.process import end_all
@@ -40,6 +43,14 @@ PATIENCE_S = 3600.0
 BATCH_ROWS = 1_000
 SAMPLE_ROWS = 1_000
 CALLS_EVERY_S = 0.05
+PUBLISHED = {
+    "fill": "the table is filled",
+    "two indexes": "two indexes are built",
+    "snapshot": "a snapshot is made",
+    "restart": "a server restarts",
+    "rollout": "all three are replaced, without volumes",
+    "return": "all three return from the bucket",
+}
 LOOK_EVERY_S = 0.25
 """Rarely, so that the figures have little of it."""
 
@@ -120,6 +131,7 @@ class Trial:
         self.numbers = count(rows)
         self.placed, self.in_doubt, self.problems = [], set(), []
         self.empty_mib, self.calls_seen = 0.0, ""
+        self.figures = []
 
     def run(self):
         first = self.cluster.add("--profile=lan")
@@ -197,6 +209,9 @@ class Trial:
             f"{self.calls_seen}",
             flush=True,
         )
+        if name in PUBLISHED:
+            took_s = time.monotonic() - began
+            self.figures.append((PUBLISHED[name], f"{took_s:.1f} s", f"{most_s:.1f} s", f"{peak_mib:,.0f} MiB"))
         self.expect(peak_mib <= MEMORY_MAX_MIB, f"{name}: a server took {peak_mib:,.0f} MiB")
 
     @contextmanager
@@ -272,7 +287,9 @@ def _repeating(work, every_s):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", type=int, default=10_000_000)
-    rows = parser.parse_args().rows
+    parser.add_argument("--out", type=Path)
+    options = parser.parse_args()
+    rows, host = options.rows, machine.look(Path(tempfile.gettempdir()))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     logging.disable(logging.WARNING)
     with ExitStack() as stack:
@@ -290,6 +307,8 @@ def main():
                 print(f"--- {title}\n{lines}", file=sys.stderr)
             raise
     print("ok: no call failed in the rollout, no order was missed, and each server stayed within 5 GiB")
+    heads = "step", "time", "processor time", "peak memory"
+    pages.publish(Figures(host, f"{rows:,} orders; one run.", heads, trial.figures), options.out, pages.LARGE)
 
 
 if __name__ == "__main__":

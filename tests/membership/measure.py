@@ -1,4 +1,4 @@
-"""The measurements of gossip in docs/internals/performance.md: how often each experiment runs, and its goals.
+"""The measurements of gossip among many: how often each experiment runs, and its goals.
 
 Why the figures are as they are:
 

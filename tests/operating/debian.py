@@ -14,7 +14,7 @@ KEPT = ROOT / "build" / "debian"
 
 def call(*command, **options):
     """Run a command that has to succeed; returns what it prints."""
-    assert shutil.which(command[0]), f"{command[0]} is not installed: `make help` names the packages"
+    assert shutil.which(command[0]), f"{command[0]} is not installed: `make list` names the packages"
     # pip's settings name files of this machine, which another root does not have.
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PIP_", "PYTHON"))}
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False, **options)

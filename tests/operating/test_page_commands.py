@@ -138,11 +138,8 @@ def test_systemd_understands_the_units(terminal):
 
 def test_a_change_is_compared_with_the_last_commit(terminal):
     """With fewer repeats than the benchmarks make by default."""
-    compare, count = commands("docs/internals/performance.md", "Measure a change")
+    (compare,) = commands("docs/internals/performance.md", "Measure a change")
 
     table = terminal.type(f"cd {ROOT} && {compare} --rounds 1 --seconds 0.5")
     assert "| load | after | before | etcd |" in table
     assert len(re.findall(r"^\| (?:put|get), \d+ in flight \| [\d,]+/s ", table, re.MULTILINE)) == 3
-
-    counted = terminal.type(f"cd {ROOT} && {count} --calls 20")
-    assert re.search(r"a lone put: client \d+, leader \d+, follower \d+ Python calls", counted)

@@ -24,13 +24,13 @@ from bench.pages import (
     write,
 )
 from bench.reports.calls import CallsResult, Comparison, Run
+from bench.reports.compare import Result
 from bench.reports.failover import FailoverResult
-from tests.membership import page as gossip
 from tests.unit.project.sources import ROOT
 
 DOCS = ROOT / "docs"
 KEPT = DOCS / "results"
-FIGURES = figures_of(KEPT) | {gossip.COMMAND: gossip.tables(json.loads((KEPT / "gossip.json").read_text("utf-8")))}
+FIGURES = figures_of(KEPT)
 
 
 @pytest.mark.parametrize("command", FIGURES)
@@ -42,7 +42,7 @@ def test_the_page_shows_what_the_kept_result_says(command: str) -> None:
 
 @pytest.mark.parametrize("command", RESULTS)
 def test_the_page_has_a_place_for_every_command(command: str) -> None:
-    """A run of 25 minutes must not end with a result that has nowhere to go."""
+    """A long run must not end with a result that has nowhere to go."""
     assert "new" in with_figures((DOCS / PAGE).read_text("utf-8"), command, "new")
 
 
@@ -52,12 +52,16 @@ def test_the_readme_quotes_the_page() -> None:
     assert with_figures(text, HEADLINES, headlines(KEPT)) == text
 
 
-@pytest.mark.parametrize("file", [CALLS, pages.WORK, pages.COMPARED, pages.ETCD_API, FAILOVERS])
-def test_the_readme_names_the_python_that_made_its_figures(file: str) -> None:
-    """A result of another build needs another sentence."""
-    for path in KEPT.glob(file):
-        python = json.loads(path.read_text("utf-8"))["machine"]["python"]
-        assert f"Debian's Python {python} made the figures" in (ROOT / "README.md").read_text("utf-8")
+def test_the_machine_is_described_once_unless_a_result_is_of_another(tmp_path: Path) -> None:
+    """A benchmark that fails leaves its earlier result, which must not pass for a new one."""
+    result = read(KEPT / FAILOVERS, FailoverResult)
+    keep(result, tmp_path / FAILOVERS)
+    keep(CallsResult(replace(result.machine, load=9, commit="later"), "15", "today", 1, []), tmp_path / CALLS)
+    assert pages.conditions(tmp_path).count(result.machine.processor) == 1
+
+    keep(replace(result, machine=replace(result.machine, quorate="0.0.1")), tmp_path / FAILOVERS)
+
+    assert "\n- `make failover`: Quorate 0.0.1 on" in pages.conditions(tmp_path)
 
 
 def test_every_headline_call_is_measured_beside_postgresql() -> None:
@@ -73,7 +77,7 @@ def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) ->
     folder = shutil.copytree(
         KEPT, tmp_path / "results", ignore=shutil.ignore_patterns(CALLS, pages.WORK, pages.MILLION)
     )
-    machine, store = read(KEPT / FAILOVERS, FailoverResult).machine, headlines(folder)
+    machine, store = read(KEPT / pages.COMPARED, Result).machine, headlines(folder)
     many = calls.ROWS["booking-64"].title
 
     def measure(file: str, load: str, delay_ms: float, ours: float, theirs: float) -> None:
@@ -139,10 +143,8 @@ def test_the_headlines_name_the_release_and_the_build_of_python(tmp_path: Path) 
     keep(CallsResult(machine, "15", "today", 1, [booking]), tmp_path / CALLS)
     keep(replace(failovers, machine=machine), tmp_path / FAILOVERS)
 
-    lines = headlines(tmp_path).splitlines()
-
-    assert f"Measured with Quorate 9.0.0 on Python {machine.python}." in lines
-    assert f"The failover is of Quorate 9.0.0 on Python {machine.python}." in lines
+    assert f"Measured with Quorate 9.0.0 on Python {machine.python}: {machine.processor}" in headlines(tmp_path)
+    assert ", and with Quorate " in headlines(tmp_path)
 
 
 def test_a_result_elsewhere_changes_no_page(tmp_path: Path) -> None:

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-from msgspec.structs import replace
-
-from bench import scale
 from bench.harness.machine import look
-from bench.pages import SCALE, keep
-from bench.reports.scale import Cost, ScaleResult, largest_sizes, table
+from bench.reports.scale import Cost, ScaleResult, table
 from bench.workloads.steady_writer import SteadyWriter
 
 
@@ -23,24 +18,6 @@ def test_a_size_over_a_limit_says_so(tmp_path: Path) -> None:
     lines = table(ScaleResult("today", look(tmp_path), {"leases": costs})).splitlines()
     assert "| leases | 700 | 1.50 s | 0.25 s | under 15 ms |" in lines[-2]
     assert "| leases | 70,000 | refused after 9.00 s: full | not answered | 40 ms |" in lines[-1]
-
-
-def test_the_page_shows_the_largest_size_that_was_not_refused(tmp_path: Path) -> None:
-    """A refused size measures only the limit."""
-    costs = {3: Cost(), 30: Cost(took_s=2, put_s=-1), 300: Cost(refused="too many")}
-    lines = largest_sizes(ScaleResult("today", look(tmp_path), {"members": costs})).splitlines()
-    assert lines[4:] == ["| members | 30 | 2.00 s | not answered | 0 |"]
-
-
-def test_a_run_in_parts_goes_on_at_the_same_commit_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Figures of two releases are never in one table."""
-    machine = replace(look(tmp_path), commit="one")
-    keep(ScaleResult("today", machine, {"leases": {700: Cost()}}), tmp_path / SCALE)
-    monkeypatch.setattr(scale, "look", lambda _: machine)
-    assert "leases" in scale.begun(tmp_path).costs
-    assert not scale.begun(None).costs
-    monkeypatch.setattr(scale, "look", lambda _: replace(machine, commit="another"))
-    assert not scale.begun(tmp_path).costs
 
 
 def test_the_slowest_put_is_one_that_was_under_way(tmp_path: Path) -> None:

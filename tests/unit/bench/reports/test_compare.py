@@ -86,10 +86,9 @@ def test_what_was_left_out_is_told_below_the_rates() -> None:
 
 
 def test_the_conditions_are_told() -> None:
-    """The machine, the releases, the repeats, and what went wrong."""
+    """The peer's release, the rounds, and what went wrong."""
     text = of_loads(RESULT)
-    assert "etcd 3.4.23, PySyncObj 0.3.17" in text
-    assert "Medians of 1 repeats of 1 s" in text
+    assert "etcd 3.4.23; 1 rounds of 1 s" in text
     assert "made again: etcd, put-512." in text
 
 

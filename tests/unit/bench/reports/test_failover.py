@@ -19,9 +19,8 @@ FAILOVERS = FailoverResult(
 
 
 def test_failovers_are_shown_with_the_run_they_are_of() -> None:
-    """Commit, time, machine and runs; of each system the median, the least and the most."""
+    """The peer's release and the rounds; of each system the median, the least and the most."""
     text = of_failovers(FAILOVERS)
-    assert text.startswith("Quorate 0 (abc), etcd 3.4.23, Python 3.11; 2026-01-01T00:00:00+00:00. cpu, 2 cores, 8 GB")
-    assert " 3 runs of each, alternately: median (least to most).\n\n" in text
+    assert text.startswith("etcd 3.4.23; 3 rounds.\n\n")
     assert "| SIGKILL of the leader | 0.10 (0.05-0.20) | 1.10 (1.00-3.00) |\n" in text
     assert "| SIGSTOP of the leader | 0.70 (0.50-0.90) | 1.30 (1.00-2.00) |" in text

@@ -1,29 +1,11 @@
-"""The tables of gossip among many in docs/internals/performance.md, and their picture, from a measurement."""
+"""The figures of gossip among many, as tables."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final
 
-from bench.pages import PAGE, with_figures
 from tests.membership.measure import percentile
-
-COMMAND: Final = "make gossip-scale"
-_BLUE, _ORANGE, _GREY = "#2a6fbb", "#e08e2b", "#9a9a9a"
-_PUBLISHED: Final = ("detection", "spread", "load")
-
-
-def write(figures: dict[str, Any], folder: Path) -> None:
-    """Put the tables into the folder's page, and draw the picture in its results/."""
-    page = folder / PAGE
-    page.write_text(with_figures(page.read_text("utf-8"), COMMAND, tables(figures)), "utf-8")
-    draw(figures, folder / "results" / "gossip.svg")
-
-
-def tables(figures: dict[str, Any]) -> str:
-    """The figures that the page shows, as Markdown."""
-    return all_tables({name: figures[name] for name in _PUBLISHED if name in figures})
 
 
 def all_tables(figures: dict[str, Any]) -> str:
@@ -134,51 +116,3 @@ def _split(kinds: dict[str, float]) -> tuple[float, float]:
     """What probes and news take, and what comparing and exchanging everything takes."""
     synced = sum(value for kind, value in kinds.items() if kind.endswith(("compare", "sync")))
     return sum(kinds.values()) - synced, synced
-
-
-def draw(figures: dict[str, Any], path: Path) -> None:
-    """Write the picture as SVG; the same figures give the same bytes."""
-    # Only the extra "bench" has it.
-    import matplotlib as mpl
-
-    mpl.use("svg")
-    mpl.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quorate", "font.size": 9})
-    # After use(): pyplot would otherwise look for a screen.
-    from matplotlib import pyplot as plt
-
-    figure, (left, middle, right) = plt.subplots(1, 3, figsize=(11, 3.4), layout="constrained")
-    _draw_detection(left, figures.get("detection", []))
-    _draw_spread(middle, figures.get("spread", []))
-    _draw_load(right, figures.get("load", []))
-    for axes in (left, middle, right):
-        axes.spines[["top", "right"]].set_visible(False)
-        axes.grid(alpha=0.25)
-        axes.set_axisbelow(True)
-    figure.savefig(path, format="svg", metadata={"Date": None})
-    plt.close(figure)
-
-
-def _draw_detection(axes: Any, rows: list[dict[str, Any]]) -> None:
-    for row, colour in zip(rows, (_BLUE, _ORANGE, _GREY), strict=False):
-        times = sorted(row["all_s"])
-        shares = [(number + 1) / len(times) for number in range(len(times))]
-        axes.step(times, shares, where="post", color=colour, label=f"{row['members']} members")
-    axes.set(xlabel="s after the death of a silent host", ylabel="share of runs in which all know", xlim=(0, None))
-    if rows:
-        axes.legend(frameon=False, loc="upper left")
-
-
-def _draw_spread(axes: Any, rows: list[dict[str, Any]]) -> None:
-    for row, colour in zip(rows, (_GREY, _ORANGE, _BLUE), strict=False):
-        times = [time for time in row["times_s"] if time < 1e6]
-        axes.plot(times, [(number + 1) / row["members"] for number in range(len(times))], color=colour)
-        axes.annotate(f" {row['members']:,}", (times[len(times) // 2], 0.5), color=colour)
-    axes.set(xlabel="s after a join", ylabel="share of members that know it", xlim=(0, None))
-
-
-def _draw_load(axes: Any, rows: list[dict[str, Any]]) -> None:
-    members = [row["members"] for row in rows]
-    axes.plot(members, [_split(row["bytes"])[0] for row in rows], "o-", color=_BLUE, label="probes and gossip")
-    axes.plot(members, [_split(row["bytes"])[1] for row in rows], "o-", color=_GREY, label="push/pull")
-    axes.set(xscale="log", ylim=(0, None), xlabel="members", ylabel="bytes a second and member, at rest")
-    axes.legend(frameon=False)

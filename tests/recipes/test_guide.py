@@ -8,12 +8,12 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from websockets.sync.client import connect
 
-from tests.bookings.guests import request
 from tests.ports import free_ports
 from tests.recipes.recipe import Shell
 from tests.support.command import ROOT
 from tests.support.pages import changed, programs, section
 from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.web import request
 
 pytestmark = pytest.mark.recipes
 GUIDE = "docs/tutorial/guide.md"

@@ -13,16 +13,17 @@ import click
 from tests.package.installing import run
 from tests.replicas.fleet import deployment
 from tests.replicas.ledger import Ledger
+from tests.replicas.mailbox import mails_of
 from tests.replicas.pairs import play_seeds
 from tests.replicas.recipe import build
 from tests.replicas.trial import Trial
 from tests.support.releases import PREVIOUS, export
 
-SHORT = ("five", "blue-green", "crash-loop", "staging", "zero", "upgrade", "pairs")
+SHORT = ("five", "blue-green", "crash-loop", "staging", "zero", "mails", "upgrade", "pairs")
 FULL = (
     *("five", "surge", "blue-green", "scale", "crash-loop", "zone", "cut-off", "staging", "staging-named"),
     *("zero", "zero-in-turn", "kill", "kill-after-schedule", "two-of-three", "three-of-five", "majority-cut-off"),
-    *("upgrade", "controls", "pairs"),
+    *("version-2", "mails", "upgrade", "controls", "pairs"),
 )
 SEEDS = {"short": (3,), "full": range(20)}
 ROW = "{:<22}{:>9}{:>10}{:>17}  {}"
@@ -57,9 +58,9 @@ def main(size, keep, seeds, jobs, stages):
         previous = {name: built[name] for name in ("PATH", "PYTHONPATH")}
     click.echo(ROW.format("stage", "seconds", "bookings", "longest gap, s", ""))
     if in_turn := [stage for stage in stages if stage != "pairs"]:
-        with deployment(folder, key, variables) as (fleet, bucket):
+        with deployment(folder, key, variables) as (fleet, bucket), mails_of(fleet) as mails:
             ledger = Ledger(fleet)
-            play(Trial(fleet, ledger, bucket, size == "short", previous), ledger, in_turn)
+            play(Trial(fleet, ledger, bucket, mails, size == "short", previous), ledger, in_turn)
     if "pairs" in stages:
         for row in play_seeds(folder, key, variables, seeds or SEEDS[size], jobs):
             click.echo(ROW.format(*row))

@@ -15,13 +15,13 @@ from itertools import count
 from pathlib import Path
 
 from quorate import SyncClient
-from tests.bookings.guests import request
 from tests.operating.hosts import Hosts
 from tests.replicas.bucket import Bucket
 from tests.replicas.recipe import COMMAND, VARIABLES
 from tests.support.process import Process, end_all, wait_for
 from tests.support.seaweed import seaweed
 from tests.support.waiting import DEADLINE_S
+from tests.support.web import request
 
 NAME, PORT = VARIABLES["QUORATE_PEER"].split(":")
 ZONES = "abc"

@@ -56,13 +56,13 @@ def ids_of(rows):
     return {path_of(booking): booking["id"] for booking in map(json.loads, rows)}
 
 
-def _bookings(page_from):
+def _rows(page_from):
     rows, start = [], SEATS
     while start:
         page = page_from(start)
         rows += [found.value for found in page.items]
         start = page.next
-    return ids_of(rows)
+    return rows
 
 
 class Ledger:
@@ -116,14 +116,18 @@ class Ledger:
         return self._booked_s - self._times_s[seat]
 
     def stored(self):
-        """The bookings, read as plain keys so that the check does not rest on the application."""
+        """The id of each seat's stored booking."""
+        return ids_of(self.rows())
+
+    def rows(self):
+        """The bookings as JSON, read as plain keys so that the check does not rest on the application."""
         with self._fleet.client() as client:
-            return _bookings(lambda start: client.kv.list(SEATS, start=start))
+            return _rows(lambda start: client.kv.list(SEATS, start=start))
 
     def applied_at(self, replica):
         """The ids of the bookings in this replica's own copy.  It needs no quorum."""
         with SyncClient(replica.server, key=self._fleet.key) as client:
-            return set(_bookings(lambda start: client.kv.list_stale(SEATS, start=start).answer).values())
+            return set(ids_of(_rows(lambda start: client.kv.list_stale(SEATS, start=start).answer)).values())
 
     def cluster_of(self, replica):
         """The id of its server's cluster, or "" if it has none or does not say."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import random
+import shutil
 import signal
 import time
 from contextlib import contextmanager
@@ -24,9 +26,9 @@ CUT_OFF_S = 2 * STALE_S["lan"] + 10
 class Trial:
     """Each stage begins with any number of replicas, and ends with ready ones.  It may return a remark."""
 
-    def __init__(self, fleet, ledger, bucket, is_short, previous):
+    def __init__(self, fleet, ledger, bucket, mails, is_short, previous):
         """previous: the variables that run the last release."""
-        self._previous = previous
+        self._mails, self._previous = mails, previous
         self._fleet, self._ledger, self._bucket, self._is_short = fleet, ledger, bucket, is_short
 
     @contextmanager
@@ -116,7 +118,7 @@ class Trial:
     def staging(self, **variables):
         """Every replica is replaced under a worker and tasks, and staging starts at the addresses that become free."""
         fleet, ledger = self._fleet, self._ledger
-        staging = fleet.beside("staging", **LIGHT, **variables)
+        staging = fleet.beside("staging", SMTP_SERVER="", **LIGHT, **variables)
         with self._under_bookings():
             clients = Clients(fleet)
             busy, paused = clients.start_task(), clients.start_task()
@@ -184,6 +186,8 @@ class Trial:
             self._come_back(replicas, **variables)
             took_s = time.monotonic() - began
         stored = ledger.stored()
+        for booking in set(self._mails) - set(stored.values()):  # It was lost after its mail had gone out.
+            del self._mails[booking]
         lost = {seat: ledger.age_s(seat) for seat, _ in sold.items() - stored.items()}
         ledger.confirmed = {seat: one for seat, one in sold.items() if seat not in lost}
         too_old = [f"{seat}, {age_s:.1f} s old" for seat, age_s in lost.items() if age_s > LOSS_S]
@@ -240,6 +244,40 @@ class Trial:
             fleet.reunite(rest)
             fleet.admit(rest)
             fleet.stop(majority)
+
+    def version_2(self):
+        """Version 2 of the application replaces each replica in turn, and a task then prices the older bookings."""
+        fleet = self._fleet
+        sources = shutil.copytree(fleet.variables["PYTHONPATH"], fleet.folder / "version-2")
+        shutil.copy(sources / "examples/bookings/desk_v2.py", sources / "examples/bookings/desk.py")
+        with self._under_bookings():
+            fleet.variables["PYTHONPATH"] = str(sources)
+            for old in fleet.running:
+                fleet.scale(4, **LIGHT)
+                self._ledger.wait_for_bookings()
+                fleet.stop([old])
+            assert fleet.start_client("migration", "python", "-m", "examples.bookings.desk").wait_exit(READY_S) == 0
+        totals, rows = self._when_all_is_sent()
+        assert all(row.get("price") for row in rows), "a booking has no price"
+        # If version 1 had dropped a price when it marked a row, the migration would have counted that price again.
+        assert totals["revenue"] == sum(row["price"] for row in rows), totals
+
+    def mails(self):
+        """Each booking of the stages so far has got its mail, and no mail is without a booking."""
+        with self._under_bookings():
+            pass
+        totals, rows = self._when_all_is_sent()
+        assert self._mails.keys() == {row["id"] for row in rows}, "the mails do not match the bookings"
+        assert all(row["mailed"] for row in rows), "a change of a row was lost"
+        assert totals["booked"] == len(rows), totals
+        return f"{self._mails.total() - len(rows)} mails came again"
+
+    def _when_all_is_sent(self):
+        def look():
+            status, text = self._fleet.balanced[0].ask("GET", "/totals")
+            return totals if status == 200 and not (totals := json.loads(text))["unsent"] else pass_time(0.5)
+
+        return wait_until("the outbox is empty", look, READY_S), [*map(json.loads, self._ledger.rows())]
 
     def upgrade(self):
         """The last release begins on a new target.  This one replaces it and brings the backup key.  Then `kill`."""

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.recipes
 
 FILES = {
     "settings.py": "SECRET_KEY = 'test'\nROOT_URLCONF = 'urls'\nINSTALLED_APPS = ['early.Early']\n",
+    "store.py": "from shop import Shop\nfrom state import client\nshop = Shop.on(client)\n",
     # The earliest moment: Django has no test runner yet.
     "early.py": """
 from django.apps import AppConfig
@@ -118,7 +119,7 @@ def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, 
     """A server would make its data directory."""
     pages = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("application-tests", "django"))
     page = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", pages, re.DOTALL))
-    for name, text in (FILES | {name: page[name] for name in ("shop.py", "store.py", "tests.py")}).items():
+    for name, text in (FILES | {name: page[name] for name in ("shop.py", "state.py", "tests.py")}).items():
         (tmp_path / name).write_text(text)
 
     done = run_tests(tmp_path, line, START_METHOD=start_method)

@@ -32,7 +32,7 @@ def host(tmp_path: Path) -> Host:
         (host.folder / name).write_text(program)
     (host.folder / "settings.py").write_text("DEBUG = True\nSECRET_KEY = 'test'\nROOT_URLCONF = 'urls'\n")
     (host.folder / "wsgi.py").write_text(
-        "from django.core.wsgi import get_wsgi_application\napp = get_wsgi_application()\nimport urls\n"
+        "from django.core.wsgi import get_wsgi_application\napp = get_wsgi_application()\nimport state\n"
     )
     host.variables |= {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONUNBUFFERED": "1"}
     return host

@@ -1,4 +1,4 @@
-"""A contributor follows CONTRIBUTING.md: the quick test, and a new operation in a copy of the checkout."""
+"""A contributor follows CONTRIBUTING.md: the quick test, and its two changes in a copy of the checkout."""
 
 from __future__ import annotations
 
@@ -34,10 +34,7 @@ def test_the_quick_test() -> None:
 @pytest.mark.long
 def test_adding_an_operation(tmp_path: Path) -> None:
     """The new test fails until the page's changes are made.  Then it passes, and a real server answers the command."""
-    for folder in FOLDERS:
-        shutil.copytree(ROOT / folder, tmp_path / folder)
-    for file in ("cli.py", "pyproject.toml"):
-        shutil.copy(ROOT / file, tmp_path)
+    copy_checkout(tmp_path)
     port = free_ports(2)
     shell = Shell(tmp_path, {"127.0.0.1:7946": f"127.0.0.1:{port}"})
     row, entry, handler, test, command, module, _ = (block.text for block in blocks(PAGE, ADD))
@@ -58,6 +55,29 @@ def test_adding_an_operation(tmp_path: Path) -> None:
         shell.until(ask, r"^\d+ s$")
     finally:
         shell.until(down)
+
+
+@pytest.mark.long
+def test_changing_replicated_classes(tmp_path: Path) -> None:
+    """The new test fails until the page's method is added."""
+    copy_checkout(tmp_path)
+    shell = Shell(tmp_path, {"127.0.0.1:7946": ""})
+    test, method, console = blocks(PAGE, "Change replicated classes")
+    (run_test,) = console.commands
+
+    append(tmp_path / "tests/unit/quorate/replicated/test_classes.py", test.text)
+    assert "1 failed" in shell.run(run_test).stdout
+
+    insert(tmp_path / "quorate/replicated/containers.py", method.text)
+    assert "1 passed" in shell.run(run_test).stdout
+
+
+def copy_checkout(target: Path) -> None:
+    """Copy the source and its tests."""
+    for folder in FOLDERS:
+        shutil.copytree(ROOT / folder, target / folder)
+    for file in ("cli.py", "pyproject.toml"):
+        shutil.copy(ROOT / file, target)
 
 
 def append(file: Path, code: str) -> None:

@@ -14,7 +14,8 @@ import pytest
 from actors.http.openapi import DOCUMENT
 from commands.root import root
 from tests.ports import free_ports
-from tests.support.pages import PAGES, README, one_with, programs
+from tests.support.pages import CHANGELOG, PAGES, README, one_with, programs
+from tests.support.releases import VERSIONS
 from tests.unit.project.running import said
 from tests.unit.project.sources import ROOT, name
 from transport.keys import generate
@@ -138,6 +139,20 @@ def test_the_readme_leads_to_every_page() -> None:
         led_to |= links
 
     assert PAGES.keys() - led_to == set()
+
+
+def test_old_releases_and_levels_stay_on_their_pages() -> None:
+    """All others describe today's product.  A generated figure may name the release that it is of."""
+    theirs = {CHANGELOG, ROOT / "docs/how-to/upgrades.md", ROOT / "docs/reference/levels.md"}
+    releases = "|".join(map(re.escape, VERSIONS.values()))
+    figures = re.compile(r"<!-- made by (.+?) -->.*?<!-- end of \1 -->", re.DOTALL)
+    named = {
+        (name(page), found)
+        for page in PAGES.keys() - theirs
+        for found in re.findall(rf"(?<![\d.])(?:{releases})(?!\.?\d)|\b[Ll]evels?\s+\d", figures.sub("", PAGES[page]))
+    }
+
+    assert named == set()
 
 
 def test_every_target_is_in_the_makefile() -> None:

@@ -80,6 +80,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "CONTRIBUTING.md": {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
         "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
+        "Change replicated classes": ["cluster/test_contributing.py::test_changing_replicated_classes"] * 3,
     },
     "docs/how-to/make-a-key.md": {
         "Make a cluster key": [OPERATORS],
@@ -219,8 +220,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
     },
     "docs/how-to/django.md": {
-        "Serve with Django": [GUNICORN],
-        "Test it": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"] * 2,
+        "Serve with Django": [GUNICORN] * 2,
+        "Test it": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"],
     },
     "docs/how-to/flask.md": {
         "Serve with Flask": [GUNICORN],

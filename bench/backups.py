@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from itertools import chain, cycle, takewhile
 from pathlib import Path
 
@@ -32,13 +32,12 @@ CLI = Path(__file__).resolve().parents[1] / "cli.py"
 @asynccontextmanager
 async def new_cluster() -> AsyncIterator[str]:
     """Three empty servers; gives the leader's address."""
-    with tempfile.TemporaryDirectory(prefix="quorate-backups-") as folder:
-        cluster = WatchedCluster(Path(folder), 3)
-        try:
-            cluster.start(0, 1, 2)
-            yield cluster.addresses[await cluster.settle(3, range(3))]
-        finally:
-            cluster.stop()
+    with (
+        tempfile.TemporaryDirectory(prefix="quorate-backups-") as folder,
+        closing(WatchedCluster(Path(folder))) as cluster,
+    ):
+        cluster.start()
+        yield cluster.leader().address
 
 
 async def write(address: str, firsts: Iterator[int], value: bytes) -> int:

@@ -15,15 +15,14 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Final
 
-from actors.config import CONSOLE_PORTS
 from bench.adapters.etcd_load import generate
 from bench.adapters.system import running
-from bench.harness.ports import HOST, Ports
 from bench.harness.sample import SampleError
 from bench.needs import require
 from bench.reports.side_by_side import SideRound
 from bench.side_by_side import ROOT, CheckoutSide, arguments, checkout_of
 from bench.workloads.loads import VALUE, Kind, Load
+from tests.etcd.servers import endpoint
 
 RATIO_MIN: Final = 0.95
 _PUT_ANSWER_BYTES_MIN: Final = 20
@@ -44,13 +43,16 @@ LOADS: Final = {
 class _GrpcSide(CheckoutSide):
     """A side whose leader h2load can ask too."""
 
-    options = ("--etcd",)
+    def start(self) -> None:
+        for server in self._cluster.servers:
+            server.options += "--etcd", endpoint(server)
+        super().start()
 
     def run_line(self, line: str) -> SideRound:
         if not line.startswith("grpc"):
             return super().run_line(line)
         _, kind, in_flight, _, seconds = line.split()
-        address = f"{HOST}:{self._base + 2 + CONSOLE_PORTS}"
+        address = endpoint(self._cluster.servers[0])
         made = generate(self._folder, address, Load(Kind(kind), int(in_flight)), float(seconds))
         if made.body_bytes < made.calls * (len(VALUE) if kind == Kind.GET else _PUT_ANSWER_BYTES_MIN):
             raise SampleError(f"the answers of the side {self.name!r} are too short: an error of gRPC has no body")
@@ -80,8 +82,8 @@ def main(docstring: str, side: type[CheckoutSide], loads: Mapping[str, str], rou
         parser.error(f"no load has such a word: {'; '.join(loads)}")
     slower = []
     with tempfile.TemporaryDirectory(prefix="quorate-sides-") as folder:
-        ports, checkouts = Ports(), {"now": ROOT, "before": checkout_of(options.before, Path(folder))}
-        sides = [side(name, checkout, Path(folder, name), ports) for name, checkout in checkouts.items()]
+        checkouts = {"now": ROOT, "before": checkout_of(options.before, Path(folder))}
+        sides = [side(name, checkout, Path(folder, name)) for name, checkout in checkouts.items()]
         with running(sides):
             print(f"| load | this checkout | {options.before} | median ratio | quartiles |\n|---|---|---|---|---|")
             for title, load in chosen.items():

@@ -41,12 +41,12 @@ from bench import pages
 from bench.adapters.quorate_shop import QuorateShop
 from bench.adapters.web_shop import Visitors, serve
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.harness.sample import SampleError
 from bench.harness.slow_link import HOSTS, Network
 from bench.needs import postgres_version, require
 from bench.reports.calls import CallsResult, Comparison, Run, table
 from bench.workloads.shop import ARTICLES, PART_KINDS, PARTS, Calls, Door, carry_out
+from tests.ports import free_ports
 
 T = TypeVar("T")
 
@@ -114,9 +114,9 @@ ROWS: Final = {
 class Site:
     """One system's shop on its hosts, and what its books must say."""
 
-    def __init__(self, stack: ExitStack, system: str, ports: Ports, *, has_delay: bool, hosts: int) -> None:
+    def __init__(self, stack: ExitStack, system: str, *, has_delay: bool, hosts: int) -> None:
         folder = _folder(stack)
-        self.network = Network(stack, folder, ports, has_delay=has_delay, hosts=hosts)
+        self.network = Network(stack, folder, has_delay=has_delay, hosts=hosts)
         if system == POSTGRES:
             from bench.adapters.postgres_shop import PostgresShop  # Other rows do without psycopg.
 
@@ -124,7 +124,7 @@ class Site:
         else:
             self.shop = QuorateShop(stack, folder, self.network)
         self.books = Counter[str]()
-        self._system, self._stack, self._ports = system, stack, ports
+        self._system, self._stack = system, stack
         self._web_ports: list[int] = []
 
     def add_parts(self) -> None:
@@ -140,7 +140,7 @@ class Site:
         if not self._web_ports:
             self.shop.fill("articles", ARTICLES)
         for door in self.shop.doors[::-1][len(self._web_ports) : load.web_hosts]:
-            self._web_ports.append(self._ports.base([0]))
+            self._web_ports.append(free_ports(1))
             serve(self._stack, _folder(self._stack), door, self._web_ports[-1])
         return Visitors(self._web_ports[: load.web_hosts])
 
@@ -157,12 +157,12 @@ class Testbed:
     """The clusters and calling processes that some rows need. They end with the stack."""
 
     def __init__(self, stack: ExitStack, rows: list[Row]) -> None:
-        loads, ports = [load for row in rows for load in (row.load, row.baseline)], Ports()
+        loads = [load for row in rows for load in (row.load, row.baseline)]
         has_delay = any(row.delay_ms for row in rows)
         self._sites: dict[str, Site] = {}
         for load in loads:
             if load.system not in self._sites:
-                self._sites[load.system] = Site(stack, load.system, ports, has_delay=has_delay, hosts=rows[0].hosts)
+                self._sites[load.system] = Site(stack, load.system, has_delay=has_delay, hosts=rows[0].hosts)
                 if any(one.kind in PART_KINDS for one in loads):
                     self._sites[load.system].add_parts()
         context = multiprocessing.get_context("spawn")

@@ -49,18 +49,16 @@ from bench.adapters.pysyncobj_cluster import PySyncObjCluster
 from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
 from bench.adapters.quorate_cluster import QuorateCluster
 from bench.adapters.system import System, measure, running, watch_idle
-from bench.harness.fleet import FleetError
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.harness.sample import Idle, Measured, SampleError
 from bench.needs import COMPARE, require
 from bench.pages import COMPARED, keep, write
 from bench.reports.compare import PYSYNCOBJ, LeftOut, Result, tables
 from bench.workloads.loads import LOADS, Kind, Load, parse_load
-from commands.local_cluster import LocalClusterError
+from tests.support.process import ProcessError
 
 TRIES = 6
-FAILURES = (SampleError, FleetError, LocalClusterError)
+FAILURES = (SampleError, ProcessError)
 """What is tried again."""
 
 OVERHEAD_S = 0.9
@@ -69,7 +67,7 @@ OVERHEAD_S = 0.9
 START_S = 2.5
 """What starting and stopping a system takes."""
 
-Factory = Callable[[Path, Ports], System]
+Factory = Callable[[Path], System]
 
 _FACTORIES: Mapping[str, Sequence[Factory]] = {
     "quorate": [QuorateCluster],
@@ -101,7 +99,6 @@ class Comparison:
 
     plan: Plan
     folder: Path
-    ports: Ports = field(factory=Ports)
     runs: dict[str, dict[str, list[Measured]]] = field(factory=dict)
     idle: dict[str, Idle] = field(factory=dict)
     run_again: list[str] = field(factory=list)
@@ -111,7 +108,7 @@ class Comparison:
         """Measure everything, one system after the other, again and again."""
         for repeat in range(self.plan.repeats):
             for number, factory in enumerate(self.plan.factories):
-                system = factory(self.folder / f"{repeat}-{number}", self.ports)
+                system = factory(self.folder / f"{repeat}-{number}")
                 loads = [load for load in self.plan.loads if self._takes_part(system, load)]
                 if loads:
                     with running([system]):
@@ -152,7 +149,7 @@ class Comparison:
                 self.run_again.append(f"{system.name}, {load.name}")
                 if tried == TRIES:
                     raise
-                if isinstance(error, FleetError):
+                if isinstance(error, ProcessError):
                     system.stop()
         raise AssertionError("the last try returns or raises")
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from itertools import product
@@ -18,19 +17,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from bench.adapters.etcd_cluster import SERVERS, SETTLE_TIMEOUT_S, EtcdCluster, call, encoded, etcd_version
+from bench.adapters.etcd_cluster import SERVERS, EtcdCluster, call, encoded, etcd_version
 from bench.adapters.etcd_frames import SPREAD_KEYS, Api
 from bench.adapters.system import measure, running
 from bench.harness.client_process import run_client
-from bench.harness.fleet import FleetError
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.harness.sample import Measured, Sample, SampleError
 from bench.needs import COMPARE, require
 from bench.pages import ETCD_API, publish
 from bench.reports.compare import QUORATE
 from bench.reports.etcd_api import EtcdApiResult, tables
 from bench.workloads.loads import VALUE, Kind, Load, parse_load
+from tests.support.process import ProcessError
 
 CLIENTS: Final = "libnghttp2 with the headers and pings of Go's client (gRPC), and by h2load (JSON)"
 # Gets first: etcd 3.4 spends more on them after a burst of puts.
@@ -67,16 +65,10 @@ class QuorateAsEtcd(EtcdCluster):
 
     name = QUORATE
 
-    def settle(self) -> None:
-        """Return when all servers vote: a leader without followers would be too fast."""
-        super().settle()
-        deadline = time.monotonic() + SETTLE_TIMEOUT_S
-        while time.monotonic() < deadline:
-            members = call(self.addresses[0], "cluster/member/list")["members"]
-            if sum(not member.get("isLearner") for member in members) == SERVERS:
-                return
-            time.sleep(0.1)
-        raise FleetError(f"not all servers vote after {SETTLE_TIMEOUT_S:g} s")
+    def _agree(self) -> bool:
+        """All must vote too: a leader without followers would be too fast."""
+        members = call(self.addresses[0], "cluster/member/list")["members"] if super()._agree() else []
+        return sum(not member.get("isLearner") for member in members) == SERVERS
 
     def _command(self, index: int) -> list[str]:
         return [
@@ -92,8 +84,7 @@ class QuorateAsked(QuorateAsEtcd, EtcdAsked):
 
 def compare(result: EtcdApiResult, folder: Path, apis: Sequence[Api], loads: Sequence[str]) -> None:
     """Add the runs of both systems to a result."""
-    ports = Ports()
-    systems = [QuorateAsked(folder / "quorate", ports), EtcdAsked(folder / "etcd", ports)]
+    systems = [QuorateAsked(folder / "quorate"), EtcdAsked(folder / "etcd")]
     with running(systems):
         for system in systems:
             system.fill()
@@ -130,7 +121,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="quorate-etcd-api-") as folder:
         try:
             compare(result, Path(folder), options.apis, options.loads)
-        except (FleetError, SampleError) as error:
+        except (ProcessError, SampleError) as error:
             sys.exit(f"the figures would mean nothing: {error}")
     print(tables(result))
     publish(result, options.out, ETCD_API)

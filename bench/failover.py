@@ -28,7 +28,6 @@ from bench.adapters.failover_clients import Store, connect
 from bench.adapters.quorate_cluster import QuorateCluster
 from bench.adapters.system import running
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.needs import require
 from bench.pages import FAILOVERS, publish
 from bench.reports.failover import FailoverResult, table
@@ -129,9 +128,9 @@ def main() -> None:
     require(["etcd"])
     began = datetime.now(UTC).isoformat(timespec="seconds")
     with tempfile.TemporaryDirectory(prefix="quorate-bench-") as name:
-        folder, ports = Path(name), Ports()
+        folder = Path(name)
         machine = look(folder)
-        clusters: list[Cluster] = [QuorateCluster(folder / "quorate", ports), EtcdCluster(folder / "etcd", ports)]
+        clusters: list[Cluster] = [QuorateCluster(folder / "quorate"), EtcdCluster(folder / "etcd")]
         with running(clusters):
             rng = random.Random(options.seed)
             seconds = measure_failovers(clusters, options.how.split(","), options.runs, rng)

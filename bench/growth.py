@@ -13,22 +13,21 @@ import argparse
 import asyncio
 import tempfile
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from bench.adapters.quorate_cluster import MeasuredCluster
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.harness.sample import quantile
 from bench.harness.usage import rss_mb
 from bench.pages import GROWTH, publish
 from bench.reports.figures import Figures
 from bench.reports.growth import HEADS, Point, fifths
 from bench.workloads.loads import VALUE
-from commands.cluster import StatusReader, wait_until_ready
-from commands.local_cluster import PORT_STEP, LocalCluster, LocalServer, Settings
 from quorate import Client
+from tests.support.server import Server
 
-START_TIMEOUT_S = 30.0
 LOOK_PERIOD_S = 0.5
 PUT_TIMEOUT_S = 60.0
 NOTHING = (0.0, 0.0, 0.0, 0, 0.0)
@@ -37,7 +36,7 @@ NOTHING = (0.0, 0.0, 0.0, 0, 0.0)
 class Growth:
     """The load, and what the servers look like under it."""
 
-    def __init__(self, cluster: LocalCluster, client: Client, keys: int) -> None:
+    def __init__(self, cluster: MeasuredCluster, client: Client, keys: int) -> None:
         self._cluster = cluster
         self._client = client
         self._keys = keys
@@ -81,9 +80,8 @@ class Growth:
             await self._look()
 
     async def _look(self) -> None:
-        reader = StatusReader(None)
-        said = await asyncio.gather(*(asyncio.to_thread(reader.read, server) for server in self._cluster.servers))
-        memory_mb = max(rss_mb(server.process.pid) for server in self._cluster.servers if server.process)
+        said = await asyncio.gather(*(asyncio.to_thread(server.look) for server in self._cluster.servers))
+        memory_mb = max(rss_mb(server.pid) for server in self._cluster.servers)
         raft_db_mb = max(self._size_mb(server, "raft.db") for server in self._cluster.servers)
         wal_mb = max(self._size_mb(server, "raft.db-wal") for server in self._cluster.servers)
         statuses = [status for status in said if status is not None]
@@ -98,8 +96,8 @@ class Growth:
             max(before[4], lag_ms),
         )
 
-    def _size_mb(self, server: LocalServer, name: str) -> float:
-        file = self._cluster.data_dir(server) / name
+    def _size_mb(self, server: Server, name: str) -> float:
+        file = server.data_dir / name
         return file.stat().st_size / 2**20 if file.exists() else 0.0
 
 
@@ -111,10 +109,10 @@ def _row(point: Point) -> str:
     )
 
 
-async def measure(cluster: LocalCluster, options: argparse.Namespace) -> list[Point]:
+async def measure(cluster: MeasuredCluster, options: argparse.Namespace) -> list[Point]:
     """Load a cluster that runs."""
     print("     puts  puts a s  p50 ms  p99 ms memory MB raft.db MB WAL MB log entries loop lag ms")
-    async with Client(*(server.address for server in cluster.servers)) as client:
+    async with Client(*cluster.addresses) as client:
         growth = Growth(cluster, client, options.keys)
         return await growth.run(options.puts, options.in_flight, options.points)
 
@@ -129,16 +127,11 @@ def main() -> None:
     parser.add_argument("--points", type=int, default=50)
     parser.add_argument("--out", type=Path)
     options = parser.parse_args()
-    offsets = [PORT_STEP * index + extra for index in range(options.servers) for extra in (0, 1)]
     with tempfile.TemporaryDirectory(prefix="quorate-growth-") as folder:
-        machine, cluster = look(Path(folder)), LocalCluster(Path(folder))
-        with cluster.locked(create=True):
-            try:
-                cluster.up(options.servers, Settings(base_port=Ports().base(offsets)))
-                wait_until_ready(cluster, StatusReader(None), options.servers, START_TIMEOUT_S)
-                points = asyncio.run(measure(cluster, options))
-            finally:
-                cluster.down()
+        machine = look(Path(folder))
+        with closing(MeasuredCluster(Path(folder), count=options.servers)) as cluster:
+            cluster.start()
+            points = asyncio.run(measure(cluster, options))
     about = (
         f"{options.keys:,} keys with values of {len(VALUE)} bytes, {options.in_flight:,} puts in flight, "
         f"{options.servers} servers."

@@ -24,7 +24,6 @@ from typing import Final
 
 from bench.adapters.port_clients import PORTS, Connection, ask, wait_until_ready
 from bench.adapters.secured_server import ROOT, SecuredServer, secured_server, write_users
-from bench.harness.ports import Ports
 from bench.side_by_side import checkout_of
 
 ROUNDS: Final = 3
@@ -109,14 +108,14 @@ def main() -> None:
     options = parser.parse_args()
     os.environ["PYTHONHASHSEED"] = "0"
     with TemporaryDirectory(prefix="quorate-instructions-") as name, ExitStack() as stack:
-        folder, ports, servers = Path(name), Ports(), []
+        folder, servers = Path(name), []
         write_users(folder)
         program = ["valgrind", "-q", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={folder}/%p.out"]
         program += [sys.executable, "-c", _SERVER, name]
         for checkout in (checkout_of(options.commit, folder), ROOT):
             packages = ["actors", "commands", "quorate", "storage", "transport"]
             subprocess.run([sys.executable, "-m", "compileall", "-q", *packages], cwd=checkout, check=True)
-            servers.append(stack.enter_context(secured_server(folder, ports, program=program, checkout=checkout)))
+            servers.append(stack.enter_context(secured_server(folder, program=program, checkout=checkout)))
         for server in servers:
             wait_until_ready(server, voters=1, timeout_s=600)
         sys.exit(compare(servers, options.calls, options.ports) > options.limit)

@@ -17,7 +17,6 @@ from typing import Final
 
 from bench import calls, pages
 from bench.calls import Row, alternate, beside_postgres, run_command
-from bench.harness.ports import Ports
 from bench.reports.calls import CallsResult, Comparison, Run
 from bench.work import CONSUMERS_WARM_UP_S, Load, Testbed, expect
 from bench.workloads.service import steps
@@ -73,9 +72,9 @@ def compare(rows: list[Row | tuple[str, Load]], rounds: int, seconds: float) -> 
 
 
 def _compare_sizes(rows: list[tuple[str, Load]], rounds: int, seconds: float) -> list[Comparison]:
-    comparisons, ports = [], Ports()
+    comparisons = []
     with ExitStack() as stack:
-        testbeds = [Testbed(stack, ports, size) for size in SIZES]
+        testbeds = [Testbed(stack, size) for size in SIZES]
         for testbed, size in zip(testbeds, SIZES, strict=True):
             for start, stop in steps(size):
                 testbed.service.add_jobs(start, stop)

@@ -39,7 +39,6 @@ from bench.adapters.port_clients import (
     wait_until_ready,
 )
 from bench.adapters.secured_server import SecuredServer, secured_server, write_users
-from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
 
 MEMORY_BYTES: Final = 1 << 30
@@ -195,12 +194,11 @@ def work_steadily(server: SecuredServer, port: str, prefix: str, seconds: float,
 def cluster() -> Iterator[list[SecuredServer]]:
     """Three servers with large keys.  The first has founded the cluster, and leads it."""
     with TemporaryDirectory(prefix="quorate-neighbours-") as name, ExitStack() as stack:
-        folder, ports = Path(name), Ports()
+        folder = Path(name)
         write_users(folder)
-        first = stack.enter_context(secured_server(folder, ports, program=CAPPED))
+        first = stack.enter_context(secured_server(folder, program=CAPPED))
         others = [
-            stack.enter_context(secured_server(folder, ports, "--peer", first.address, program=CAPPED))
-            for _ in range(2)
+            stack.enter_context(secured_server(folder, "--peer", first.address, program=CAPPED)) for _ in range(2)
         ]
         for server in (first, *others):
             wait_until_ready(server, voters=3, timeout_s=90)

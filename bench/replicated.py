@@ -24,10 +24,10 @@ from bench.adapters.pysyncobj_desk import serve
 from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
 from bench.adapters.quorate_cluster import SERVERS, QuorateCluster
 from bench.harness.machine import look
-from bench.harness.ports import HOST, Ports
 from bench.pages import REPLICATED, publish
 from bench.reports.replicated import Comparison, ReplicatedResult, Run, median_rate, table
 from bench.workloads.bookings import Calls, fill, measure
+from tests.ports import HOST, free_ports
 
 PROCESSES: Final = 12
 PYSYNCOBJ: Final = "PySyncObj's `@replicated`, without a disk"
@@ -88,10 +88,9 @@ class Testbed:
         context = multiprocessing.get_context("spawn")
         self._manager = stack.enter_context(context.Manager())
         self._pool = stack.enter_context(ProcessPoolExecutor(PROCESSES, context))
-        self._ports = Ports()
         self._clusters: dict[tuple[str, int], QuorateCluster] = {}
         for app, rows in sorted({_cluster_of(load) for load in loads if isinstance(load, Calls)}, reverse=True):
-            cluster = self._clusters[app, rows] = QuorateCluster(folder / str(len(self._clusters)), self._ports, app)
+            cluster = self._clusters[app, rows] = QuorateCluster(folder / str(len(self._clusters)), app)
             stack.callback(cluster.stop)
             cluster.start()
             if rows:
@@ -100,7 +99,7 @@ class Testbed:
     def run(self, load: Load, seconds: float) -> Run:
         """Measure a load once."""
         if isinstance(load, PySyncObjCalls):
-            base = Ports().base(range(SERVERS))
+            base = free_ports(SERVERS)
             addresses = [f"{HOST}:{base + index}" for index in range(SERVERS)]
             return max(self._in_processes(SERVERS, serve, addresses, *load, seconds), key=lambda run: run.rate)
         cluster = self._clusters[_cluster_of(load)]

@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime
 from functools import partial
 from math import isinf
@@ -38,6 +38,7 @@ from bench.workloads import scale_stories as stories
 from bench.workloads.steady_writer import steady_writer
 from commands.local_cluster import SERVERS_MAX
 from quorate import Client
+from tests.support.process import pids_of
 from transport.client.errors import ClientError
 
 SERVERS: Final = 3
@@ -86,7 +87,7 @@ class ScaleStage:
         with steady_writer(self._folder / f"puts-{time.monotonic_ns()}", others) as writer:
             await writer.wait_for(0.0)
             term = (await self.client.status())["term"]
-            pids = [cluster.pid(index) for index in range(SERVERS)]
+            pids = pids_of(servers := cluster.servers[:SERVERS])
             before = [cpu_s(pid) for pid in pids]
             for pid in pids:
                 forget_peak_rss(pid)
@@ -106,9 +107,7 @@ class ScaleStage:
                 cost.put_s = -1.0 if isinf(slowest_s) else slowest_s
             except TimeoutError:
                 cost.put_s = -1.0
-        running = [
-            (pid, used_s) for index, (pid, used_s) in enumerate(zip(pids, before, strict=True)) if cluster.runs(index)
-        ]
+        running = [(one.pid, used_s) for one, used_s in zip(servers, before, strict=True) if one.is_running]
         cost.cpu_s = max(cpu_s(pid) - used_s for pid, used_s in running)
         cost.memory_mb = max(peak_rss_mb(pid) for pid, _ in running)
         stalls = [stall for index in range(SERVERS) for stall in cluster.stalls(index, began)]
@@ -118,7 +117,7 @@ class ScaleStage:
 
     def kill_follower(self) -> None:
         """As a power cut does."""
-        self._cluster.kill(self._follower)
+        self._cluster.servers[self._follower].kill()
 
     async def join(self, servers: int) -> None:
         """Have further servers join, until all know that there are so many."""
@@ -126,27 +125,26 @@ class ScaleStage:
             raise RefusedError(f"a local cluster has at most {SERVERS_MAX} servers")
         # One by one: their starts would fill a small machine, which says nothing of a cluster.
         for index in range(SERVERS, servers):
-            self._cluster.start(index)
+            self._cluster.add().start()
             await stories.until(partial(self._knows, index, index + 1))
         await stories.until(partial(self._knows, 0, servers))
 
     async def _knows(self, index: int, servers: int) -> bool:
         try:
-            return sum(row["status"] == "alive" for row in await self._cluster.ask(index, "members")) >= servers
+            members = await asyncio.to_thread(self._cluster.servers[index].ask, "members", timeout_s=1.0)
+            return sum(row["status"] == "alive" for row in members) >= servers
         except ClientError:
             return False
 
 
-async def tell(name: str, sizes: Sequence[int], folder: Path, base: int) -> dict[int, Cost]:
+async def tell(name: str, sizes: Sequence[int], folder: Path) -> dict[int, Cost]:
     """Start servers, tell the story at each size, end them."""
     story = DIMENSIONS[name][1]
-    servers = min(max(sizes), SERVERS_MAX) if story is stories.members else SERVERS
-    cluster = WatchedCluster(folder, servers, base)
     costs: dict[int, Cost] = {}
-    try:
+    with closing(WatchedCluster(folder)) as cluster:
         for size in sizes:
-            cluster.start(*range(SERVERS))
-            leader = await cluster.settle(SERVERS, range(SERVERS))
+            cluster.start()
+            leader = cluster.servers.index(cluster.leader())
             first = cluster.addresses[leader]
             others = [address for address in cluster.addresses[:SERVERS] if address != first]
             async with Client(first, *others, timeout_s=STORY_TIMEOUT_S) as client:
@@ -154,8 +152,6 @@ async def tell(name: str, sizes: Sequence[int], folder: Path, base: int) -> dict
                 await story(stage, size)
             costs[size] = stage.cost
             print(row(name, size, stage.cost), flush=True)
-    finally:
-        cluster.stop()
     return costs
 
 
@@ -163,7 +159,6 @@ def main() -> int:
     """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
     parser.add_argument("--only", action="append", choices=DIMENSIONS, help="this dimension alone; may be repeated")
-    parser.add_argument("--base-port", type=int, default=0, help="0: some that are free")
     arguments = parser.parse_args()
     result = ScaleResult(datetime.now(UTC).isoformat(timespec="seconds"), look(Path(tempfile.gettempdir())), {})
     print(table(result), flush=True)
@@ -174,7 +169,7 @@ def main() -> int:
         # A cluster that has grown in servers is no beginning for the next size.
         for part in [[size] for size in sizes] if story is stories.members else [sizes]:
             with tempfile.TemporaryDirectory(prefix="quorate-scale-") as folder:
-                costs |= asyncio.run(tell(name, part, Path(folder), arguments.base_port))
+                costs |= asyncio.run(tell(name, part, Path(folder)))
         result.costs[name] = costs
     return int(any(cost.elections for costs in result.costs.values() for cost in costs.values()))
 

@@ -34,18 +34,17 @@ from bench.adapters.membership import Membership, StoryError, pause
 from bench.adapters.quorate_members import QuorateMembers
 from bench.adapters.serf_agents import SerfAgents, serf_version
 from bench.adapters.serf_rpc import SerfRpcError
-from bench.harness.fleet import FleetError
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s, rss_mb
 from bench.needs import compile_modules, require
 from bench.pages import MEMBERSHIP, publish
 from bench.reports.serf import Idle, MembersIdle, SerfResult, Times, idle_table, tables
 from bench.workloads.membership_stories import SETTLE_S, STORIES, Story, form
+from tests.support.process import ProcessError
 from transport.client.errors import ClientError
 
 TRIES = 4
-SYSTEMS: tuple[Callable[[Path, Ports, int], Membership], ...] = (QuorateMembers, SerfAgents)
+SYSTEMS: tuple[Callable[[Path, int], Membership], ...] = (QuorateMembers, SerfAgents)
 
 
 @frozen
@@ -57,7 +56,6 @@ class SerfComparison:
     idle_s: float
     rng: Random
     folder: Path
-    ports: Ports = field(factory=Ports)
     times: dict[int, dict[str, Times]] = field(factory=dict)
     idle: dict[int, dict[str, MembersIdle]] = field(factory=dict)
     told_again: list[str] = field(factory=list)
@@ -69,12 +67,12 @@ class SerfComparison:
                 for make in SYSTEMS if repeat % 2 else reversed(SYSTEMS):
                     self._measure(make, size, repeat)
 
-    def _measure(self, make: Callable[[Path, Ports, int], Membership], size: int, repeat: int) -> None:
+    def _measure(self, make: Callable[[Path, int], Membership], size: int, repeat: int) -> None:
         for tried in range(1, TRIES + 1):
-            system = make(Path(tempfile.mkdtemp(dir=self.folder)) / "servers", self.ports, size)
+            system = make(Path(tempfile.mkdtemp(dir=self.folder)) / "servers", size)
             try:
                 seconds, idle = self._told(system, watch_idle=bool(self.idle_s) and repeat == 1)
-            except (StoryError, FleetError, ClientError, SerfRpcError, OSError) as error:
+            except (StoryError, ProcessError, ClientError, SerfRpcError, OSError) as error:
                 # A machine may stand still for longer than anybody waits; who is stopped then is up to it.
                 _say(f"{system.name}, {size} servers: {error}")
                 self.told_again.append(f"{system.name}, {size} servers ({error})")

@@ -19,16 +19,14 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from bench.adapters.etcd_cluster import EtcdCluster
+from bench.adapters.quorate_cluster import MeasuredCluster
 from bench.adapters.system import running
 from bench.harness.machine import look
-from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s
 from bench.needs import COMPARE, require
 from bench.reports.side_by_side import SideRound, SidesResult, table
 from bench.workloads.loads import Kind, Load, parse_load
 
-SERVERS: Final = 3
-PORT_STEP: Final = 10
 ROOT: Final = Path(__file__).resolve().parents[1]
 
 
@@ -51,24 +49,21 @@ class CheckoutSide:
     """Three servers and a client of one checkout."""
 
     program = "side_client.py"
-    options: tuple[str, ...] = ()
-    """For `cluster up`."""
 
-    def __init__(self, name: str, checkout: Path, folder: Path, ports: Ports) -> None:
+    def __init__(self, name: str, checkout: Path, folder: Path) -> None:
         self.name = name
         self._checkout = checkout.resolve()
         self._folder = folder
-        self._base = ports.base(range(PORT_STEP * SERVERS))
-        self._pids: list[int] = []
+        self._cluster = MeasuredCluster(folder)
+        for server in self._cluster.servers:
+            server.program, server.cwd = (sys.executable, str(self._checkout / "cli.py")), self._checkout
         self._client: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
         """Start the servers and the client."""
-        self._cluster("up", str(SERVERS), "--base-port", str(self._base), *self.options)
-        servers = json.loads((self._folder / "cluster.json").read_text())["servers"]
-        self._pids = [server["process"]["pid"] for server in servers]
+        self._cluster.start()
         # The first server has founded the cluster, and leads it.
-        address = f"127.0.0.1:{servers[0]['port']}"
+        address = self._cluster.addresses[0]
         self._client = subprocess.Popen(
             [sys.executable, str(ROOT / "bench" / "adapters" / self.program), address],
             cwd=self._checkout,
@@ -82,7 +77,7 @@ class CheckoutSide:
         """End them."""
         if self._client is not None:
             self._client.communicate()
-        self._cluster("down")
+        self._cluster.close()
 
     def run_round(self, load: Load, seconds: float) -> SideRound:
         """Carry out a load."""
@@ -92,11 +87,11 @@ class CheckoutSide:
         """Carry out a load, given in the words of the client's program."""
         assert self._client is not None
         assert self._client.stdin is not None
-        before = sum(cpu_s(pid) for pid in self._pids)
+        before = sum(cpu_s(server.pid) for server in self._cluster.servers)
         self._client.stdin.write(f"{line}\n")
         self._client.stdin.flush()
         answer = json.loads(self._read())
-        used_s = sum(cpu_s(pid) for pid in self._pids) - before
+        used_s = sum(cpu_s(server.pid) for server in self._cluster.servers) - before
         return SideRound(answer["done"] / answer["seconds"], used_s / answer["done"] * 1e6)
 
     def _read(self) -> str:
@@ -107,19 +102,15 @@ class CheckoutSide:
             raise RuntimeError(f"the client of {self.name} has ended")
         return line
 
-    def _cluster(self, *arguments: str) -> None:
-        command = [sys.executable, "cli.py", "cluster", *arguments, "--data-dir", str(self._folder)]
-        subprocess.run(command, cwd=self._checkout, check=True, capture_output=True)
-
 
 class EtcdSide:
     """Three servers of etcd, and h2load."""
 
     name = "etcd"
 
-    def __init__(self, folder: Path, ports: Ports) -> None:
+    def __init__(self, folder: Path) -> None:
         require(COMPARE)
-        self._cluster = EtcdCluster(folder, ports)
+        self._cluster = EtcdCluster(folder)
 
     def start(self) -> None:
         """Start the servers; the client comes with each load."""
@@ -171,11 +162,11 @@ def arguments(docstring: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def _side(text: str, folder: Path, ports: Ports) -> Side:
+def _side(text: str, folder: Path) -> Side:
     if text == EtcdSide.name:
-        return EtcdSide(folder / text, ports)
+        return EtcdSide(folder / text)
     name, _, source = text.partition("=")
-    return CheckoutSide(name, checkout_of(source or name, folder), Path(tempfile.mkdtemp(dir=folder)), ports)
+    return CheckoutSide(name, checkout_of(source or name, folder), Path(tempfile.mkdtemp(dir=folder)))
 
 
 def main() -> None:
@@ -186,8 +177,7 @@ def main() -> None:
     options = parser.parse_args()
     loads = [parse_load(name) for name in options.loads.split(",")]
     with tempfile.TemporaryDirectory(prefix="quorate-sides-") as folder:
-        ports = Ports()
-        sides = [_side(text, Path(folder), ports) for text in options.sides]
+        sides = [_side(text, Path(folder)) for text in options.sides]
         print(table(compare(sides, loads, options.rounds, options.seconds)))
 
 

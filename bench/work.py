@@ -29,7 +29,6 @@ from typing import Final, NamedTuple
 from bench import pages
 from bench.adapters.quorate_shop import QuorateShop
 from bench.calls import POSTGRES, QUORATE, alternate, new_result, run_command
-from bench.harness.ports import Ports
 from bench.harness.sample import SampleError
 from bench.harness.slow_link import Network
 from bench.reports.calls import CallsResult, Comparison, Run
@@ -58,8 +57,8 @@ IDLE_S: Final = 0.01
 class Testbed:
     """Quorate's servers with so many users, and what the rows need beside them. All ends with the stack."""
 
-    def __init__(self, stack: ExitStack, ports: Ports, users: int) -> None:
-        self._stack, self._ports, self._users = stack, ports, users
+    def __init__(self, stack: ExitStack, users: int) -> None:
+        self._stack, self._users = stack, users
         self._shop = QuorateShop(stack, *self._hosts())
         self.service = Service.on(self._shop.door.client(stack))
         self._numbers = count(users)
@@ -81,7 +80,7 @@ class Testbed:
 
     def _hosts(self) -> tuple[Path, Network]:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-work-")))
-        return folder, Network(self._stack, folder, self._ports, has_delay=False)
+        return folder, Network(self._stack, folder, has_delay=False)
 
     @cached_property
     def _postgres(self) -> JobQueue:
@@ -283,7 +282,7 @@ def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     """Measure these rows."""
     result = new_result(rounds, has_postgres=any(row.baseline_title == POSTGRES for row in rows))
     with ExitStack() as stack:
-        testbed = Testbed(stack, Ports(), ITEMS)
+        testbed = Testbed(stack, ITEMS)
         for row in rows:
             loads = {row.title: row.load, row.baseline_title: row.baseline}
             ours, theirs = alternate({title: partial(load, testbed, seconds) for title, load in loads.items()}, rounds)

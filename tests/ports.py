@@ -1,4 +1,4 @@
-"""Ports for the servers of tests, kept for one test run at a time.
+"""Ports for the servers of tests and benchmarks, kept for one run at a time.
 
 A port that is free now may be taken by another test run while a server of ours is down and about to come back. So each
 run holds its ports in blocks, by a lock on a file, which ends with the run however it ends.
@@ -26,6 +26,7 @@ else:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+HOST = "127.0.0.1"
 # Below the ports that the examples choose from, and those that the kernel takes for outgoing connections.
 FIRST, LAST, SIZE = 10_000, 20_000, 100
 KEPT = 3
@@ -99,7 +100,7 @@ def _is_free(port: int, *, used_before: bool) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, int(used_before))
         try:
-            probe.bind(("127.0.0.1", port))
+            probe.bind((HOST, port))
         except OSError:
             return False
     return True

@@ -10,17 +10,16 @@ import json
 import re
 import signal
 import subprocess
-import time
 import urllib.request
 from pathlib import Path
 from typing import Any
 
 from bench.adapters.etcd_frames import Api
 from bench.adapters.etcd_load import generate
-from bench.harness.fleet import Fleet, FleetError
-from bench.harness.ports import HOST, Ports
 from bench.harness.sample import Sample, SampleError
 from bench.workloads.loads import KEY, VALUE, Kind, Load, batch_keys
+from tests.ports import HOST, free_ports
+from tests.support.process import Process, pids_of, start_all, stop_all, wait_for
 
 SERVERS = 3
 SETTLE_TIMEOUT_S = 30.0
@@ -36,16 +35,16 @@ class EtcdCluster:
     api = Api.GRPC
     """What the next load goes by."""
 
-    def __init__(self, folder: Path, ports: Ports) -> None:
+    def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)
         self._folder = folder
-        self._base = ports.base([_PORT_STEP * index + extra for index in range(SERVERS) for extra in (0, 1)])
-        self._fleet = Fleet(folder, [self._command(index) for index in range(SERVERS)])
+        self._base = free_ports(_PORT_STEP * SERVERS)
+        self._servers = [Process(folder, f"server-{index}", *self._command(index)) for index in range(SERVERS)]
 
     @property
     def pids(self) -> list[int]:
         """The servers' processes, in order."""
-        return self._fleet.pids
+        return pids_of(self._servers)
 
     @property
     def addresses(self) -> list[str]:
@@ -54,23 +53,16 @@ class EtcdCluster:
 
     def start(self) -> None:
         """Start the servers that do not run, and return when all agree."""
-        self._fleet.start()
+        start_all(self._servers)
         self.settle()
 
     def settle(self) -> None:
         """Return when all servers name the same leader in the same term."""
-        deadline = time.monotonic() + SETTLE_TIMEOUT_S
-        while time.monotonic() < deadline:
-            self._fleet.pids  # noqa: B018 - raises when a server has ended
-            views = [self._view(address) for address in self.addresses]
-            if None not in views and len(set(views)) == 1:
-                return
-            time.sleep(_LOOK_PERIOD_S)
-        raise FleetError(f"{self.name}'s servers do not agree after {SETTLE_TIMEOUT_S:g} s")
+        wait_for(self._servers, f"{self.name}'s servers agree", self._agree, SETTLE_TIMEOUT_S, _LOOK_PERIOD_S)
 
     def stop(self) -> None:
         """End the servers."""
-        self._fleet.stop()
+        stop_all(self._servers)
 
     def leader(self) -> int:
         """The number of the server that leads; there is one after settle()."""
@@ -79,7 +71,11 @@ class EtcdCluster:
 
     def signal(self, index: int, number: signal.Signals) -> None:
         """Signal a server; after SIGKILL, wait until it is gone."""
-        self._fleet.signal(index, number)
+        server = self._servers[index]
+        server.check_running()
+        server.signal(number)
+        if number == signal.SIGKILL:
+            server.wait_exit()
 
     def suits(self, load: Load) -> bool:
         """It has one configuration, for every load."""
@@ -105,12 +101,9 @@ class EtcdCluster:
         rows = [call(address, "kv/range", key=encoded(key.encode())).get("kvs", []) for key in keys]
         return [int(row[0]["version"]) if row else 0 for row in rows]
 
-    def _view(self, address: str) -> tuple[str, str] | None:
-        try:
-            status = self._status(address)
-        except OSError:
-            return None
-        return (status["leader"], status["raftTerm"]) if "leader" in status else None
+    def _agree(self) -> bool:
+        views = {(status.get("leader"), status.get("raftTerm")) for status in map(self._status, self.addresses)}
+        return len(views) == 1 and None not in views.pop()
 
     def _status(self, address: str) -> dict[str, Any]:
         return call(address, "maintenance/status")

@@ -15,8 +15,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence, Set
 from pathlib import Path
 
-from bench.harness.fleet import Fleet
-from bench.harness.ports import HOST, Ports
+from tests.ports import HOST, free_ports
+from tests.support.process import Process, start_all, stop_all
 
 ASK_PERIOD_S = 0.01
 START_TIMEOUT_S = 180.0
@@ -38,14 +38,14 @@ class Membership(ABC):
 
     name: str
 
-    def __init__(self, folder: Path, ports: Ports, size: int) -> None:
+    def __init__(self, folder: Path, size: int) -> None:
         folder.mkdir(parents=True)
         self.folder = folder
         self.size = size
         self.asked, self.launched = size, size + 1
         # The last port is nobody's.
-        self._base = ports.base(range(_PORT_STEP * (size + 2) + 1))
-        self._fleet = Fleet(folder, [self.command(index) for index in range(size + 2)])
+        self._base = free_ports(_PORT_STEP * (size + 2) + 1)
+        self._servers = [Process(folder, self.member(index), *self.command(index)) for index in range(size + 2)]
 
     @property
     def cluster(self) -> range:
@@ -67,7 +67,7 @@ class Membership(ABC):
 
     def launch(self, index: int) -> None:
         """Start a server's process; nothing is waited for."""
-        self._fleet.start_one(index)
+        start_all([self._servers[index]])
 
     def start(self, indexes: Iterable[int]) -> None:
         """Start servers, and return when each answers."""
@@ -78,15 +78,20 @@ class Membership(ABC):
 
     def signal(self, index: int, number: signal.Signals) -> None:
         """Signal a server; after SIGKILL, wait until it is gone."""
-        self._fleet.signal(index, number)
+        server = self._servers[index]
+        server.check_running()
+        server.signal(number)
+        if number == signal.SIGKILL:
+            server.wait_exit()
 
     def pid(self, index: int) -> int:
         """The process of a server that runs."""
-        return self._fleet.process(index).pid
+        self._servers[index].check_running()
+        return self._servers[index].pid
 
     def stop(self) -> None:
         """End every server."""
-        self._fleet.stop()
+        stop_all(self._servers)
 
     @abstractmethod
     def command(self, index: int) -> list[str]:

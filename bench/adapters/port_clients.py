@@ -23,9 +23,9 @@ from msgspec import json
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.methods import METHODS
 from bench.adapters.secured_server import SecuredServer, token_of
-from bench.harness.ports import HOST
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
+from tests.ports import HOST
 from transport import keys
 from transport.client.frames import decode_answer, encode_request
 from transport.protocol import LINEARIZABLE, Request, decode_payload

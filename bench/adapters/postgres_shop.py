@@ -16,11 +16,11 @@ from typing import Any, Final, NamedTuple
 
 import psycopg
 
-from bench.harness.fleet import Fleet
-from bench.harness.ports import HOST
 from bench.harness.slow_link import Network
 from bench.needs import postgres_programs
 from bench.workloads.shop import ITEMS, PAGE, SHELF, STOCK, AsyncCaller, Caller, Calls, Item, new_item
+from tests.ports import HOST
+from tests.support.process import Process, start_all, stop_all, wait_for
 
 _USER: Final = "nobody"
 """Runs the servers in place of root, whom PostgreSQL refuses."""
@@ -151,9 +151,10 @@ class PostgresShop:
         for home in homes[1:]:
             self._run(folder, "cp", "-a", homes[0], home)
             self._run(folder, "touch", home / "standby.signal")
-        self._fleet = Fleet(folder, [*map(self._command, homes, network.ports)])
-        stack.callback(self._fleet.stop)
-        self._fleet.start()
+        commands = map(self._command, homes, network.ports)
+        self._servers = [Process(folder, f"server-{index}", *command) for index, command in enumerate(commands)]
+        stack.callback(stop_all, self._servers)
+        start_all(self._servers)
         self.settle()
         with psycopg.connect(self.door.dsn, autocommit=True) as database:
             database.execute(_TABLES)
@@ -169,7 +170,7 @@ class PostgresShop:
 
     def settle(self) -> None:
         """Return when all standbys count for a commit."""
-        self._fleet.wait_until(self._has_standbys, "the synchronous standbys")
+        wait_for(self._servers, "the synchronous standbys", self._has_standbys, period_s=0.05)
 
     def _has_standbys(self) -> bool:
         with suppress(psycopg.OperationalError), psycopg.connect(self.door.dsn) as database:

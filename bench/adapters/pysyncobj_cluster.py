@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import sys
-import time
 from pathlib import Path
 
 from bench.adapters.pysyncobj_client import FrontEnd
 from bench.adapters.pysyncobj_protocol import CONFIGURATIONS, RequestFrame, engine_port, front_port
 from bench.harness.client_process import run_client
-from bench.harness.fleet import Fleet, FleetError
-from bench.harness.ports import HOST, Ports
 from bench.harness.sample import Sample, SampleError
 from bench.workloads.loads import Load
+from tests.ports import HOST, free_ports
+from tests.support.process import Process, ProcessError, pids_of, start_all, stop_all, wait_for
 
 SERVERS = 3
 START_TRIES = 3
@@ -24,28 +23,29 @@ _ANSWER_TIMEOUT_MS = 1_000
 class PySyncObjCluster:
     """configuration: a name out of CONFIGURATIONS."""
 
-    def __init__(self, folder: Path, ports: Ports, configuration: str) -> None:
+    def __init__(self, folder: Path, configuration: str) -> None:
         folder.mkdir(parents=True)
         self.name = f"PySyncObj {configuration}"
         self._configuration = CONFIGURATIONS[configuration]
-        self._base = ports.base([engine_port(0, index) + extra for index in range(SERVERS) for extra in (0, 1)])
+        self._base = free_ports(engine_port(0, SERVERS))
         command = [sys.executable, "-m", "bench.adapters.pysyncobj_server"]
-        self._fleet = Fleet(
-            folder, [[*command, str(index), str(self._base), configuration] for index in range(SERVERS)]
-        )
+        self._servers = [
+            Process(folder, f"server-{index}", *command, str(index), str(self._base), configuration)
+            for index in range(SERVERS)
+        ]
 
     @property
     def pids(self) -> list[int]:
         """The servers' processes, in order."""
-        return self._fleet.pids
+        return pids_of(self._servers)
 
     def start(self) -> None:
         """Start the servers, and return when one leads the others."""
         for tried in range(1, START_TRIES + 1):
-            self._fleet.start()
+            start_all(self._servers)
             try:
                 self.leader()
-            except FleetError:
+            except ProcessError:
                 # They end by themselves now and then, with an IndexError over their log.
                 if tried == START_TRIES:
                     raise
@@ -54,18 +54,18 @@ class PySyncObjCluster:
 
     def stop(self) -> None:
         """End the servers."""
-        self._fleet.stop()
+        stop_all(self._servers)
 
     def leader(self) -> int:
-        """The number of the server that leads, once all are connected to it.  Raises FleetError."""
-        deadline = time.monotonic() + LEADER_TIMEOUT_S
-        while time.monotonic() < deadline:
-            for index in range(SERVERS):
-                self._fleet.process(index)
-                if _leads(self._front(index)):
-                    return index
-            time.sleep(_LOOK_PERIOD_S)
-        raise FleetError(f"PySyncObj has no leader after {LEADER_TIMEOUT_S:g} s")
+        """The number of the server that leads, once all are connected to it.  Raises ProcessError."""
+        fronts = [*map(self._front, range(SERVERS))]
+
+        def leading() -> str | None:
+            return next(filter(_leads, fronts), None)
+
+        return fronts.index(
+            wait_for(self._servers, "PySyncObj has a leader", leading, LEADER_TIMEOUT_S, _LOOK_PERIOD_S)
+        )
 
     def suits(self, load: Load) -> bool:
         """Whether this configuration may be the best one for a load."""

@@ -26,8 +26,8 @@ from bench.adapters.pysyncobj_protocol import (
     engine_port,
     front_port,
 )
-from bench.harness.ports import HOST
 from bench.workloads.loads import Kind
+from tests.ports import HOST
 
 SERVERS = 3
 _READABLE = 1

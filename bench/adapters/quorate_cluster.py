@@ -1,71 +1,73 @@
-"""Quorate's three servers, each a process that `cli.py start` started, as its users start them."""
+"""Quorate's servers for benchmarks, with the settings that `cluster up` gives them."""
 
 from __future__ import annotations
 
+import os
 import signal
-from contextlib import ExitStack
 from pathlib import Path
 
 from bench.harness.client_process import run_client
-from bench.harness.ports import Ports
 from bench.harness.sample import Sample
 from bench.workloads.loads import Load
-from commands.cluster import StatusReader, wait_until_ready
-from commands.local_cluster import PORT_STEP, LocalCluster, LocalServer, Settings
+from tests.support.cluster import Cluster
+from tests.support.process import pids_of, start_all, wait_for
+from tests.support.server import Server
 
 SERVERS = 3
-SETTLE_TIMEOUT_S = 30.0
+_LOOK_PERIOD_S = 0.05
+
+
+class MeasuredServer(Server):
+    """A server that reads the machine's certificates, as a user's does. They cost time at its start, and memory."""
+
+    def _environment(self) -> dict[str, str]:
+        return {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")} | self.variables
+
+
+class MeasuredCluster(Cluster):
+    """So many servers with these options, not started yet."""
+
+    server_class = MeasuredServer
+
+    def __init__(self, folder: Path, *options: str, count: int = SERVERS) -> None:
+        super().__init__(folder)
+        for _ in range(count):
+            self.add(*options)
+
+    def start(self) -> None:
+        """Start the servers that do not run, and return when all agree."""
+        start_all(self.servers)
+        self.settle()
+
+    def settle(self) -> None:
+        """Return when all servers agree.  Raises ProcessError."""
+        servers = self.servers
+        wait_for(servers, "the servers agree", lambda: not self.disagreement(servers), period_s=_LOOK_PERIOD_S)
 
 
 class QuorateCluster:
-    """Three servers with their data in `folder`. app: their state machine, as for `start --app`."""
+    """Three servers as a system to compare. app: their state machine, as for `start --app`."""
 
     name = "Quorate"
 
-    def __init__(self, folder: Path, ports: Ports, app: str = "") -> None:
-        self._cluster = LocalCluster(folder)
-        self._settings = Settings(
-            base_port=ports.base([PORT_STEP * index + extra for index in range(SERVERS) for extra in (0, 1)]),
-            app=app,
-        )
-        self._lock = ExitStack()
-        self._reader = StatusReader(None)
+    def __init__(self, folder: Path, app: str = "") -> None:
+        self._cluster = cluster = MeasuredCluster(folder, *(("--app", app) if app else ()))
+        self.addresses = cluster.addresses
+        self.start, self.settle, self.stop = cluster.start, cluster.settle, cluster.close
 
     @property
     def pids(self) -> list[int]:
         """The servers' processes, in order."""
-        return [server.process.pid for server in self._cluster.servers if server.process is not None]
-
-    @property
-    def addresses(self) -> list[str]:
-        """Where clients reach the servers, in order."""
-        return [server.address for server in self._cluster.servers]
-
-    def start(self) -> None:
-        """Start the servers that do not run, and return when all agree."""
-        if not self._cluster.servers:
-            self._lock.enter_context(self._cluster.locked(create=True))
-        self._cluster.up(SERVERS, self._settings)
-        self.settle()
-
-    def settle(self) -> None:
-        """Return when all servers agree."""
-        wait_until_ready(self._cluster, self._reader, SERVERS, SETTLE_TIMEOUT_S)
-
-    def stop(self) -> None:
-        """End the servers."""
-        if self._cluster.servers:
-            self._cluster.down()
-        self._lock.close()
+        return pids_of(self._cluster.servers)
 
     def leader(self) -> int:
         """The number of the server that leads, once all agree."""
         self.settle()
-        return next(server.index for server in self._cluster.servers if self._leads(server))
+        return self._cluster.servers.index(self._cluster.leader())
 
     def signal(self, index: int, number: signal.Signals) -> None:
         """Signal a server."""
-        self._cluster.signal(self._cluster.servers[index], number)
+        self._cluster.servers[index].signal(number)
 
     def suits(self, load: Load) -> bool:
         """It has one configuration, for every load."""
@@ -76,7 +78,3 @@ class QuorateCluster:
         leader = self.addresses[self.leader()]
         others = [address for address in self.addresses if address != leader]
         return run_client("bench.adapters.quorate_client", [leader, *others], load, seconds)
-
-    def _leads(self, server: LocalServer) -> bool:
-        status = self._reader.read(server)
-        return status is not None and status["role"] == "leader"

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
-from pathlib import Path
 from typing import Any
 
 from bench.adapters.membership import START_TIMEOUT_S, Membership, StoryError, pause
-from bench.harness.ports import HOST
+from tests.ports import HOST
+from tests.support.command import PROGRAM
 from transport.client.errors import ClientError
 from transport.client.one_server import OneServerClient
 
@@ -17,7 +16,6 @@ LEAVE_TIMEOUT_S = 20.0
 EVENT_WAIT_S = 2.0
 GOSSIP = "gossip"
 _LOOK_PERIOD_S = 0.05
-_CLI = Path(__file__).resolve().parents[2] / "cli.py"
 
 
 class QuorateMembers(Membership):
@@ -34,7 +32,7 @@ class QuorateMembers(Membership):
         nobody = f"{HOST}:{self.port(self.size + 2)}"
         peers = [] if index == 0 else ["--peer", nobody if index == self.asked else self.address(0)]
         where = ["--bind", self.address(index), "--data-dir", str(self.folder / f"data-{index}")]
-        return [sys.executable, str(_CLI), "start", "--name", self.member(index), *where, "--profile", "lan", *peers]
+        return [*PROGRAM, "start", "--name", self.member(index), *where, "--profile", "lan", *peers]
 
     def connect(self, index: int) -> None:
         """Wait until a server answers."""
@@ -49,7 +47,7 @@ class QuorateMembers(Membership):
                 return
             except ClientError:
                 client.close()
-                self._fleet.process(index)
+                self._servers[index].check_running()
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(_LOOK_PERIOD_S)

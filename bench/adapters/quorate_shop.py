@@ -9,12 +9,12 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench.harness.fleet import Fleet
-from bench.harness.ports import HOST
 from bench.harness.slow_link import Network
 from bench.workloads.shop import ITEMS, PATIENCE_S, WATCHED, AsyncCaller, Caller, Calls, Shop
 from quorate import NodeConfig, SyncClient, hosted
 from quorate.hosting.folder import MANAGER, Folder
+from tests.ports import HOST
+from tests.support.process import Process, start_all, stop_all, wait_for
 
 _CLI: Final = Path(__file__).resolve().parents[2] / "cli.py"
 _FILL_STEP: Final = 1_000
@@ -89,9 +89,9 @@ class QuorateShop:
         self.doors = [*map(QuorateDoor, hosts)]
         self.door = self.doors[-1]
         self._names = [host["name"] for host in hosts]
-        self._fleet = Fleet(folder, [_start_command(host) for host in hosts[:-1]])
-        stack.callback(self._fleet.stop)
-        self._fleet.start()
+        self._servers = [Process(folder, host["name"], *_start_command(host)) for host in hosts[:-1]]
+        stack.callback(stop_all, self._servers)
+        start_all(self._servers)
         self._client = self.door.client(stack)
         stack.callback(_expect_no_workers, hosts[-1]["data_dir"])
         self.settle()
@@ -104,7 +104,7 @@ class QuorateShop:
 
     def settle(self) -> None:
         """Return when all vote and the first leads, so that every run has the same places."""
-        self._fleet.wait_until(self._first_leads, "all voters")
+        wait_for(self._servers, "all voters", self._first_leads, period_s=0.05)
 
     def _first_leads(self) -> bool:
         roles = {member["name"]: member["role"] for member in self._client.call("members")}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,7 +11,8 @@ from typing import Final
 
 from attrs import define
 
-from bench.harness.ports import HOST, Ports
+from tests.ports import HOST, free_ports
+from tests.support.process import Process
 from transport import keys
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -44,7 +44,7 @@ def write_users(folder: Path) -> None:
 
 @define
 class SecuredServer:
-    """Where a server is.  folder: has the files of `write_users`."""
+    """Where a server is, in a form that other processes can be sent.  folder: has the files of `write_users`."""
 
     folder: Path
     address: str
@@ -61,19 +61,14 @@ class SecuredServer:
 @contextmanager
 def secured_server(
     folder: Path,
-    ports: Ports,
     *options: str,
     program: Sequence[str] = (sys.executable, "cli.py"),
     checkout: Path = ROOT,
 ) -> Iterator[SecuredServer]:
     """Start a server, and kill it in the end."""
-    port = ports.base(range(3))
+    port = free_ports(3)
     own, http, etcd = (f"{HOST}:{port + step}" for step in range(3))
     command = [*program, "start", f"--name=s{port}", f"--bind={own}", f"--http={http}", f"--etcd={etcd}", *options]
     command += [f"--data-dir={folder}/{port}", f"--key={folder}/cluster.key", f"--http-tokens={folder}/tokens.toml"]
-    log = folder / f"{port}.log"
-    with log.open("w") as output, subprocess.Popen(command, cwd=checkout, stdout=output, stderr=output) as process:
-        try:
-            yield SecuredServer(folder, own, port + 1, port + 2, log, process.pid)
-        finally:
-            process.kill()
+    with Process(folder, str(port), *command, cwd=checkout) as process:
+        yield SecuredServer(folder, own, port + 1, port + 2, process.log, process.pid)

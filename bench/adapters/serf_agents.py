@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from bench.adapters.membership import START_TIMEOUT_S, Membership, pause
 from bench.adapters.serf_rpc import SerfRpc, SerfRpcError
-from bench.harness.ports import HOST
+from tests.ports import HOST
 
 _LOOK_PERIOD_S = 0.05
 _DUMP_TIMEOUT_S = 5.0
@@ -48,7 +48,7 @@ class SerfAgents(Membership):
                 self._rpc[index] = SerfRpc(self.port(index) + 1)
                 return
             except (OSError, SerfRpcError):
-                self._fleet.process(index)
+                self._servers[index].check_running()
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(_LOOK_PERIOD_S)

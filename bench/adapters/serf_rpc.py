@@ -11,7 +11,7 @@ from typing import Any, Self
 
 import msgspec
 
-from bench.harness.ports import HOST
+from tests.ports import HOST
 
 TIMEOUT_S = 15.0
 _CHUNK_BYTES = 1 << 16

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from bench.harness.fleet import Fleet
-from bench.harness.ports import HOST
 from bench.harness.sample import SampleError
 from bench.workloads.shop import AsyncCaller, Caller, Calls, Door, Item
+from tests.ports import HOST
+from tests.support.process import Process, stop_all, wait_for
 
 WORKERS: Final = 2
 THREADS: Final = 4
@@ -53,10 +53,10 @@ def serve(stack: ExitStack, folder: Path, door: Door, port: int) -> None:
         *(sys.executable, "-m", "gunicorn", f"--bind={HOST}:{port}", f"--workers={WORKERS}", f"--threads={THREADS}"),
         *("--graceful-timeout=2", "--keep-alive=30", "--no-control-socket", f"{__name__}:application{arguments!r}"),
     ]
-    fleet = Fleet(folder, [command])
-    stack.callback(fleet.stop)
-    fleet.start()
-    fleet.wait_until(lambda: len([*folder.glob("*.ready")]) >= WORKERS, "the workers of gunicorn")
+    gunicorn = Process(folder, "gunicorn", *command)
+    stack.callback(stop_all, [gunicorn])
+    gunicorn.start()
+    wait_for([gunicorn], "the workers are ready", lambda: len([*folder.glob("*.ready")]) >= WORKERS)
 
 
 class Visitors(NamedTuple):

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from bench.harness.fleet import FleetError
-from bench.harness.ports import Ports
+from tests.ports import free_ports
+from tests.support.process import ProcessError
 
 HOSTS: Final = 3
 _PORT_STEP: Final = 10
@@ -22,8 +22,8 @@ class Network:
     far_ports: where other hosts reach them.
     """
 
-    def __init__(self, stack: ExitStack, folder: Path, ports: Ports, *, has_delay: bool, hosts: int = HOSTS) -> None:
-        base = ports.base(range(2 * hosts * _PORT_STEP))
+    def __init__(self, stack: ExitStack, folder: Path, *, has_delay: bool, hosts: int = HOSTS) -> None:
+        base = free_ports(2 * hosts * _PORT_STEP)
         self.ports = self.far_ports = [base + _PORT_STEP * index for index in range(hosts)]
         self._proxy: subprocess.Popen[str] | None = None
         if has_delay:
@@ -47,4 +47,4 @@ class Network:
         assert self._proxy is not None
         assert self._proxy.stdout is not None
         if not self._proxy.stdout.readline():
-            raise FleetError("the proxy between the hosts has ended")
+            raise ProcessError("the proxy between the hosts has ended")

@@ -32,11 +32,11 @@ class Cluster:
     """
 
     server_class = Server
+    program: tuple[str, ...] = PROGRAM
 
     def __init__(self, folder: Path, *, key: Path | None = None) -> None:
         self.folder = folder
         self.key = key
-        self.program: tuple[str, ...] = PROGRAM
         self.servers: list[Server] = []
         self._blocks: defaultdict[int, PortBlock] = defaultdict(PortBlock)
         folder.mkdir(parents=True, exist_ok=True)

@@ -12,11 +12,10 @@ import pytest
 from attrs import define, field
 
 from bench.compare import TRIES, Comparison, Plan
-from bench.harness.fleet import FleetError
-from bench.harness.ports import Ports
 from bench.harness.sample import Sample
 from bench.reports.compare import LeftOut
 from bench.workloads.loads import Load, parse_load
+from tests.support.process import ProcessError
 
 SMALL, LARGE = parse_load("put-64"), parse_load("put-512")
 
@@ -26,7 +25,6 @@ class Played:
     """Three servers that are all this process.  broken: in which repeats their servers end under the large load."""
 
     folder: Path
-    ports: Ports
     name: str
     broken: str = ""
     tried: list[str] = field(factory=list)
@@ -60,7 +58,7 @@ class Played:
         self.tried.append(load.name)
         if load == LARGE and self.folder.name[0] in self.broken:
             self.state = "ended"
-            raise FleetError("server 2 has ended; its log says:\nTraceback\nIndexError: list index out of range\n")
+            raise ProcessError("server 2 has ended; its log says:\nTraceback\nIndexError: list index out of range\n")
         return Sample(rate=seconds, p50_ms=1.0, p99_ms=1.0, done=1)
 
 
@@ -76,8 +74,8 @@ def compare(folder: Path, **broken: str) -> tuple[Comparison, list[Played]]:
     """A comparison of systems by their names, to be run; and what will have been measured in it."""
     made: list[Played] = []
 
-    def factory(folder: Path, ports: Ports, name: str) -> Played:
-        made.append(Played(folder, ports, name, broken[name]))
+    def factory(folder: Path, name: str) -> Played:
+        made.append(Played(folder, name, broken[name]))
         return made[-1]
 
     factories = [partial(factory, name=name) for name in broken]
@@ -106,7 +104,7 @@ def test_raw_pysyncobj_is_left_out_where_its_servers_end_every_time(tmp_path: Pa
 def test_a_failure_of_quorate_or_etcd_ends_the_comparison(tmp_path: Path, name: str) -> None:
     """Rather than make a result without what it is about."""
     comparison, made = compare(tmp_path, PySyncObj="", **{name: "0"})
-    with pytest.raises(FleetError, match="IndexError"):
+    with pytest.raises(ProcessError, match="IndexError"):
         comparison.run()
     assert made[-1].tried == [LARGE.name] * TRIES
     assert comparison.run_again == [f"{name}, {LARGE.name}"] * TRIES

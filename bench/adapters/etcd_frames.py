@@ -52,12 +52,6 @@ def frame(load: Load, key: str = KEY) -> bytes:
     return b"\0" + struct.pack(">I", len(message)) + message
 
 
-def stale_get_frame() -> bytes:
-    """A Range of the key that is `serializable`, which is field 7."""
-    message = _field(1, KEY.encode()) + bytes([7 << 3, 1])
-    return b"\0" + struct.pack(">I", len(message)) + message
-
-
 def is_done(load: Load, answer: bytes | bytearray) -> bool:
     """Whether an answer, with gRPC's prefix, has the value that was read, or says that the comparison has held."""
     if load.kind is Kind.TXN:

@@ -11,15 +11,14 @@ from pathlib import Path
 
 from attrs import frozen
 
-from bench.adapters.etcd_frames import Api, frame, json_body, json_path, path, stale_get_frame
+from bench.adapters.etcd_frames import Api, frame, json_body, json_path, path
 from bench.harness.client_process import run_tool
 from bench.harness.sample import Sample, SampleError, summarise
-from bench.workloads.loads import VALUE, WARM_UP_S, Kind, Load
+from bench.workloads.loads import WARM_UP_S, Load
 
 CONNECTIONS = 2
 """On a machine with two cores one costs etcd a few percent more processor time a call, and more than two no less."""
 
-STALE_GETS_PER_S = 27
 """Few, and out of step with syncs of a round length."""
 
 _REQUESTS = re.compile(r"requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout")
@@ -57,26 +56,6 @@ def generate(folder: Path, address: str, load: Load, seconds: float, api: Api = 
     ).decode()
     calls, body_bytes = _parse(output)
     return Generated(calls, body_bytes, read_log(log.read_text(), load.batch))
-
-
-def stale_gets(folder: Path, address: str, seconds: float) -> Sample:
-    """Read one server's own copy of the key by gRPC, at a steady rate.  Raises SampleError when a request failed."""
-    body, log = folder / "stale.bin", folder / "stale.log"
-    body.write_bytes(stale_get_frame())
-    log.unlink(missing_ok=True)
-    total_s = WARM_UP_S + seconds
-    output = run_tool(
-        [
-            *("h2load", f"--rps={STALE_GETS_PER_S}", f"--duration={total_s * 1000:.0f}ms", f"--log-file={log}"),
-            *(f"--data={body}", "--header=content-type: application/grpc", "--header=te: trailers"),
-            f"http://{address}{path(Load(Kind.GET, 1))}",
-        ],
-        total_s,
-    ).decode()
-    calls, body_bytes = _parse(output)
-    if body_bytes < calls * len(VALUE):
-        raise SampleError("the answers to stale gets are too short to hold the value")
-    return read_log(log.read_text(), 1)
 
 
 def read_log(text: str, batch: int) -> Sample:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
-from bench.harness.stalls import NOTED_FROM_S, TICK_S, Stall, StallProbe, read_stalls
+from bench.harness.stalls import NOTED_FROM_S, TICK_S, StallProbe, read_stalls
 
 LONG_S = 4 * NOTED_FROM_S
 
@@ -16,31 +16,21 @@ def wait_in_a_handler() -> None:
     time.sleep(LONG_S)
 
 
-async def test_a_stall_is_noted_with_its_place(tmp_path: Path) -> None:
-    """How long, what of it was computing, and where the loop was."""
+async def test_a_stall_is_noted(tmp_path: Path) -> None:
+    """How long it was, and how much of it was computing."""
     probe = StallProbe(tmp_path / "stalls")
-    noted: list[Stall] = []
-    while not noted:  # a busy machine may have stopped the loop elsewhere just before
-        wait_in_a_handler()
-        await asyncio.sleep(2 * TICK_S)
-        noted = [one for one in read_stalls(tmp_path / "stalls") if "wait_in_a_handler" in one.where]
+    wait_in_a_handler()
+    await asyncio.sleep(2 * TICK_S)
     probe.close()
 
-    (stall,) = noted
+    stall = read_stalls(tmp_path / "stalls")[0]
     assert stall.wall_ms >= (LONG_S - TICK_S) * 1000
     assert stall.cpu_ms < stall.wall_ms
     assert read_stalls(tmp_path / "stalls", since=time.monotonic()) == []
 
 
-def test_waiting_for_a_processor_is_not_the_servers_own() -> None:
-    """On a machine that does other work too."""
-    assert Stall(at=0, wall_ms=80, cpu_ms=20, queued_ms=50, gc_ms=5).own_ms == 30
-
-
 def test_a_line_that_is_not_whole_is_left_out(tmp_path: Path) -> None:
     """Its writer may have been killed."""
-    (tmp_path / "stalls").write_bytes(
-        b'{"at":1.0,"wall_ms":20.0,"cpu_ms":1.0,"queued_ms":0.0,"gc_ms":0.0,"where":""}\n{"at":2.0,"wall'
-    )
+    (tmp_path / "stalls").write_bytes(b'{"at":1.0,"wall_ms":20.0,"cpu_ms":1.0,"queued_ms":0.0}\n{"at":2.0,"wall')
     assert [stall.at for stall in read_stalls(tmp_path / "stalls")] == [1.0]
     assert read_stalls(tmp_path / "nothing") == []

@@ -12,7 +12,7 @@ from storage.kv.messages.etcd_protocol import RangeRequest
 from storage.kv.messages.protocol import encode
 from tests.support.bank import Bank
 from tests.support.command import run
-from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS
+from tests.support.releases import LEVEL_3, VERSIONS
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -148,7 +148,7 @@ def test_a_subclass_of_the_store_begins_a_new_epoch_too(cluster, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", [LEVEL_2, LEVEL_3, LEVEL_4, PREVIOUS], indirect=True)
+@pytest.mark.parametrize("earlier", list(VERSIONS)[1:], indirect=True)
 def test_an_earlier_release_restores_a_backup_of_this_one(cluster, earlier, tmp_path):
     """That is the way back from an upgrade. This release's command does it too: at level 2, by ordinary writes."""
     server, file = cluster.form(1).leader(), str(tmp_path / "b")

@@ -10,6 +10,7 @@ import time
 from contextlib import contextmanager
 
 from actors.backups.ownership import STALE_S
+from storage.levels import LEVEL
 from tests.replicas.bucket import KEY_TEXT
 from tests.replicas.fleet import READY_S, ZONES
 from tests.replicas.ledger import LOST, SECOND_CLUSTER, SHIPPED_LOST, SOLD_TWICE, BrokenPromiseError, raise_for
@@ -296,7 +297,7 @@ class Trial:
                 assert self._level() == level, "the level has risen beside the last release"
                 fleet.stop([old])
                 ledger.wait_for_bookings()
-            wait_until("the level rises", lambda: self._level() > level)
+            wait_until("the level rises", lambda: self._level() == LEVEL)
             self._wait_saved("the encrypted files", lambda: bucket.in_bases() | bucket.in_log())
         return self.kill()
 

@@ -42,7 +42,7 @@ unknown = $(error there is no $1 "$2"; see `make $3`)
 	$(call unknown,target,$@,help)
 
 ##@ Daily work
-.PHONY: help setup demo test unit lint format check reference docs hooks clean
+.PHONY: help setup demo test unit lint format check reference docs release hooks clean
 
 help:
 	@sed '/^##@ Suites that/,$$d' Makefile | $(DESCRIBE) | expand -t 13
@@ -80,6 +80,10 @@ docs: $(DOCS_READY) ## Build the manual into build/site, and check its links
 	@$(RUN) -m sphinx --quiet --fail-on-warning --conf-dir scripts/site --doctree-dir build/doctrees . build/site
 	@echo "open build/site/index.html"
 
+release: $(DOCS_READY) ## Prepare a release; after it, NEXT=X.Y.Z begins the next version
+	@$(if $(NEXT),,$(RUN) -m bench.needs etcdctl)
+	@$(RUN) -m scripts.release $(NEXT)
+
 hooks: $(READY) ## Let git run ruff before each commit
 	@$(INSTALL) pre-commit
 	@$(RUN) -m pre_commit install
@@ -107,11 +111,15 @@ figures:        ## Measure the published figures again (30 minutes, idle machine
 	test -z "$$failed" || { echo "some benchmarks have failed; to repeat them: make$$failed" >&2; exit 1; }
 
 ##@ Suites that CI runs too
-CI_SUITES := slow recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
+CI_SUITES := slow page recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
 .PHONY: $(CI_SUITES)
 
 slow: $(READY) ## The tests that take too long for make test (15 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
+
+page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
+	@$(RUN) -m tests.page.needs
+	@$(RUN) -m pytest tests/page -m page
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes (Debian: postgresql)
 	@$(RUN) -c 'from bench.needs import postgres_programs; postgres_programs()'
@@ -132,7 +140,7 @@ buckets: $(READY) $(WEED) ## Backups to a real S3 server, SeaweedFS (micromamba)
 
 replicas: SIZE = full
 replicas: $(READY) $(WEED) ## Identical replicas of the example come and go under bookings; SIZE=short, STAGES="zone zero" (root; micromamba; Debian: iproute2)
-	@$(INSTALL) --editable '.[bookings-tests]'
+	@$(INSTALL) --editable . --group bookings-tests
 	@$(RUN) -m tests.replicas --size $(SIZE) $(STAGES)
 
 operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-server, etcd-client, nghttp2-client, iproute2, nftables)
@@ -161,7 +169,7 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 
 ##@ Longer suites
 LONG_SUITES := long long-extras live simulate mutate linearizable chaos platform jobs large-store neighbours scale \
-	gossip-scale soak fuzz page beat patroni deployments containers
+	gossip-scale soak fuzz beat patroni deployments containers
 .PHONY: $(LONG_SUITES)
 
 long: $(READY) ## The tests that take too long for CI (an hour)
@@ -221,10 +229,6 @@ soak: $(READY)  ## Everything at once for MINUTES=30 on busy processors: all are
 fuzz: $(FUZZ_READY) ## Fuzz HTTP/2's frames and headers for MINUTES=30, guided by coverage
 	@$(RUN) -m tests.fuzz.http2 -max_total_time=$$(($(MINUTES) * 60)) -print_final_stats=1
 
-page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
-	@$(RUN) -m tests.page.needs
-	@$(RUN) -m pytest tests/page -m page
-
 beat: $(RECIPES_READY) ## Three Celery beats whose leader dies ROUNDS=20 times: no tick twice, none LATE=1 s beyond the ttl
 	@QUORATE_BEAT_ROUNDS=$(ROUNDS) QUORATE_BEAT_LATE=$(LATE) $(RUN) -m pytest tests/recipes -m beat -rP
 
@@ -234,7 +238,7 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
 
 deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose and Kubernetes (root; micromamba; Debian: debootstrap, systemd-container, buildah)
-	@$(INSTALL) --editable '.[deploy-tests]'
+	@$(INSTALL) --editable . --group deploy-tests
 	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
 
 containers: LAB ?= build/container-lab
@@ -312,7 +316,9 @@ $(READY): pyproject.toml constraints.txt hatch_build.py | $(RUN)
 	@echo "installing Quorate and the tools to develop it into $(VENV) (once) ..."
 	@# Release 0.1.0 was called quorate, and owns the same command.
 	@$(RUN) -m pip uninstall -qq --yes quorate
-	@$(INSTALL) --editable '.[dev]'
+	@# The pip that comes with Python 3.11 knows no dependency groups.
+	@$(INSTALL) pip
+	@$(INSTALL) --editable . --group dev
 	@$(RUN) -c 'from bench.needs import compile_modules; compile_modules()'
 	@touch $@
 
@@ -326,35 +332,35 @@ $(SERVERS_READY): pyproject.toml | $(RUN)
 	@touch $@
 
 $(BENCH_READY): $(READY)
-	@$(INSTALL) --editable '.[bench]'
+	@$(INSTALL) --editable . --group bench
 	@touch $@
 
 $(PACKAGE_READY): $(READY)
-	@$(INSTALL) --editable '.[package-tests]'
+	@$(INSTALL) --editable . --group package-tests
 	@touch $@
 
 $(PAGE_READY): $(READY)
-	@$(INSTALL) --editable '.[page]'
+	@$(INSTALL) --editable . --group page
 	@touch $@
 
 $(RECIPES_READY): $(READY)
-	@$(INSTALL) --editable '.[recipes]'
+	@$(INSTALL) --editable . --group recipes
 	@touch $@
 
 $(ETCD_READY): $(READY)
-	@$(INSTALL) --editable '.[etcd-tests]'
+	@$(INSTALL) --editable . --group etcd-tests
 	@touch $@
 
 $(FUZZ_READY): $(READY)
-	@$(INSTALL) --editable '.[fuzz-tests]'
+	@$(INSTALL) --editable . --group fuzz-tests
 	@touch $@
 
 $(PATRONI_READY): $(READY)
-	@$(INSTALL) --editable '.[patroni-tests]'
+	@$(INSTALL) --editable . --group patroni-tests
 	@touch $@
 
 $(DOCS_READY): $(READY)
-	@$(INSTALL) --editable '.[docs]'
+	@$(INSTALL) --editable . --group docs
 	@touch $@
 
 $(WEED):

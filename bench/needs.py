@@ -50,7 +50,7 @@ def postgres_version() -> str:
     """The version of the server.  Ends this process unless both it and its client are there."""
     command = [str(postgres_programs() / "postgres"), "--version"]
     if find_spec("psycopg") is None:
-        sys.exit("the comparison needs psycopg, which is not installed: pip install --editable '.[bench]'")
+        sys.exit("the comparison needs psycopg, which is not installed: pip install --group bench")
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()[2]
 
 

@@ -21,6 +21,8 @@ def test_the_wheel_has_the_links_of_its_source_archive(wheel):
     (found,) = distributions(path=[str(wheel)])
     assert found.name == "quorate-ha"
     assert found.metadata.get_all("Project-URL") == [f"Homepage, {PAGE}", f"Source, {PAGE}"]
+    assert f"]({PAGE}/blob/" in found.metadata["Description"]
+    assert found.metadata.get_all("Provides-Extra") == ["grpc", "otel", "s3"]
 
 
 def test_a_source_archive_gives_the_same_wheel(wheel, tmp_path):

@@ -17,7 +17,8 @@ pytestmark = pytest.mark.package
 
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["project"]["classifiers"]))
 OPTIONAL = PROJECT["project"]["optional-dependencies"]
-TOOLS = [one for one in OPTIONAL["dev"] if one.startswith(("pytest", "hypothesis", "trustme", "pydantic", "freezegun"))]
+DEV = PROJECT["dependency-groups"]["dev"]
+TOOLS = [one for one in DEV if one.startswith(("pytest", "hypothesis", "trustme", "pydantic", "freezegun"))]
 REPLICATED = [
     f"tests/unit/quorate/replicated/{name}.py" for name in ("test_classes", "encoding/test_values", "test_versions")
 ]
@@ -39,18 +40,19 @@ def works(python, folder, *tests, **variables):
 @pytest.mark.parametrize("version", PYTHONS)
 def test_a_python_with_the_newest_dependencies(version, wheel, tmp_path):
     """Pythons differ in asyncio, in annotations, and in the moments at which a signal is handled."""
-    python = install(tmp_path, f"{wheel}[grpc,otel]", *TOOLS, python=find_python(version, tmp_path))
+    python = install(tmp_path, f"{wheel}[grpc,otel,s3]", *TOOLS, python=find_python(version, tmp_path))
     assert run(python, "--version", cwd=tmp_path).startswith(f"Python {version}.")
     works(python, tmp_path, "tests/cluster/test_sync_client.py", *REPLICATED)
 
 
 def test_the_lowest_dependencies(wheel, tmp_path):
     """All at once, on the lowest Python: for later ones some have no wheels."""
-    pins = lowest([*PROJECT["project"]["dependencies"], *OPTIONAL["grpc"], *OPTIONAL["otel"]])
-    python = install(tmp_path, f"{wheel}[grpc,otel]", *pins, *TOOLS, python=find_python(PYTHONS[0], tmp_path))
+    pins = lowest([*PROJECT["project"]["dependencies"], *OPTIONAL["grpc"], *OPTIONAL["otel"], *OPTIONAL["s3"]])
+    python = install(tmp_path, f"{wheel}[grpc,otel,s3]", *pins, *TOOLS, python=find_python(PYTHONS[0], tmp_path))
     units = (
         "commands/test_commands",
         "commands/test_top",
+        "quorate/replicated/workers/test_schedules",
         "actors/etcd/test_grpc_codec",
         "actors/gateway/operations/test_metrics",
     )
@@ -65,7 +67,7 @@ def test_the_lowest_sqlite(wheel, tmp_path):
         pytest.skip("this Python has SQLite built in, so no other one can take its place")
     # Python asks for a few newer functions as it loads. It finds them in the second library; Quorate calls none.
     libraries = f"{from_conda('sqlite=3.26', tmp_path)}/lib/libsqlite3.so.0 {usual[0]}"
-    python = install(tmp_path, f"{wheel}[grpc,otel]", *TOOLS)
+    python = install(tmp_path, f"{wheel}[grpc,otel,s3]", *TOOLS)
     assert re.search(r"sqlite +3\.26\.", run(python, "-m", "quorate", "version", cwd=tmp_path, LD_PRELOAD=libraries))
     units = ("raft_db", "serf_db", "free_space")
     works(python, tmp_path, *(f"tests/unit/storage/disk/test_{name}.py" for name in units), LD_PRELOAD=libraries)

@@ -28,6 +28,7 @@ so a test compares with the word of the old release, not with what today's code 
 from __future__ import annotations
 
 import json
+import logging
 import multiprocessing
 import os
 import subprocess
@@ -35,6 +36,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import warnings
 from base64 import b64encode
 from contextlib import closing, suppress
 from functools import partial
@@ -423,7 +425,8 @@ def fill_market(server: Server) -> dict[str, Any]:
 
 def write_shape(replicated: type, folder: Path) -> None:
     """As on a developer's machine: in CI, `check_shape` writes nothing."""
-    with mock.patch.dict(os.environ, CI=""):
+    with mock.patch.dict(os.environ, CI=""), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "check_shape could make no sample of parcels.due")
         check_shape(replicated, folder.with_suffix(".shape.json"))
 
 
@@ -455,6 +458,7 @@ def pack(folder: Path, out: Path) -> None:
 
 def main(out: Path) -> None:
     """Make it all."""
+    logging.disable()  # Jobs fail on purpose.
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         expected = {

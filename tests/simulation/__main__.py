@@ -74,31 +74,25 @@ class SeedRange(click.ParamType[range]):
 @click.option(
     "--jobs", type=click.IntRange(1, 256), default=os.cpu_count() or 1, show_default=True, help="Worker processes."
 )
-@click.option(
-    "--guard", type=click.Choice(["on", "off"]), default="on", show_default=True, help="off: the raw engine instead."
-)
 @click.option("--scenario", type=click.Choice(list(SCENARIOS)), default=STORM, show_default=True, help="What happens.")
 @click.pass_context
-def simulate(ctx: click.Context, seeds: range, replay: int | None, jobs: int, guard: str, scenario: str) -> None:
+def simulate(ctx: click.Context, seeds: range, replay: int | None, jobs: int, scenario: str) -> None:
     """Run what is asked for and end with the exit code."""
-    is_guarded = guard == "on"
-    if not is_guarded and scenario != STORM:
-        raise click.UsageError(f"the raw engine runs only in a {STORM}: leave out --guard off or --scenario")
-    ctx.exit(_run(seeds, scenario, is_guarded, jobs) if replay is None else _replay(replay, scenario, is_guarded))
+    ctx.exit(_run(seeds, scenario, jobs) if replay is None else _replay(replay, scenario))
 
 
-def _replay(seed: int, scenario: str, guard: bool) -> int:
-    outcome = run_seed(seed, scenario=scenario, guard=guard, trace=Trace(show))
+def _replay(seed: int, scenario: str) -> int:
+    outcome = run_seed(seed, scenario=scenario, trace=Trace(show))
     print(_line(outcome))
     return 0 if outcome.held else EXIT_VIOLATED
 
 
-def _run(seeds: range, scenario: str, guard: bool, jobs: int) -> int:
+def _run(seeds: range, scenario: str, jobs: int) -> int:
     began = monotonic()
     counts: Counter[str] = Counter()
     failed = 0
     simulated_s = 0.0
-    outcomes = run_seeds(seeds, scenario=scenario, guard=guard, jobs=min(jobs, len(seeds)))
+    outcomes = run_seeds(seeds, scenario=scenario, jobs=min(jobs, len(seeds)))
     with click.progressbar(
         outcomes, length=len(seeds), label="seeds", show_pos=True, file=sys.stderr, hidden=not sys.stderr.isatty()
     ) as bar:

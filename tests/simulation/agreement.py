@@ -3,35 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
 
-from tests.simulation.judge import Witnessed
+from tests.simulation.server import SimServer
 
-
-class Member(Witnessed, Protocol):
-    """What is asked of a server of a healed cluster."""
-
-    @property
-    def is_running(self) -> bool:
-        """Whether there is anything to ask."""
-
-    @property
-    def believed_leader(self) -> str | None:
-        """Whom it follows."""
-
-    def state(self) -> bytes:
-        """Its whole replicated state."""
+Servers = Mapping[str, SimServer]
 
 
-Servers = Mapping[str, Member]
-
-
-def leader_of(servers: Servers) -> Member:
+def leader_of(servers: Servers) -> SimServer:
     """The leader of the newest term; raises ValueError when nobody leads."""
     return max((server for server in servers.values() if server.leads), key=lambda server: server.term)
 
 
-def members_of(servers: Servers, leader: Member) -> list[Member]:
+def members_of(servers: Servers, leader: SimServer) -> list[SimServer]:
     """The servers of the leader's configuration, without those that a platform has taken away."""
     return [servers[server.id] for server in leader.configuration.servers if server.id in servers]
 
@@ -54,7 +37,7 @@ def why_not_the_same(servers: Servers) -> str:
     return ", ".join(member.id for member in members_of(servers, leader) if member.state() != expected)
 
 
-def _why_behind(server: Member, leader: Member) -> str:
+def _why_behind(server: SimServer, leader: SimServer) -> str:
     if not server.is_running:
         return f"{server.id} does not run"
     if server.applied != leader.commit:

@@ -9,8 +9,8 @@ from actors.gateway.data.requests import PROPOSE
 from actors.runtime.actor import Sender
 from storage.kv.messages.protocol import put
 from tests.simulation.agreement import leader_of
-from tests.simulation.guarded import GuardedProcess
 from tests.simulation.invariants import Invariant, violated
+from tests.simulation.process import Process
 from transport.protocol import Request, Response, encode_payload
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class Availability:
         else:
             self._excused_until = self._simulation.clock.now + for_s
 
-    def look(self, servers: Sequence[GuardedProcess]) -> None:
+    def look(self, servers: Sequence[Process]) -> None:
         """Judge the present pause, and send the next write to one of these servers if it is due."""
         now = self._simulation.clock.now
         if self._acknowledged_at is None:

@@ -14,8 +14,8 @@ from actors.raft.apply.comparison import STATE_S
 from storage.kv.messages.protocol import PutMany, encode, put
 from storage.kv.state.records import value_of
 from tests.simulation.availability import why_votes_are_wrong
-from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.invariants import Invariant, violated
+from tests.simulation.process import NOBODY, Process
 from transport.protocol import Request, encode_payload
 
 if TYPE_CHECKING:
@@ -30,24 +30,24 @@ FLIPPED: Final = b"EUR 900"
 LOOK_EVERY_S: Final = 0.05
 
 
-def write_balance(process: GuardedProcess) -> None:
+def write_balance(process: Process) -> None:
     """Put the key in which a bit flips."""
     process.request(NOBODY, Request(1, PROPOSE, encode_payload([put(KEY.decode(), GOOD)]), 2_000))
 
 
-def balance_of(process: GuardedProcess) -> bytes | None:
+def balance_of(process: Process) -> bytes | None:
     """The value in a server's store; None while it has none."""
     record = _records(process).get(KEY)
     return record and value_of(record)
 
 
-def flip(process: GuardedProcess) -> None:
+def flip(process: Process) -> None:
     """Flip one bit of the value in a server's memory."""
     process.simulation.judge.ledger.has_damage = True
     _records(process).put(KEY, _records(process).get(KEY).replace(GOOD, FLIPPED))
 
 
-def _records(process: GuardedProcess) -> Any:
+def _records(process: Process) -> Any:
     machine: Any = process.server.applier.machine
     return machine.inner.keyspace.records
 
@@ -93,7 +93,7 @@ class BadMemory:
         run._pass(STATE_S)
         self._decide_for(good)
 
-    def _guard(self, good: GuardedProcess) -> None:
+    def _guard(self, good: Process) -> None:
         """Watch over a good copy to the end of the run, unless the operator gives it up."""
         if self._is_given_up:
             return
@@ -106,23 +106,23 @@ class BadMemory:
         self._run._pass(0.5)
         self._run._add(1)
 
-    def _another(self, good: GuardedProcess) -> GuardedProcess:
+    def _another(self, good: Process) -> Process:
         return self._rng.choice([one for one in self._group if one is not good])
 
-    def _change_leader(self, good: GuardedProcess) -> None:
+    def _change_leader(self, good: Process) -> None:
         self._leader().transfer(self._another(good).id)
         self._run._pass(1.0)
 
-    def _restart_another(self, good: GuardedProcess) -> None:
+    def _restart_another(self, good: Process) -> None:
         self._another(good).restart_raft(0.0)
         self._run._pass(3.0)
 
-    def _replace_another(self, good: GuardedProcess) -> None:
+    def _replace_another(self, good: Process) -> None:
         old = self._another(good)
         self._add_from_snapshot()
         self._run._stop([old])
 
-    def _decide_for(self, good: GuardedProcess) -> None:
+    def _decide_for(self, good: Process) -> None:
         """Act as an operator does, until all stores are right."""
 
         def is_repaired() -> bool:
@@ -149,7 +149,7 @@ class BadMemory:
 
         self._await("the decision has not repaired all stores", is_repaired)
 
-    def _leader(self) -> GuardedProcess:
+    def _leader(self) -> Process:
         self._await("nobody leads", lambda: any(one.leads for one in self._group))
         return next(one for one in self._group if one.leads)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from attrs import evolve
 
@@ -17,7 +17,7 @@ from actors.raft.apply.differences import Digests
 from tests.simulation.invariants import Invariant, violated
 
 if TYPE_CHECKING:
-    from tests.simulation.guarded import GuardedProcess
+    from tests.simulation.process import Process
 
 TICK_S: Final = 0.15
 
@@ -27,7 +27,7 @@ class Comparing:
 
     expects_differences = False
 
-    def __init__(self, process: GuardedProcess) -> None:
+    def __init__(self, process: Process) -> None:
         self._process = process
         self._simulation = simulation = process.simulation
         self._core = process.server.core
@@ -61,11 +61,11 @@ class Comparing:
         if isinstance(message, Digests) and message.state:
             simulation.count("state compared")
         network = evolve(simulation.network, rng=self._rng, faults=Counter(), busy_until={}, last_arrival={})
-        if target := cast("GuardedProcess | None", simulation.processes.get(peer)):
+        if target := simulation.processes.get(peer):
             for delay_s in network.arrivals(0.0, source, peer, message, at_most_once=False):
                 simulation.clock.later(delay_s, partial(target.do, partial(_receive, target, source, message)))
 
 
-def _receive(process: GuardedProcess, source: str, message: Any) -> None:
+def _receive(process: Process, source: str, message: Any) -> None:
     if process.server.running is not None and process.server.comparison is not None:
         process.server.comparison.receive(source, message)

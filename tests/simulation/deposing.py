@@ -17,7 +17,6 @@ from typing import Final
 from attrs import evolve
 
 from actors.config import RAFT_TIMING
-from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import Weather
@@ -55,7 +54,7 @@ class DeposingRun(Simulation):
         self.gossip.heal()
         for process in self.processes.values():
             # A follower that commits by itself is seldom behind as a successor, which would hide faults.
-            if isinstance(process, GuardedProcess) and self.seed % 4 != 2:
+            if self.seed % 4 != 2:
                 process.has_callers = False
             process.start()
         self.clock.run_until(self.clock.now + TIMING.election_max_s)

@@ -21,7 +21,7 @@ from tests.simulation.lease_book import LeaseBook
 from transport.protocol import Request, encode_payload
 
 if TYPE_CHECKING:
-    from tests.simulation.guarded import GuardedProcess
+    from tests.simulation.process import Process
     from tests.simulation.simulation import Simulation
 
 RUNS_SHARE: Final = 0.2
@@ -45,7 +45,7 @@ def is_of_etcd(command: bytes) -> bool:
 class EtcdWriter:
     """Sends commands during the storm, and waits for no answer."""
 
-    def __init__(self, simulation: Simulation, processes: Sequence[GuardedProcess], sender: Sender) -> None:
+    def __init__(self, simulation: Simulation, processes: Sequence[Process], sender: Sender) -> None:
         self._simulation = simulation
         self._processes = processes
         self._sender = sender

@@ -12,7 +12,6 @@ from attrs import evolve
 from actors.gossip.member import Status
 from storage.sessions import SessionMachine
 from tests.simulation.clock import START_S
-from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process
 from tests.simulation.schedule import Fault, Strike
 
@@ -75,7 +74,7 @@ class Faults:
 
     def _exhaust_memory(self, process: Process, strike: Strike) -> None:
         """The store's next command, or step of time, fails before or after it has changed the state."""
-        machine = process.server.applier.machine if isinstance(process, GuardedProcess) else None
+        machine = process.server.applier.machine
         if not isinstance(machine, SessionMachine):
             self._restart_raft(process, strike)
             return
@@ -91,34 +90,22 @@ class Faults:
 
         setattr(store, name, fail)
 
-    def _fill_disk(self, process: Process, strike: Strike) -> bool:
-        if not isinstance(process, GuardedProcess):
-            return False
+    def _fill_disk(self, process: Process, strike: Strike) -> None:
         process.server.disk.refuses_until = self._simulation.clock.now + strike.pick_span(0.1, 1.0, 3.0)
-        return True
 
-    def _break_sync(self, process: Process, strike: Strike) -> bool:
-        if not isinstance(process, GuardedProcess):
-            return False
+    def _break_sync(self, process: Process, strike: Strike) -> None:
         process.server.disk.breaks_sync = strike.how < 0.5
-        return True
 
-    def _stick_disk(self, process: Process, strike: Strike) -> bool:
+    def _stick_disk(self, process: Process, strike: Strike) -> None:
         """Syncs hang, of one server or of all, until the storm ends at the latest."""
         simulation = self._simulation
-        if not isinstance(process, GuardedProcess):
-            return False
         until = min(simulation.clock.now + strike.pick_span(1.0, 3.0, 6.0), START_S + simulation.weather.storm_s)
         for disk in simulation.judge.disks.values() if strike.how < 0.15 else [process.server.disk]:
             disk.stuck_until = until
-        return True
 
-    def _crash_persistence(self, process: Process, _: Strike) -> bool:
+    def _crash_persistence(self, process: Process, _: Strike) -> None:
         """The actor ends while its next commit is in the thread."""
-        if not isinstance(process, GuardedProcess):
-            return False
         process.doom(process.kill_persistence, DOOM_S)
-        return True
 
     # --- links ----------------------------------------------------------------------------------------------------
 
@@ -155,7 +142,7 @@ class Faults:
 
     def _rumour(self, process: Process, _: Strike) -> bool:
         """A server is told that its leader's process is dead, which may or may not be so."""
-        leader = process.server.core.state.leader if isinstance(process, GuardedProcess) else None
+        leader = process.server.core.state.leader
         if leader is not None:
             process.peer_gone(leader)
         return leader is not None
@@ -223,17 +210,11 @@ class Faults:
         leader = _pick(self._simulation.leaders() or [process], strike.whom)
         leader.transfer(_pick(["", *self._simulation.processes], strike.other))
 
-    def _abdicate(self, process: Process, _: Strike) -> bool:
-        if isinstance(process, GuardedProcess):
-            process.abdicate()
-            return True
-        return False
+    def _abdicate(self, process: Process, _: Strike) -> None:
+        process.abdicate()
 
-    def _snapshot(self, process: Process, strike: Strike) -> bool:
-        if isinstance(process, GuardedProcess):
-            process.take_snapshot(int(_pick((0, 0, 5), strike.how)))
-            return True
-        return False
+    def _snapshot(self, process: Process, strike: Strike) -> None:
+        process.take_snapshot(int(_pick((0, 0, 5), strike.how)))
 
 
 def _makes_sense(kind: str, votes: bool | None) -> bool:

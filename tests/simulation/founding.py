@@ -11,7 +11,6 @@ from actors.raft.core.configuration import Configuration
 from storage.disk.raft_messages import SnapshotSave
 from storage.levels import LEVEL
 from tests.simulation.disk import SimDisk
-from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process
 from tests.simulation.server import SimServer, sessions_of
 
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
 
 
-def guarded_processes(simulation: Simulation, ids: list[str], rng: random.Random) -> dict[str, Process]:
+def make_processes(simulation: Simulation, ids: list[str], rng: random.Random) -> dict[str, Process]:
     """A process for each server; the disks of voters hold their first configuration, unless one founds the cluster."""
     weather = simulation.weather
     first = Configuration(tuple(replace(simulation.listed(id_), voter=True) for id_ in ids[: weather.voters]), LEVEL)
@@ -35,5 +34,5 @@ def guarded_processes(simulation: Simulation, ids: list[str], rng: random.Random
             server.founds = first if position == 0 else None
         elif position < weather.voters and not (position > 0 and lacking.random() < 0.3):
             disk.snapshot = SnapshotSave(1, 0, first.encode(), [], 1, 0, discard_log=False)
-        processes[id_] = GuardedProcess(simulation, server)
+        processes[id_] = Process(simulation, server)
     return processes

@@ -13,7 +13,7 @@ from tests.simulation.watching import SimWatches
 
 if TYPE_CHECKING:
     from actors.raft.core.messages import LeaderChanged, Results
-    from tests.simulation.guarded import GuardedProcess
+    from tests.simulation.process import Process
     from transport.protocol import Request
 
 _LIMITS: Final = GatewayLimits()
@@ -22,7 +22,7 @@ _LIMITS: Final = GatewayLimits()
 class SimGateway:
     """One life's gateway; every event is followed by its effects (actors/gateway/actor.py)."""
 
-    def __init__(self, process: GuardedProcess) -> None:
+    def __init__(self, process: Process) -> None:
         self._process = process
         self._simulation = process.simulation
         self._core = GatewayCore(_LIMITS, epoch=process.life, first_key=0)

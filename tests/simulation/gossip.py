@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -75,20 +75,8 @@ class SimGossip(Net):
     # --- servers ------------------------------------------------------------------------------------------------------
 
     def point_at(self, id_: str, peers: Iterable[str]) -> None:
-        """Give a server other peers to join, from its next start on. A founder keeps its own."""
-        if not self._servers[id_].expect:
-            self._servers[id_].peers = tuple(self._simulation.address_of(peer) for peer in peers if peer != id_)
-
-    def make_founders(self, ids: Sequence[str]) -> None:
-        """Give these servers `--bootstrap-expect` and each other as peers, from their next start on."""
-        for id_ in ids:
-            self.point_at(id_, ids)
-            self._servers[id_].expect = len(ids)
-
-    def restart(self, id_: str) -> None:
-        """A server's gossip begins anew, with its disk and its settings."""
-        self._simulation.prudence.trouble([id_])
-        self._servers[id_].start()
+        """Give a server other peers to join, from its next start on."""
+        self._servers[id_].peers = tuple(self._simulation.address_of(peer) for peer in peers if peer != id_)
 
     def tag(self, id_: str, tags: dict[str, str]) -> None:
         """Give a running server other tags, which it keeps over a restart."""
@@ -177,11 +165,6 @@ class SimGossip(Net):
     def cluster_of(self, id_: str) -> str:
         """The cluster that a server has joined or founded, or ""."""
         return self._servers[id_].disk.cluster_id
-
-    def other_clusters(self, id_: str) -> list[str]:
-        """What a server reports of other clusters."""
-        server = self._servers[id_]
-        return server.core.report.other_clusters(self.now) if server.is_up else []
 
     def adopt(self, id_: str, cluster_id: str) -> None:
         """A server's Raft hears of its cluster, before any message that follows."""

@@ -49,9 +49,9 @@ from tests.simulation.watching import AT_SOME_TIME, DELAY_MAX_S, LOST_SHARE
 from transport.protocol import LINEARIZABLE, Code, Request, Response, decode_payload, encode_payload
 
 if TYPE_CHECKING:
-    from tests.simulation.guarded import GuardedProcess
     from tests.simulation.lease_book import LeaseBook
     from tests.simulation.ledger import Ledger
+    from tests.simulation.process import Process
     from tests.simulation.simulation import Simulation
 
 LOCK: Final = "l"
@@ -86,7 +86,7 @@ Part: TypeAlias = Generator[float | Request, Told | None, Value]
 class SimHolder:
     """One after the other, each with a lease of its own; they ask for one thing at a time."""
 
-    def __init__(self, simulation: Simulation, number: int, processes: Sequence[GuardedProcess]) -> None:
+    def __init__(self, simulation: Simulation, number: int, processes: Sequence[Process]) -> None:
         self._simulation = simulation
         self._rng = random.Random(f"{simulation.seed}/holder/{number}")
         self._servers = cycle([*processes[number:], *processes[:number]])
@@ -284,7 +284,7 @@ class SimHolder:
 class SteadyHolder(SimHolder):
     """It has one lease, and renews it whatever it is told, as etcd's clients do. None of its messages is lost."""
 
-    def __init__(self, simulation: Simulation, processes: Sequence[GuardedProcess], ttl_ms: int) -> None:
+    def __init__(self, simulation: Simulation, processes: Sequence[Process], ttl_ms: int) -> None:
         super().__init__(simulation, 0, processes)
         self._ttl_ms = ttl_ms
         self._is_alive = True

@@ -2,16 +2,13 @@
 
 What lives here: what is said, and what is true of logs, terms and configurations after a turn.  What the state machines
 did and what clients know is the ledger's (ledger.py).
-
-The judge knows servers only as Witnessed, so it holds the raw engine to the same claims.  Those that Raft itself does
-not make, about disks and about what never goes back, are for a strict judge.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from attrs import define, field
 
@@ -22,6 +19,9 @@ from storage.disk.log_table import Entry
 from tests.simulation.disk import SimDisk
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.ledger import Ledger
+
+if TYPE_CHECKING:
+    from tests.simulation.server import SimServer
 
 
 @define
@@ -36,46 +36,10 @@ class Seen:
     configuration_index: int = 0
 
 
-class Witnessed(Protocol):
-    """What the judge sees of a server that runs."""
-
-    id: str
-    seen: Seen
-
-    @property
-    def term(self) -> int:
-        """Its current term."""
-
-    @property
-    def commit(self) -> int:
-        """Its commit index."""
-
-    @property
-    def applied(self) -> int:
-        """What its state machine has applied."""
-
-    @property
-    def leads(self) -> bool:
-        """Whether it takes itself for the leader of its term."""
-
-    @property
-    def log(self) -> Sequence[Entry]:
-        """Its log, which nobody changes any more; the first entry is the anchor."""
-
-    @property
-    def configuration(self) -> Configuration:
-        """The configuration in force."""
-
-    @property
-    def configuration_index(self) -> int:
-        """The index of the configuration in force."""
-
-
 @define
 class Judge:
     """Everything known of a run."""
 
-    is_strict: bool = True
     ledger: Ledger = field(factory=Ledger)
     disks: dict[str, SimDisk] = field(factory=dict)
     leaders: dict[int, str] = field(factory=dict)
@@ -86,7 +50,7 @@ class Judge:
 
     # --- what is said ---------------------------------------------------------------------------------------------
 
-    def sent(self, server: Witnessed, peer: str, message: object) -> None:
+    def sent(self, server: SimServer, peer: str, message: object) -> None:
         """A message leaves: whatever it promises is on disk by now."""
         if isinstance(message, VoteRequest) and message.pre:
             return
@@ -109,7 +73,7 @@ class Judge:
         elif isinstance(message, Synced) or (isinstance(message, SnapshotReply) and message.installed):
             self._check_acknowledgement(server, peer, message.index)
 
-    def _check_acknowledgement(self, server: Witnessed, peer: str, match: int) -> None:
+    def _check_acknowledgement(self, server: SimServer, peer: str, match: int) -> None:
         disk = self.disks[server.id]
         if match > disk.state.last_index:
             _unsaved(f"{server.id} acknowledges {match} to {peer}, its disk has {disk.state.last_index}")
@@ -126,12 +90,11 @@ class Judge:
 
     # --- what is true after a turn --------------------------------------------------------------------------------
 
-    def turned(self, server: Witnessed) -> None:
+    def turned(self, server: SimServer) -> None:
         """Look at a server after a turn."""
         seen, term, commit, leads = server.seen, server.term, server.commit, server.leads
         log = server.log
-        if self.is_strict:
-            self._check_progress(server, term, commit, log[-1][1])
+        self._check_progress(server, term, commit, log[-1][1])
         self._compare_log(server, log, term)
         self._commit(server, log, commit)
         configuration_index = server.configuration_index
@@ -147,7 +110,7 @@ class Judge:
         seen.configuration_index = configuration_index
         seen.led = term if leads else 0
 
-    def committed_alone(self, server: Witnessed, term: int | None, configuration: Configuration) -> None:
+    def committed_alone(self, server: SimServer, term: int | None, configuration: Configuration) -> None:
         """A follower has committed by itself, up to an entry of this term and configuration."""
         if server.commit in self.ledger.committed:
             return
@@ -156,7 +119,7 @@ class Judge:
             _unsaved(f"{server.id} commits {server.commit} by itself, on disk at {holders} only")
         self.follower_commit = server.commit
 
-    def _check_progress(self, server: Witnessed, term: int, commit: int, last: int) -> None:
+    def _check_progress(self, server: SimServer, term: int, commit: int, last: int) -> None:
         seen = server.seen
         if term < seen.term:
             violated(Invariant.MONOTONIC, f"{server.id} went from term {seen.term} to {term}")
@@ -167,7 +130,7 @@ class Judge:
         if server.applied > commit:
             violated(Invariant.STATE_MACHINE_SAFETY, f"{server.id} has applied what is not committed")
 
-    def _compare_log(self, server: Witnessed, log: Sequence[Entry], current: int) -> None:
+    def _compare_log(self, server: SimServer, log: Sequence[Entry], current: int) -> None:
         """Log matching: an (index, term) has one content and one predecessor, on every server."""
         old = server.seen.log
         position = len(log) - 1
@@ -189,11 +152,11 @@ class Judge:
         if has_changes or (old and log[-1][1] < old[-1][1]):
             self._check_configurations(server, log)
 
-    def _commit(self, server: Witnessed, log: Sequence[Entry], commit: int) -> None:
+    def _commit(self, server: SimServer, log: Sequence[Entry], commit: int) -> None:
         seen, base = server.seen, log[0][1]
         for entry in log[max(seen.commit + 1 - base, 1) : max(commit + 1 - base, 1)]:
             self.ledger.commit(server.id, entry)
-        if self.is_strict and seen.led == server.term and server.leads and commit > seen.commit:
+        if seen.led == server.term and server.leads and commit > seen.commit:
             term = log[commit - base][2]
             holders = [id_ for id_, disk in self.disks.items() if disk.holds(commit, term)]
             if not server.configuration.is_quorum(holders):
@@ -203,7 +166,7 @@ class Judge:
                     Invariant.LEADER_COMPLETENESS, f"{server.id} commits {commit} of the older term {term} by counting"
                 )
 
-    def _check_completeness(self, server: Witnessed, log: Sequence[Entry]) -> None:
+    def _check_completeness(self, server: SimServer, log: Sequence[Entry]) -> None:
         base = log[0][1]
         for index, entry in self.ledger.committed.items():
             if index < base:
@@ -217,7 +180,7 @@ class Judge:
 
     # --- configurations -------------------------------------------------------------------------------------------
 
-    def _check_configurations(self, server: Witnessed, log: Sequence[Entry]) -> None:
+    def _check_configurations(self, server: SimServer, log: Sequence[Entry]) -> None:
         """At most one configuration of a log is not committed; each differs from the last by one voter."""
         changes = [entry for entry in log[1:] if is_configuration(entry[0])]
         open_ = [entry for entry in changes if self.ledger.committed.get(entry[1]) != entry]
@@ -232,7 +195,7 @@ class Judge:
             if len(before.voters ^ after.voters) > 1:
                 violated(Invariant.ONE_CHANGE, f"{server.id}: two voters changed at once")
 
-    def _check_change(self, server: Witnessed, log: Sequence[Entry], commit: int, term: int) -> None:
+    def _check_change(self, server: SimServer, log: Sequence[Entry], commit: int, term: int) -> None:
         """A leader changes the configuration only after the last change and an entry of its term are committed."""
         if server.seen.configuration_index > commit:
             violated(Invariant.ONE_CHANGE, f"{server.id} changed an uncommitted configuration")

@@ -23,7 +23,7 @@ from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import Handover
 from actors.server import stopping
 from tests.simulation.gossip import CLUSTER_ID
-from tests.simulation.guarded import GuardedProcess
+from tests.simulation.process import Process
 
 Task = Iterator[float]
 """Yields the seconds that it sleeps."""
@@ -36,7 +36,7 @@ _SOUND_RUNTIME: Final = SimpleNamespace(actors=list, loop_lag_s=float, loop_warn
 class Lifecycle:
     """One run of a server, from the start of its process."""
 
-    def __init__(self, process: GuardedProcess) -> None:
+    def __init__(self, process: Process) -> None:
         self._process = process
         self._simulation = process.simulation
         self._gossip = process.simulation.gossip
@@ -135,13 +135,13 @@ class Lifecycle:
         while self._process.server.core.handover.is_under_way:
             yield stopping.POLL_S
 
-    def _leader(self) -> GuardedProcess | None:
+    def _leader(self) -> Process | None:
         """The server that this one takes for the leader, if it answers."""
         return self._reach(self._process.server.believed_leader or "") if self._process.is_up else None
 
-    def _reach(self, id_: str) -> GuardedProcess | None:
+    def _reach(self, id_: str) -> Process | None:
         other = self._simulation.processes.get(id_)
-        return other if isinstance(other, GuardedProcess) and other.is_up else None
+        return other if other and other.is_up else None
 
     def _ask_s(self) -> float:
         return self._simulation.rng.uniform(0.0, ASK_S)

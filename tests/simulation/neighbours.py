@@ -141,7 +141,7 @@ class Neighbours(Net):
 class NeighboursRun:
     """One seed of the scenario.  Eight seeds in a row have every mix of targets, shared text and cluster names."""
 
-    def __init__(self, seed: int, trace: Trace = SILENT, *, guard: bool = True) -> None:
+    def __init__(self, seed: int, trace: Trace = SILENT) -> None:
         self.counts: Counter[str] = Counter()
         self._rng = random.Random(f"{seed}/neighbours")
         self._net = net = Neighbours(seed, trace)

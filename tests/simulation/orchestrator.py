@@ -22,10 +22,10 @@ from actors.reconciler.plan import Policy
 from actors.runtime.actor import Sender
 from tests.simulation import bad_memory
 from tests.simulation.availability import WRITER, Availability, describe_votes, why_votes_are_wrong
-from tests.simulation.guarded import GuardedProcess
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lifecycle import Lifecycle
 from tests.simulation.outages import Outages
+from tests.simulation.process import Process
 from tests.simulation.prudence import ExactPrudence
 from tests.simulation.simulation import Simulation
 from tests.simulation.trace import SILENT, Trace
@@ -46,15 +46,14 @@ class PlatformRun(Simulation):
     """One run: a cold start, then a few random steps."""
 
     HAS_EXTRAS = False
-    LIFECYCLE = Lifecycle
 
-    def __init__(self, seed: int, trace: Trace = SILENT, *, guard: bool = True) -> None:
-        super().__init__(seed, trace, guard=guard)
+    def __init__(self, seed: int, trace: Trace = SILENT) -> None:
+        super().__init__(seed, trace)
         self._choices = self._stream("platform")
         self._leaves_on_stop = self._choices.random() < 0.5
         self._probe_every_s = self._choices.choice((0.02, 0.05, 0.2))
-        self._unused = [process for process in self.processes.values() if isinstance(process, GuardedProcess)]
-        self._group: list[GuardedProcess] = []
+        self._unused = list(self.processes.values())
+        self._group: list[Process] = []
         """The servers that the platform wants to run, oldest first."""
         self._lives: dict[str, Lifecycle] = {}
         self._may_kill = True
@@ -158,7 +157,7 @@ class PlatformRun(Simulation):
         self._replace_one(self._in_some_order()[0], starts_first=True, kills=True)
         self._scale_to(1)
 
-    def _replace_one(self, old: GuardedProcess, *, starts_first: bool, kills: bool) -> None:
+    def _replace_one(self, old: Process, *, starts_first: bool, kills: bool) -> None:
         if starts_first:
             self._add(1)
         self._stop([old], kills=kills and self._may_kill)
@@ -208,7 +207,7 @@ class PlatformRun(Simulation):
         self.count(f"platform: {step}")
         self.trace.note(self.clock.now, f"platform: {step}")
 
-    def _in_some_order(self) -> list[GuardedProcess]:
+    def _in_some_order(self) -> list[Process]:
         group = self._group
         return self._choices.choice((group[:], group[::-1], self._choices.sample(group, len(group))))
 
@@ -217,27 +216,27 @@ class PlatformRun(Simulation):
     def _add(self, count: int) -> None:
         self._start([self._unused.pop(0) for _ in range(count)])
 
-    def _start(self, processes: Sequence[GuardedProcess]) -> None:
+    def _start(self, processes: Sequence[Process]) -> None:
         """Start servers, and wait until they are ready."""
         self._group += processes
         for process in processes:
             self.gossip.point_at(process.id, (other.id for other in self._group))
-            life = self._lives[process.id] = self.LIFECYCLE(process)
+            life = self._lives[process.id] = Lifecycle(process)
             self.clock.later(self._choices.uniform(0.2, 0.6), life.start)
             self._note(process, "is started")
         self._await_ready(processes)
         self._may_kill = True
 
-    def _await_ready(self, processes: Sequence[GuardedProcess]) -> None:
+    def _await_ready(self, processes: Sequence[Process]) -> None:
         self._await(Invariant.READINESS, partial(self._probe, processes))
 
-    def _probe(self, processes: Sequence[GuardedProcess]) -> str:
+    def _probe(self, processes: Sequence[Process]) -> str:
         for process in processes:
             if why := self._lives[process.id].why_not_ready():
                 return f"{process.id} is not ready: {why}"
         return ""
 
-    def _stop(self, processes: Sequence[GuardedProcess], *, kills: bool = False) -> None:
+    def _stop(self, processes: Sequence[Process], *, kills: bool = False) -> None:
         """Send a signal to servers, and wait until they have ended."""
         self._may_kill &= not kills
         within_s = self._signals_within_s if len(processes) > 1 else 0.0
@@ -250,7 +249,7 @@ class PlatformRun(Simulation):
         while any(process.is_alive for process in processes):
             self._pass(self._probe_every_s)
 
-    def _end(self, process: GuardedProcess, *, is_silent: bool) -> None:
+    def _end(self, process: Process, *, is_silent: bool) -> None:
         self._note(process, "ends")
         self.crash(process, 0, is_torn=False, refused_share=0.0 if is_silent else 1.0)
 
@@ -267,6 +266,6 @@ class PlatformRun(Simulation):
             self.clock.run_until(min(until, self.clock.now + 0.05))
             self._availability.look([process for process in self._group if process.is_alive])
 
-    def _note(self, process: GuardedProcess, what: str) -> None:
+    def _note(self, process: Process, what: str) -> None:
         if self.trace.is_on:
             self.trace.note(self.clock.now, f"platform: {process.id} {what}; {describe_votes(self)}")

@@ -17,8 +17,8 @@ from tests.simulation.availability import describe_votes, why_votes_are_wrong
 from tests.simulation.invariants import Invariant, violated
 
 if TYPE_CHECKING:
-    from tests.simulation.guarded import GuardedProcess
     from tests.simulation.orchestrator import PlatformRun
+    from tests.simulation.process import Process
 
 SHARE: Final = 0.5
 ZONES: Final = "abc"
@@ -133,7 +133,7 @@ class Outages:
         fewest = min((votes[self._zones[one.id]] for one in run._group if one not in voters), default=len(voters))
         return f"the votes by zone are {dict(votes)}" if fewest + 1 < max(votes.values()) else why_votes_are_wrong(run)
 
-    def _voters(self) -> list[GuardedProcess]:
+    def _voters(self) -> list[Process]:
         """The running servers that vote, by the newest configuration among them."""
         newest = max((process.server for process in self._run._group), key=lambda server: server.configuration_index)
         voters = newest.configuration.voters

@@ -17,13 +17,13 @@ from actors.reconciler.plan import Planner
 from actors.reconciler.stop_plan import StopNotices
 
 if TYPE_CHECKING:
-    from tests.simulation.guarded import GuardedProcess
+    from tests.simulation.process import Process
 
 
 class Reconciling:
     """The reconciler of one life of a process."""
 
-    def __init__(self, process: GuardedProcess) -> None:
+    def __init__(self, process: Process) -> None:
         self._process = process
         self._planner = Planner(process.simulation.weather.policy)
         self._is_ready = False

@@ -21,9 +21,9 @@ from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, frozen_view
 from tests.simulation.agreement import leader_of
-from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.ledger import Effect
+from tests.simulation.process import NOBODY, Process
 from tests.simulation.server import WatchedStore
 from transport.protocol import Request, encode_payload
 
@@ -77,7 +77,7 @@ class NextStore(WatchedStore):
 class Releases:
     """Which server runs which release, and the client that uses what the next one brings."""
 
-    def __init__(self, simulation: Simulation, processes: Sequence[GuardedProcess], rng: random.Random) -> None:
+    def __init__(self, simulation: Simulation, processes: Sequence[Process], rng: random.Random) -> None:
         self._simulation = simulation
         self._processes = processes
         self._rng = rng
@@ -93,7 +93,7 @@ class Releases:
             self._simulation.clock.later(at_s, partial(self._replace, process))
         self._touch()
 
-    def choose(self, process: GuardedProcess) -> None:
+    def choose(self, process: Process) -> None:
         """Pick the release that a server is started with: the next one when the storm is over, or its disk needs it."""
         server, before = process.server, process.server.known_level
         is_next = not self._simulation.is_stormy or self._rng.random() < 0.8
@@ -124,7 +124,7 @@ class Releases:
         if {touch.key: touch.value} not in self._simulation.judge.ledger.revisions.values():
             violated(Invariant.CONVERGENCE, "what the next release brings is not in use at its level")
 
-    def _replace(self, process: GuardedProcess) -> None:
+    def _replace(self, process: Process) -> None:
         self._simulation.crash(process, 0, is_torn=False)
         self._simulation.clock.later(0.1, partial(self._simulation.start, process))
 
@@ -138,10 +138,10 @@ class Releases:
         self._touches += 1
         return Touch(f"touched/{self._touches % 3}", b"%d" % self._touches)
 
-    def _send(self, process: GuardedProcess, touch: Touch) -> None:
+    def _send(self, process: Process, touch: Touch) -> None:
         process.request(NOBODY, Request(1, PROPOSE, encode_payload([encode(touch)]), TIMEOUT_MS))
 
-    def _machine(self, process: GuardedProcess, effects: list[Effect]) -> StateMachine:
+    def _machine(self, process: Process, effects: list[Effect]) -> StateMachine:
         store = NextStore if process.server.known_level == NEXT_LEVEL else WatchedStore
         return SessionMachine(store(effects), self._simulation.weather.sessions)
 

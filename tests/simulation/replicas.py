@@ -147,7 +147,7 @@ class Replicas(Net):
 class ReplicasRun:
     """One seed of the scenario."""
 
-    def __init__(self, seed: int, trace: Trace = SILENT, *, guard: bool = True) -> None:
+    def __init__(self, seed: int, trace: Trace = SILENT) -> None:
         self.counts: Counter[str] = Counter()
         self._rng = random.Random(f"{seed}/replicas")
         self._net = Replicas(seed, trace)

@@ -19,7 +19,7 @@ from attrs import field, frozen
 from tests.simulation.deposing import DeposingRun
 from tests.simulation.life.run import LifeRun
 from tests.simulation.neighbours import NeighboursRun
-from tests.simulation.refounding import RefoundingRun
+from tests.simulation.orchestrator import PlatformRun
 from tests.simulation.replicas import ReplicasRun
 from tests.simulation.simulation import Simulation
 from tests.simulation.stalling import StallingRun
@@ -31,7 +31,7 @@ SCENARIOS: dict[str, type[Simulation | ReplicasRun | NeighboursRun | LifeRun]] =
     STORM: Simulation,
     "deposing": DeposingRun,
     "stalling": StallingRun,
-    "platform": RefoundingRun,
+    "platform": PlatformRun,
     "replicas": ReplicasRun,
     "neighbours": NeighboursRun,
     "life": LifeRun,
@@ -43,7 +43,6 @@ class Outcome:
     """How the run of a seed ended.  ``digest`` is the same for two runs that made the same choices."""
 
     seed: int
-    guard: bool = True
     invariant: str = ""
     """Which one was violated; the exception's name when the product itself broke; "" when all held."""
     message: str = ""
@@ -62,26 +61,24 @@ class Outcome:
     def replay(self) -> str:
         """The command line that shows the run again."""
         scenario = "" if self.scenario == STORM else f" --scenario {self.scenario}"
-        return f"python -m tests.simulation{scenario}{'' if self.guard else ' --guard off'} --replay {self.seed}"
+        return f"python -m tests.simulation{scenario} --replay {self.seed}"
 
 
-def run_seed(seed: int, *, scenario: str = STORM, guard: bool = True, trace: Trace = SILENT) -> Outcome:
-    """Run one seed to its end or to its first violation; without the guard, with the raw engine in its place."""
-    simulation = SCENARIOS[scenario](seed, trace, guard=guard)
+def run_seed(seed: int, *, scenario: str = STORM, trace: Trace = SILENT) -> Outcome:
+    """Run one seed to its end or to its first violation."""
+    simulation = SCENARIOS[scenario](seed, trace)
     invariant = message = ""
     try:
         simulation.run()
     except Exception as error:
         invariant = getattr(error, "invariant", type(error).__name__)
         message = " ".join(str(error).split())
-    return Outcome(
-        seed, guard, invariant, message, simulation.counts, simulation.elapsed_s, simulation.digest(), scenario
-    )
+    return Outcome(seed, invariant, message, simulation.counts, simulation.elapsed_s, simulation.digest(), scenario)
 
 
-def run_seeds(seeds: Iterable[int], *, scenario: str = STORM, guard: bool = True, jobs: int = 1) -> Iterator[Outcome]:
+def run_seeds(seeds: Iterable[int], *, scenario: str = STORM, jobs: int = 1) -> Iterator[Outcome]:
     """Run seeds in ``jobs`` processes; outcomes come in the order of the seeds."""
-    run = partial(run_seed, scenario=scenario, guard=guard)
+    run = partial(run_seed, scenario=scenario)
     if jobs == 1:
         yield from map(run, seeds)
         return

@@ -1,7 +1,6 @@
 """What goes wrong in a run, and when: drawn from the seed before the run begins.
 
-So the guard and the raw engine meet the very same faults at the same times, whatever either makes of them.  What does
-not live here: carrying a fault out (faults.py).
+So the product and its mutants meet the same faults at the same times.  faults.py carries them out.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """One simulated server below its gateway: the real Raft core, applier, sessions and store over a simulated disk.
 
 It does what the raft actor does in one turn, in the same order (actors/raft/turn.py), and nothing else: when it has a
-turn, and what becomes of its writes and messages, is its driver's (guarded.py; in stories,
+turn, and what becomes of its writes and messages, is its driver's (process.py; in stories,
 tests/unit/actors/raft/core_harness.py).
 """
 

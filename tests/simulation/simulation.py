@@ -27,26 +27,22 @@ from tests.linearizability.history import History
 from tests.linearizability.models import Register
 from tests.linearizability.operation import Operation
 from tests.linearizability.report import report
-from tests.simulation.agreement import Member, leader_of, members_of, why_not_agreed, why_not_the_same
+from tests.simulation.agreement import leader_of, members_of, why_not_agreed, why_not_the_same
 from tests.simulation.clients import SimClient
 from tests.simulation.clock import START_S, Clock
 from tests.simulation.disk import NEVER_S
 from tests.simulation.etcd_book import EtcdWriter, has_etcd
 from tests.simulation.faults import Faults
-from tests.simulation.founding import guarded_processes
+from tests.simulation.founding import make_processes
 from tests.simulation.gossip import SimGossip
-from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.holding import HOLDERS, SimHolder, has_holders
 from tests.simulation.holding import verdict_on as verdict_on_holders
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.judge import Judge
 from tests.simulation.lease_book import LeaseBook
 from tests.simulation.ledger import Ledger
-from tests.simulation.process import Process
+from tests.simulation.process import NOBODY, Process
 from tests.simulation.prudence import Prudence
-from tests.simulation.raw import raw_processes
-from tests.simulation.raw_clients import RawClient
-from tests.simulation.raw_engine import NoPoller
 from tests.simulation.releases import Releases, has_releases
 from tests.simulation.schedule import schedule
 from tests.simulation.trace import SILENT, Trace
@@ -74,18 +70,17 @@ class Simulation:
     HAS_EXTRAS = True
     """Whether a run may have watchers, holders of locks, clients of etcd and upgrades."""
 
-    def __init__(self, seed: int, trace: Trace = SILENT, *, guard: bool = True) -> None:
+    def __init__(self, seed: int, trace: Trace = SILENT) -> None:
         self.seed = seed
         self.trace = trace
         self.counts: Counter[str] = Counter()
         self.clock = Clock()
         self.weather = self._draw_weather(self._stream("weather"))
         self.network = network_of(self._stream("network"), self.counts)
-        if guard:
-            self.network.bytes_per_s = self._stream("links").choice(LINKS)
-            self.counts["link: slow"] += self.network.bytes_per_s < inf
+        self.network.bytes_per_s = self._stream("links").choice(LINKS)
+        self.counts["link: slow"] += self.network.bytes_per_s < inf
         self.rng = self._stream("servers")
-        self.judge = Judge(is_strict=guard, ledger=Ledger(leases=LeaseBook(lambda: self.clock.now)))
+        self.judge = Judge(ledger=Ledger(leases=LeaseBook(lambda: self.clock.now)))
         self.disk_s = self.weather.disk_s
         self.is_stormy = True
         self.history: list[Operation] = []
@@ -97,20 +92,18 @@ class Simulation:
         ids = [f"s{number}" for number in range(self.weather.voters + self.weather.spares)]
         self._addresses = {id_: f"10.0.0.{id_[1:]}:7946" for id_ in ids}
         self.counts["clock: skew and drift"] = len(ids)
-        make_processes = guarded_processes if guard else raw_processes
         self.processes = make_processes(self, ids, self._stream("clocks"))
-        self.servers: dict[str, Member] = {process.id: process.server for process in self.processes.values()}
+        self.servers = {process.id: process.server for process in self.processes.values()}
         self.prudence = Prudence(self)
         self.gossip = SimGossip(self, ids)
-        watched = [process for process in self.processes.values() if isinstance(process, GuardedProcess)]
-        extras = guard and self.HAS_EXTRAS
+        watched = list(self.processes.values())
+        extras = self.HAS_EXTRAS
         self.watchers = [SimWatcher(self, number, watched) for number in range(len(RANGES) if extras else 0)]
         holders = [SimHolder(self, number, watched) for number in range(HOLDERS if extras and has_holders(seed) else 0)]
         self.holders = {holder.sender.routing_id: holder for holder in holders}
         self.releases = Releases(self, watched, self._stream("releases")) if extras and has_releases(seed) else None
         self.etcd = EtcdWriter(self, watched, NOBODY) if extras and has_etcd(seed) else None
-        make_client = SimClient if guard else RawClient
-        self.clients: list[SimClient | RawClient] = [make_client(self, n) for n in range(self.weather.clients)]
+        self.clients = [SimClient(self, n) for n in range(self.weather.clients)]
 
     def _draw_weather(self, rng: random.Random) -> Weather:
         return Weather.of(rng)
@@ -148,7 +141,7 @@ class Simulation:
         with ExitStack() as stack:
             stack.enter_context(mock.patch("pysyncobj.syncobj.monotonicTime", self._monotonic_time))
             stack.enter_context(mock.patch("pysyncobj.syncobj.random", self._stream("engine")))
-            stack.enter_context(mock.patch("pysyncobj.syncobj.createPoller", return_value=NoPoller()))
+            stack.enter_context(mock.patch("pysyncobj.syncobj.createPoller", return_value=None))
             stack.enter_context(mock.patch.object(leader_module, "WINDOW_MESSAGES", self.weather.window_messages))
             stack.enter_context(mock.patch.object(leader_module, "BATCH_BYTES", self.weather.batch_bytes))
             stack.enter_context(mock.patch.object(chunk_stream, "SNAPSHOT_CHUNK_BYTES_MAX", self.weather.chunk_bytes))
@@ -288,17 +281,10 @@ class Simulation:
         self._addresses[id_] = f"10.0.{self._moves}.{id_[1:]}:7946"
         self.gossip.move(id_)
 
-    def pass_address(self, old: str, new: str) -> None:
-        """A server that has not run yet takes the address of one that has ended."""
-        address = self._addresses[old]
-        self.move(old)
-        self._addresses[new] = address
-        self.gossip.move(new)
-
     def start(self, process: Process) -> None:
         """A process that is down is started again."""
         if not process.is_alive:
-            if self.releases is not None and isinstance(process, GuardedProcess):
+            if self.releases is not None:
                 self.releases.choose(process)
             process.start()
 
@@ -324,14 +310,10 @@ class Simulation:
         """Send a message to a server by its id."""
         if target not in self.processes:
             return
-        if (
-            self.weather.uses_codec
-            and not isinstance(message, dict)
-            and decode_body(kind_of(message), encode_body(message)) != message
-        ):
+        if self.weather.uses_codec and decode_body(kind_of(message), encode_body(message)) != message:
             raise AssertionError(f"{message} does not survive the wire")
         # A command that is handed on twice would be applied twice; links see to it that none is.
-        at_most_once = _hands_on(message)
+        at_most_once = isinstance(message, Forward | Forwarded)
         for at in self.network.arrivals(self.clock.now, source, target, message, at_most_once=at_most_once):
             self.clock.later(at - self.clock.now, partial(self._deliver, source, target, message))
 
@@ -364,7 +346,7 @@ class Simulation:
     def ask(self, client: SimClient, server_id: str, request: Request) -> bool:
         """A client's frame leaves; says whether there is a connection."""
         process = self.processes[server_id]
-        if not process.is_alive or not isinstance(process, GuardedProcess):
+        if not process.is_alive:
             return False
         delay_s = self.network.between()
         if delay_s is not None:
@@ -384,10 +366,3 @@ class Simulation:
         delay_s = self.network.between()
         if delay_s is not None:
             self.clock.later(delay_s, partial(self.clients[sender.ask].hear, response))
-
-
-def _hands_on(message: object) -> bool:
-    """Whether it carries commands of clients from a server to its leader, or their results back."""
-    if isinstance(message, dict):
-        return str(message["type"]).startswith("apply_command")
-    return isinstance(message, Forward | Forwarded)

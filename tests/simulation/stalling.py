@@ -11,9 +11,9 @@ from typing import Final
 from attrs import evolve
 
 from actors.config import RaftTiming
-from tests.simulation.guarded import GuardedProcess
 from tests.simulation.holding import SteadyHolder
 from tests.simulation.invariants import Invariant, violated
+from tests.simulation.process import Process
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import Weather
 
@@ -54,7 +54,7 @@ class StallingRun(Simulation):
         self.network.heal()
         self.network.bytes_per_s = float("inf")
         self.gossip.heal()
-        processes = [process for process in self.processes.values() if isinstance(process, GuardedProcess)]
+        processes = list(self.processes.values())
         holder = SteadyHolder(self, processes, round(TTL_S * 1000))
         self.holders[holder.sender.routing_id] = holder
         for one in (*processes, *self.clients, holder):
@@ -72,7 +72,7 @@ class StallingRun(Simulation):
         if holder.lease in leases.lasting:
             violated(Invariant.LEASES, f"a lease has not ended {TTL_S + LATE_S:g} s after its holder")
 
-    def _stall(self, processes: list[GuardedProcess], whose: str, how: str) -> None:
+    def _stall(self, processes: list[Process], whose: str, how: str) -> None:
         (leader,) = (process for process in processes if process.leads)
         others = [process for process in processes if process is not leader]
         hit = {

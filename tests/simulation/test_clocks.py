@@ -5,13 +5,13 @@ import pytest
 from actors.raft.core.entries import wall_of
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import Put
-from tests.simulation.guarded import GuardedProcess
+from tests.simulation.process import Process
 from tests.simulation.timed_cluster import HOUR_MS, Cluster, running
 
 ERRORS = pytest.mark.parametrize("error_ms", [2 * HOUR_MS, -2 * HOUR_MS])
 
 
-def voters(cluster: Cluster) -> tuple[GuardedProcess, ...]:
+def voters(cluster: Cluster) -> tuple[Process, ...]:
     """The leader, and the two others."""
     leader = cluster.leader
     others = [one for one in cluster.all if one is not leader and leader.members().get(one.id)]
@@ -19,7 +19,7 @@ def voters(cluster: Cluster) -> tuple[GuardedProcess, ...]:
     return leader, *others
 
 
-def warnings(process: GuardedProcess) -> str:
+def warnings(process: Process) -> str:
     return " ".join(process.server.wall_clock.warnings())
 
 
@@ -35,7 +35,7 @@ def assert_keeps_time(cluster: Cluster) -> None:
     assert max(stamps) - min(stamps) < 60_000
 
 
-def restart_under(cluster: Cluster, leader: GuardedProcess, *others: GuardedProcess) -> None:
+def restart_under(cluster: Cluster, leader: Process, *others: Process) -> None:
     """All stop, so none remembers the time. These start again, and the first one leads."""
     cluster.run(0.5)
     for process in cluster.all:

@@ -70,7 +70,6 @@ def test_output_that_cannot_be_written(arguments: tuple[str, ...], sink: str, sa
         (["--seeds", "-1"], "is no range of seeds"),
         (["--replay", "one"], "'one' is not a valid integer"),
         (["--jobs", "0"], "0 is not in the range"),
-        (["--scenario", "platform", "--guard", "off"], "the raw engine runs only in a storm"),
         (["--surprise"], "No such option"),
         (["more"], "unexpected extra argument"),
     ],

@@ -26,7 +26,7 @@ from storage.kv.state.records import first_head
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.bad_memory import FLIPPED, GOOD, balance_of, flip, write_balance
 from tests.simulation.comparing import Comparing
-from tests.simulation.guarded import NOBODY, GuardedProcess
+from tests.simulation.process import NOBODY, Process
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import CALM, Weather
 from transport.protocol import LINEARIZABLE, STALE, Request, encode_payload
@@ -62,19 +62,19 @@ def until(simulation: Simulation, holds: Callable[[], object]) -> None:
         simulation.clock.run_until(simulation.clock.now + 0.01)
 
 
-def ranked(simulation: Simulation) -> list[GuardedProcess]:
+def ranked(simulation: Simulation) -> list[Process]:
     """The processes, the leader first."""
-    processes = [one for one in simulation.processes.values() if isinstance(one, GuardedProcess)]
+    processes = list(simulation.processes.values())
     return sorted(processes, key=lambda one: not one.leads)
 
 
-def said(process: GuardedProcess) -> dict[str, Any]:
+def said(process: Process) -> dict[str, Any]:
     """What its status says of the replicas."""
     assert process.server.comparison is not None
     return with_comparison(RaftStatus(), process.server.core, process.server.comparison).to_json()
 
 
-def heals(simulation: Simulation, victim: GuardedProcess) -> None:
+def heals(simulation: Simulation, victim: Process) -> None:
     """The victim is resynced once, and all states are equal and known to be."""
     index = ranked(simulation)[0].server.applied
     until(simulation, lambda: not victim.server.disk.quarantine and said(victim)["compared_index"] > index)
@@ -167,7 +167,7 @@ def run_for(simulation: Simulation, seconds: float) -> None:
     simulation.clock.run_until(simulation.clock.now + seconds)
 
 
-def cut_log_behind(simulation: Simulation, absent: GuardedProcess) -> None:
+def cut_log_behind(simulation: Simulation, absent: Process) -> None:
     """Stop a server, and go on until the leader's log begins after that server's end."""
     absent.crash(0, is_torn=False)
     run_for(simulation, 2)
@@ -176,7 +176,7 @@ def cut_log_behind(simulation: Simulation, absent: GuardedProcess) -> None:
     until(simulation, lambda: leader.take_snapshot(1) or leader.server.core.state.journal.anchor_index > end)
 
 
-def catch_up_by_snapshot(simulation: Simulation, absent: GuardedProcess) -> None:
+def catch_up_by_snapshot(simulation: Simulation, absent: Process) -> None:
     """A server gets the leader's copy."""
     cut_log_behind(simulation, absent)
     restored = simulation.counts["snapshot restored, a leader's"]
@@ -184,7 +184,7 @@ def catch_up_by_snapshot(simulation: Simulation, absent: GuardedProcess) -> None
     until(simulation, lambda: simulation.counts["snapshot restored, a leader's"] > restored)
 
 
-def with_balance(simulation: Simulation) -> list[GuardedProcess]:
+def with_balance(simulation: Simulation) -> list[Process]:
     """The processes, once all have the key in which a bit will flip. Only one key is written from now on."""
     simulation.is_stormy = False
     run_for(simulation, 3)
@@ -202,7 +202,7 @@ def with_balance(simulation: Simulation) -> list[GuardedProcess]:
     return ranked(simulation)
 
 
-def dispute(simulation: Simulation) -> list[GuardedProcess]:
+def dispute(simulation: Simulation) -> list[Process]:
     """The damaged leader, the server with the good copy, and one that has caught up from the leader."""
     bad, good, heir = with_balance(simulation)
     heir.crash(0, is_torn=False)
@@ -212,7 +212,7 @@ def dispute(simulation: Simulation) -> list[GuardedProcess]:
     return [bad, good, heir]
 
 
-def keep(process: GuardedProcess) -> list[dict[str, Any]]:
+def keep(process: Process) -> list[dict[str, Any]]:
     """An operator chooses the store of this leader; the answer will be in the list."""
     answers: list[dict[str, Any]] = []
     assert process.server.comparison is not None
@@ -349,7 +349,7 @@ def test_servers_that_all_came_from_snapshots_repair_one_of_them(simulation: Sim
     until(simulation, lambda: victim.is_up and balance_of(victim) == GOOD)
 
 
-def as_of_0_3_0(process: GuardedProcess) -> AbstractContextManager[Any]:
+def as_of_0_3_0(process: Process) -> AbstractContextManager[Any]:
     """A server sends what release 0.3.0 does, and leaders count servers."""
     comparing: Any = process.server.comparison
     send = comparing._send

@@ -20,11 +20,8 @@ SEEDS = (*range(12), 24, 28, 74, 198)
 """Few that together have every kind of fault."""
 SEEDS_MAX = 600
 """So many are tried for the kinds that are missing: a change of the product makes other runs of the same seeds."""
-RAW_SEEDS = (22, 66, *range(150))
-"""The first two are enough, as long as nothing else changes what becomes of them."""
 JOBS = os.cpu_count() or 1
 REPLAYED_SEED = 7
-LOST = {"leader completeness", "state machine safety", "no acknowledged write lost", "log matching"}
 
 KINDS = (
     *Fault,
@@ -92,28 +89,11 @@ def test_storm_and_calm() -> None:
 
 
 @pytest.mark.slow
-def test_the_raw_engine_violates_what_the_guard_holds() -> None:
-    """The same faults without the guard: committed entries change, and servers never agree again.
-
-    Else nothing above would say anything.
-    """
-    found: set[str] = set()
-    for outcome in run_seeds(dict.fromkeys(RAW_SEEDS), guard=False, jobs=JOBS):
-        found.add(outcome.invariant)
-        if found & LOST and "convergence" in found:
-            break
-
-    assert found & LOST
-    assert "convergence" in found
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("guard", ["on", "off"])
-def test_seed_replays_run(guard: str) -> None:
+def test_seed_replays_run() -> None:
     """A seed gives the same trace, byte for byte, in another process with another order of sets."""
     traces = [
         subprocess.run(
-            [sys.executable, "-m", "tests.simulation", "--guard", guard, "--replay", str(REPLAYED_SEED)],
+            [sys.executable, "-m", "tests.simulation", "--replay", str(REPLAYED_SEED)],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,

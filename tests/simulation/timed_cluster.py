@@ -13,7 +13,7 @@ from actors.raft.core.messages import Propose, Read
 from storage.envelope import RAW
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.protocol import Command, Found, decode_result, encode, get
-from tests.simulation.guarded import GuardedProcess
+from tests.simulation.process import Process
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import CALM, Weather
 from transport.protocol import ATTESTED, LINEARIZABLE, decode_attestation
@@ -26,7 +26,7 @@ class Cluster:
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
-        self.all = [one for one in simulation.processes.values() if isinstance(one, GuardedProcess)]
+        self.all = list(simulation.processes.values())
         self.errors_ms = dict.fromkeys(simulation.processes, 0)
         self._keys = count(1 << 40)
 
@@ -55,18 +55,18 @@ class Cluster:
         self.simulation.clock.run_until(self.simulation.clock.now + seconds)
 
     @property
-    def leader(self) -> GuardedProcess:
+    def leader(self) -> Process:
         """The leader, once there is one."""
         self.until(lambda: any(one.leads and one.server.core.leader.is_established for one in self.all))
         return max((one for one in self.all if one.leads), key=lambda one: one.server.term)
 
     @property
-    def follower(self) -> GuardedProcess:
+    def follower(self) -> Process:
         """Another voter."""
         leader = self.leader
         return next(one for one in self.all if one is not leader and leader.members().get(one.id))
 
-    def holds(self, process: GuardedProcess, key: str) -> bool:
+    def holds(self, process: Process, key: str) -> bool:
         """Whether a key takes room at a server."""
         store = process.server.applier.store
         return store is not None and store.keyspace.records.get(key.encode()) is not None
@@ -82,7 +82,7 @@ class Cluster:
         """Have the leader answer a command."""
         self._answer(self.leader, lambda number: Propose([(number, RAW + encode(command))]))
 
-    def shows(self, process: GuardedProcess, key: str, how: str = LINEARIZABLE) -> bool:
+    def shows(self, process: Process, key: str, how: str = LINEARIZABLE) -> bool:
         """Whether a read that begins now finds the key. A refused one is asked again."""
         code, answer = self._answer(process, lambda number: Read([(number, RAW + get(key), how)]))
         if how == ATTESTED:
@@ -91,7 +91,7 @@ class Cluster:
             return self.shows(process, key)
         return isinstance(decode_result(answer), Found)
 
-    def _answer(self, process: GuardedProcess, message: Callable[[int], Propose | Read]) -> tuple[str, bytes]:
+    def _answer(self, process: Process, message: Callable[[int], Propose | Read]) -> tuple[str, bytes]:
         number = next(self._keys)
         heard: list[tuple[str, bytes]] = []
         applier = process.server.applier

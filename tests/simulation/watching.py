@@ -36,7 +36,7 @@ from tests.simulation.invariants import Invariant, violated
 from transport.protocol import Code, Request, Response, decode_payload, encode_payload
 
 if TYPE_CHECKING:
-    from tests.simulation.guarded import GuardedProcess
+    from tests.simulation.process import Process
     from tests.simulation.simulation import Simulation
 
 _LIMITS: Final = GatewayLimits()
@@ -64,7 +64,7 @@ class SimWatches:
     Whatever goes from one to the other may be refused or get lost.
     """
 
-    def __init__(self, process: GuardedProcess) -> None:
+    def __init__(self, process: Process) -> None:
         self._process = process
         self._simulation = process.simulation
         self._core = Watches(_LIMITS, first_key=0)
@@ -164,7 +164,7 @@ class SimWatches:
 class SimWatcher:
     """Asks what comes next, of one server after the other; until: up to here it was told everything."""
 
-    def __init__(self, simulation: Simulation, number: int, processes: list[GuardedProcess]) -> None:
+    def __init__(self, simulation: Simulation, number: int, processes: list[Process]) -> None:
         self._simulation = simulation
         self._servers = cycle(processes[number:] + processes[:number])
         self._rng = random.Random(f"{simulation.seed}/watcher/{number}")

@@ -36,7 +36,7 @@ BACKUP_KEY = keys.generate()
 class LifeRun(World):
     """A story may name its own faults, step and habits."""
 
-    def __init__(self, seed, trace=SILENT, *, guard=True, faults=None, step=None, habits=None):
+    def __init__(self, seed, trace=SILENT, *, faults=None, step=None, habits=None):
         super().__init__(seed, trace)
         turn, first = divmod(seed, len(FAULTS))
         lap, second = divmod(turn, len(FAULTS))

@@ -1,5 +1,7 @@
 """Steps of the stories in which servers are lost and replaced."""
 
+import asyncio
+
 import pytest
 
 from tests.simulation.life.service import cluster_of, is_ready, until
@@ -15,6 +17,22 @@ def lose(world, servers):
     for server in servers:
         server.host.switch_off()
         server.host.listed_until = world.now
+
+
+async def become_ready(servers):
+    async with asyncio.timeout(60):
+        for server in servers:
+            while not await is_ready(server.host):  # noqa: ASYNC110 - a probe
+                await asyncio.sleep(0.1)
+
+
+async def stop(servers):
+    """Send SIGTERM and wait for the end.  DNS then drops the hosts."""
+    for server in servers:
+        server.stop()
+    assert await until(lambda: not any(server.host.process for server in servers), 60)
+    for server in servers:
+        server.host.listed_until = server.world.now
 
 
 async def serve(world, **settings):

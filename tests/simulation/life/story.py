@@ -14,8 +14,8 @@ from tests.simulation.trace import Trace
 
 
 class Story(World):
-    def __init__(self):
-        super().__init__(1, Trace(print))
+    def __init__(self, seed=1):
+        super().__init__(seed, Trace(print))
         self.written, self.servers = {}, []
 
     async def found(self, size=3, **settings):

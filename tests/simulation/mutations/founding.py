@@ -13,15 +13,16 @@ from actors.gossip.second_cluster import FounderCalls, OtherClusters
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
+WIPED = "../simulation/test_wiped_peers.py"
 
 
-@MUTATIONS.row(15, scenario="platform")
+@MUTATIONS.row(15, story=f"{WIPED}::test_wiped_peers_join_the_living_cluster[40-left]")
 def founders_ignore_calls() -> Patch:
     """empty founders start a cluster although a living one has called them"""
     return patch.object(Bootstrap, "on_call", return_value=None)
 
 
-@MUTATIONS.row(15, scenario="platform", seed=2)
+@MUTATIONS.row(15, story=f"{WIPED}::test_wiped_peers_join_the_living_cluster[40-left]")
 def members_call_no_founders() -> Patch:
     """members look only for their own peers and for failed members, ever more seldom"""
     return patch.object(FounderCalls, "_look_at", return_value=None)
@@ -38,7 +39,7 @@ def founders_do_not_listen() -> Patch:
     return patch.object(Bootstrap, "_consider", consider)
 
 
-@MUTATIONS.row(15, scenario="platform", seed=8)
+@MUTATIONS.row(15, story=f"{WIPED}::test_every_server_reports_a_cluster_that_was_founded_out_of_reach")
 def two_clusters_meet_in_silence() -> Patch:
     """a server that meets another cluster does not report it"""
     return patch.object(OtherClusters, "met", return_value=None)

@@ -16,6 +16,7 @@ from actors.backups.ownership_actor import OwnershipActor
 from actors.gossip.bootstrap import Bootstrap
 from actors.raft.actor import RaftActor
 from actors.raft.recovery import Standing
+from actors.reconciler.stop_plan import Roll
 from actors.server.stopping import Stopping
 from actors.server.survivor import Survivor
 from actors.verdict import OwnershipVerdict
@@ -39,6 +40,12 @@ def every_seal_waits_for_the_bucket() -> Patch:
 def a_stop_ships_no_tail() -> Patch:
     """a sealed cluster takes its last changes for stored"""
     return patch.object(FinalActor, "_store", return_value="")
+
+
+@_fails("the_last_quorum_saves_every_write[0-1]", "test_ending.py")
+def a_stop_counts_on_stopping_voters() -> Patch:
+    """a stopping server takes every voter that answers for one that stays"""
+    return patch.object(Roll, "staying", property(lambda roll: set(roll.stops)))
 
 
 @_fails("a_survivor_ships_what_it_has_and_still_asks_to_keep_the_disks", "test_stops_at_a_bucket.py")

@@ -1,4 +1,4 @@
-"""Switch off one guard at a time: `python -m tests.simulation.mutate [--rows 1,2] [--seeds-max N] [--jobs N]`.
+"""Switch off one guard at a time: `python -m tests.simulation.mutate [--rows 1,2] [--slice] [NAME...]`.
 
 A mutation has to be caught: by a simulated run that violates an invariant, does not converge or breaks the product; or,
 where its harm cannot show in a simulation, by the story of its row.  Ends with 0 if every one was, 1 if one survived, 2
@@ -19,7 +19,7 @@ from itertools import chain
 import click
 import pytest
 
-from tests.simulation.mutations import ALL
+from tests.simulation.mutations import ALL, SLICE
 from tests.simulation.mutations.table import Mutation
 from tests.simulation.runner import Outcome, run_seed, run_seeds
 from tests.support.tool import run_tool
@@ -57,10 +57,17 @@ class Rows(click.ParamType[frozenset[int]]):
     "--seeds-max", type=click.IntRange(min=1), default=SEEDS_MAX, show_default=True, help="Runs tried for each."
 )
 @click.option("--jobs", type=click.IntRange(1, 256), default=os.cpu_count() or 1, show_default=True, help="Processes.")
+@click.option("--slice", "is_slice", is_flag=True, help="Some of each kind, in about a minute.")
+@click.argument("names", nargs=-1)
 @click.pass_context
-def mutate(ctx: click.Context, rows: frozenset[int] | None, seeds_max: int, jobs: int) -> None:
+def mutate(
+    ctx: click.Context, rows: frozenset[int] | None, seeds_max: int, jobs: int, is_slice: bool, names: tuple[str, ...]
+) -> None:
     """Try every mutation and say how it was caught."""
-    wanted = [one for one in ALL if rows is None or one.row in rows]
+    named = {*names, *(SLICE if is_slice else ())}
+    if unknown := named - {one.name for one in ALL}:
+        raise click.UsageError(f"no mutation is called {min(unknown)!r}: see tests/simulation/mutations")
+    wanted = [one for one in ALL if one.name in named or one.row in (rows or ())] or ALL
     survived = 0
     for one in wanted:
         verdict = caught(one, seeds_max, jobs)

@@ -1,6 +1,6 @@
 """The simulator sees what it is there for: guards that are switched off are found out.
 
-`make mutate` tries every one; here are a few that show at once, and one that takes the story of its row.
+`make mutate` tries every one, and CI a slice.
 """
 
 from __future__ import annotations
@@ -11,32 +11,15 @@ import pytest
 
 from actors.raft.apply.applier import Applier
 from tests.simulation.mutate import caught
-from tests.simulation.mutations import ALL
+from tests.simulation.mutations import ALL, SLICE
 from tests.simulation.mutations.table import Mutation, Patch
+from tests.unit.project.sources import ROOT
 
 SEEDS_MAX = 60
-QUICK = (
-    "acknowledgement_rewinds",
-    "nobody_asks_before_standing",
-    "a_new_leader_changes_at_once",
-    "a_read_is_not_confirmed",
-    "a_leaders_attestation_confirms_a_read",
-    "attestations_of_any_term_confirm_a_read",
-    "reads_ignore_announcements",
-    "a_leader_announces_before_its_sync",
-    "a_retry_is_applied_again",
-    "promises_leave_before_the_write",
-    "founders_ignore_calls",
-    "founders_pass_over_silent_addresses",
-    "founders_ignore_the_backup_target",
-    "leases_run_out_while_nothing_commits",
-    "a_blocked_leader_counts_the_time",
-    "a_successor_counts_the_stall",
-)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*QUICK, "entry_of_any_size_is_taken"])
+@pytest.mark.parametrize("name", ["acknowledgement_rewinds", "entry_of_any_size_is_taken"])
 def test_mutation_is_caught(name: str) -> None:
     """The product without this guard does not hold."""
     (mutation,) = (one for one in ALL if one.name == name)
@@ -54,6 +37,23 @@ def test_mutation_that_no_longer_fits_is_not_caught(story: str) -> None:
 def test_every_row_of_the_engines_defects_has_a_mutation() -> None:
     """But row 23, which is about the simulator itself."""
     assert {one.row for one in ALL} == set(range(1, 23))
+
+
+def test_every_mutation_names_code_and_a_story_that_exist() -> None:
+    """A renaming shows here, and not only in the next `make mutate`."""
+    for one in ALL:
+        file, _, test = one.story.partition("::")
+        with one.apply():
+            assert not file or f"def {test.partition('[')[0]}" in (ROOT / "tests/unit" / file).read_text(), one.name
+
+
+def test_the_slice_has_every_module_and_scenario() -> None:
+    """A new kind of mutation gets into CI."""
+    chosen = [one for one in ALL if one.name in SLICE]
+
+    assert len(chosen) == len(SLICE)
+    assert {one.apply.__module__ for one in chosen} == {one.apply.__module__ for one in ALL}
+    assert {one.scenario for one in chosen} == {one.scenario for one in ALL}
 
 
 def test_mutation_names_are_unique() -> None:

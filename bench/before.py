@@ -23,6 +23,7 @@ from bench.reports.side_by_side import SideRound
 from bench.side_by_side import ROOT, CheckoutSide, arguments, checkout_of
 from bench.workloads.loads import VALUE, Kind, Load
 from tests.etcd.servers import endpoint
+from tests.support.releases import PREVIOUS, commit_of
 
 RATIO_MIN: Final = 0.95
 _PUT_ANSWER_BYTES_MIN: Final = 20
@@ -71,7 +72,7 @@ def main(docstring: str, side: type[CheckoutSide], loads: Mapping[str, str], rou
     """Print a row for each load. loads: the line for the side's client, by title."""
     parser = arguments(docstring)
     parser.add_argument("words", nargs="*", metavar="WORD", help="measure only the loads with one of these words")
-    parser.add_argument("--before", default="d927d23f", help="a commit or a folder; default: release 0.5.0")
+    parser.add_argument("--before", default=commit_of(PREVIOUS), help="a commit or a folder; default: the last release")
     parser.add_argument("--least", type=float, default=RATIO_MIN, help="the lowest median ratio that passes")
     parser.set_defaults(rounds=rounds, seconds=seconds)
     options = parser.parse_args()

@@ -19,8 +19,6 @@ from bench.workloads.loads import WARM_UP_S, Load
 CONNECTIONS = 2
 """On a machine with two cores one costs etcd a few percent more processor time a call, and more than two no less."""
 
-"""Few, and out of step with syncs of a round length."""
-
 _REQUESTS = re.compile(r"requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout")
 _BODY_BYTES = re.compile(r"headers .*\((\d+)\) data")
 _HTTP_OK = "200"

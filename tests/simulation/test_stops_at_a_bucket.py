@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from actors.backups.lease import NAME, decode
+from actors.config import STOP_TIMEOUT_DEFAULT_S
 from storage.backup.target import Target, TargetError
 from storage.kv.messages.protocol import decode_result, get, put
 from tests.simulation.life.bucket import Fate
@@ -29,11 +30,11 @@ class Shop(World):
     def has_final_base(self):
         return any(name.endswith("-final.backup") for name in self.bucket.objects)
 
-    async def found(self, count=1, *, settle_s=3.0):
+    async def found(self, count=1, *, settle_s=3.0, **settings):
         for host in self.hosts.values():
             host.listed_until = self.now
         founding = {"bootstrap_expect": count} if count > 1 else {"peers": ()}
-        hosts = [self.add_host("app", ship_every=600.0, **founding) for _ in range(count)]
+        hosts = [self.add_host("app", ship_every=600.0, **founding, **settings) for _ in range(count)]
         servers = [host.start() for host in hosts]
         assert await self.get_ready(servers)
         await asyncio.sleep(settle_s)
@@ -165,10 +166,13 @@ def test_a_whole_backup_saves_a_cluster_whose_log_is_refused(shop, monkeypatch):
 
 @SLOW
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_survivor_ships_what_it_has_and_still_asks_to_keep_the_disks(shop, leads):
+@pytest.mark.parametrize("stop_timeout", [STOP_TIMEOUT_DEFAULT_S, 5.0])
+def test_a_survivor_ships_what_it_has_and_still_asks_to_keep_the_disks(shop, leads, stop_timeout):
+    """A short stop ends before the survivor would ship by itself."""
+
     @shop.run
     async def story():
-        servers = await shop.found(3)
+        servers = await shop.found(3, stop_timeout=stop_timeout)
         survivor = next(one for one in servers if one.raft.state.engine.is_leader == leads)
         await shop.book(survivor)
         await asyncio.sleep(2.0)

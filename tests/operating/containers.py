@@ -21,13 +21,13 @@ COMPOSE = ROOT / "build/compose/bin/docker-compose"
 class Image:
     """files: its root.  config: its user, environment, commands and health check."""
 
-    def __init__(self, folder, dockerfile=ROOT / "Dockerfile"):
+    def __init__(self, folder):
         buildah = ["buildah", f"--root={folder}/images", f"--runroot={folder}/run", "--storage-driver=vfs"]
         base = call(*buildah, "from", "scratch")
         call(*buildah, "add", base, debian(), "/")
         call(*buildah, "commit", "--rm", base, "plain")
         options = ["--isolation=chroot", "--format=docker", "--pull-never", "--build-arg=BASE=localhost/plain"]
-        call(*buildah, "build", *options, f"--file={dockerfile}", "--tag=quorate", ROOT)
+        call(*buildah, "build", *options, "--tag=quorate", ROOT)
         self.config = json.loads(call(*buildah, "inspect", "--type=image", "quorate"))["Docker"]["config"]
         self.files = Path(call(*buildah, "mount", call(*buildah, "from", "--pull-never", "quorate")))
 
@@ -88,8 +88,7 @@ class Container:
 
     @property
     def init(self):
-        # `quorate run` executes Python anew, and so has its name.
-        return wait_until("the container runs", lambda: child_of(self.process.pid, f"{self._command[0]}|python.*"))
+        return wait_until("the container runs", lambda: child_of(self.process.pid, self._command[0]))
 
     def stop(self, number=signal.SIGTERM):
         """Signal its first process; returns the exit code."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import time
 from collections import Counter
@@ -12,9 +13,9 @@ from signal import SIGTERM, default_int_handler, signal
 
 import click
 
-from tests.containers.guests import Guests
+from tests.containers.guests import PER_SECOND, Guests
 from tests.containers.lab import Lab, copy_sources
-from tests.containers.machine import LabError
+from tests.containers.machine import LabError, wait_for
 from tests.containers.needs import check_host, prepare
 from tests.containers.recipes import RECIPES
 from tests.containers.steps import STEPS, applies, passes
@@ -22,7 +23,7 @@ from tests.containers.table import Result, record
 
 
 def measure(step, recipe, guests):
-    """Play one step. It ends when all replicas serve and all jobs are done."""
+    """Play one step. It ends when all replicas serve, the cluster is healthy and all jobs are done."""
     began, lost = time.monotonic(), None
     try:
         with guests.booking():
@@ -30,6 +31,7 @@ def measure(step, recipe, guests):
             step.play(recipe, guests)
             recipe.settle()
             guests.wait_until_served()
+        wait_for("the cluster is healthy", lambda: recipe.execute("quorate health"))
         guests.wait_for_jobs()
         lost = guests.count_lost()
     except LabError as error:
@@ -39,7 +41,8 @@ def measure(step, recipe, guests):
     if failures:
         click.echo(f"    from {failures[0].sent_at - began:.0f} to {failures[-1].sent_at - began:.0f} s: {errors}")
     seconds, load = round(time.monotonic() - began), round(os.getloadavg()[0])
-    return Result(lost is not None, seconds, len(guests.requests), errors, lost, load)
+    failing_s = math.ceil(failures[-1].sent_at - failures[0].sent_at + 1 / PER_SECOND) if failures else 0
+    return Result(lost is not None, seconds, len(guests.requests), errors, lost, load, failing_s)
 
 
 def try_recipe(folder, name, steps):
@@ -59,7 +62,7 @@ def try_recipe(folder, name, steps):
         for step in steps:
             click.echo(f"{name}: {step}")
             result = measure(STEPS[step], recipe, guests)
-            click.echo(f"    {result}, in {result.seconds} s")
+            click.echo(f"    {result}; the step took {result.seconds} s")
             record(name, step, result)
             with suppress(LabError):
                 (lab.logs / f"{step}.log").write_text(recipe.logs())

@@ -16,6 +16,7 @@ import aiohttp
 
 from tests.containers.machine import LabError, wait_for
 
+EMAIL = "guest@example.org"
 PER_SECOND = 3
 TIMEOUT_S = 15
 STREAK = 5 * PER_SECOND
@@ -107,7 +108,7 @@ class Guests:
     def _book(self, number):
         show, seat, now = number // 100, f"{'ABCDEFGHIJ'[number // 10 % 10]}{number % 10 + 1}", time.monotonic()
         try:
-            ask(self._machine, self._address(number), f"/shows/{show}/seats/{seat}", '{"email": "guest@example.org"}')
+            ask(self._machine, self._address(number), f"/shows/{show}/seats/{seat}", json.dumps({"email": EMAIL}))
         except LabError as error:
             self.requests.append(Request(now, str(error)))
         else:

@@ -8,7 +8,7 @@ import socket
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 
-from tests.containers.guests import ask
+from tests.containers.guests import EMAIL, ask
 from tests.containers.lab import BUCKET, CTR, for_each
 from tests.containers.machine import DOCKER_SOCKET, PATIENCE_S, LabError, Machine, wait_for
 
@@ -21,11 +21,13 @@ def _folder(release):
     return f"{'previous' if release == 'previous' else 'current'}/deploy/replicas"
 
 
-def _must_fail(what, attempt):
+def _must_fail(what, attempt, reason):
     try:
         attempt()
-    except LabError:
-        return
+    except LabError as error:
+        if re.search(reason, str(error)):
+            return
+        raise
     raise LabError(f"{what} succeeds")
 
 
@@ -47,7 +49,7 @@ class Compose:
         self._up()
 
     def deploy_bad_release(self):
-        _must_fail("the rollout of a bad release", lambda: self.deploy("bad"))
+        _must_fail("the rollout of a bad release", lambda: self.deploy("bad"), r"app-\d+ (is unhealthy|exited)")
 
     def lose_power(self):
         self._hub.power_off()
@@ -60,7 +62,15 @@ class Compose:
     def stop_and_start(self):
         """It adds a replica first, so that fewer come back than have stopped."""
         self._up(f"--scale app={REPLICAS + 1}")
+        if not self._copies():
+            raise LabError("the search for copies does not find the running replicas' stores")
         self._compose("down")
+        if copies := self._copies():
+            raise LabError(f"unencrypted bookings outlast their containers: {copies}")
+        self._up()
+
+    def wipe(self):
+        self._compose("down --volumes")
         self._up()
 
     def settle(self):
@@ -88,8 +98,11 @@ class Compose:
                 ready.append(f"{host}:8000")
         return ready
 
+    def _copies(self):
+        return self._hub.run(f"grep --recursive --files-with-matches {EMAIL} /var/lib/lab-docker/volumes || true")
+
     def _up(self, options=""):
-        self._compose(f"up --wait --wait-timeout {PATIENCE_S} {options}")
+        self._compose(f"up --wait {options}")
 
     def _compose(self, arguments):
         return self._hub.run(f"cd /lab/{_folder(self.release)}; docker compose {arguments}")
@@ -113,8 +126,10 @@ class Deployment:
         self._hub.run(self.ROLL_OUT.format(PATIENCE_S))
 
     def deploy_bad_release(self):
+        roll_out = self.ROLL_OUT.format(BAD_ROLLOUT_S)
+
         def has_crashed():
-            _must_fail("the rollout of a bad release", lambda: self._hub.run(self.ROLL_OUT.format(BAD_ROLLOUT_S)))
+            _must_fail("the rollout of a bad release", lambda: self._hub.run(roll_out), "timed out|gave up")
             bad = [pod for pod in self._pods() if pod["spec"]["containers"][0]["image"].endswith(":bad")]
             return any(one["restartCount"] for pod in bad for one in pod["status"].get("containerStatuses", []))
 
@@ -148,7 +163,7 @@ class Deployment:
         for_each(self._lab.nodes.values(), Machine.power_off)
         self._lab.boot_node(first)
         wait_for("the first pod is alive", lambda: probe("startup") and probe("liveness"))
-        _must_fail("the readiness probe of a pod without a quorum", lambda: probe("readiness"))
+        _must_fail("the readiness probe of a pod without a quorum", lambda: probe("readiness"), "^503")
         for_each(others, self._lab.boot_node)
 
     def lose_two_replicas(self):
@@ -169,7 +184,11 @@ class Deployment:
     def settle(self):
         def nodes():
             pods = self._pods()
-            return len(pods) == REPLICAS and all(map(_is_ready, pods)) and {pod["spec"]["nodeName"] for pod in pods}
+            if len(pods) != REPLICAS or not all(map(_is_ready, pods)):
+                return None
+            for pod in pods:  # Kubernetes lists a pod as ready for a while after its node has died.
+                ask(self._hub, f"{pod['status']['podIP']}:8000", "/ready")
+            return {pod["spec"]["nodeName"] for pod in pods}
 
         if len(wait_for("all pods are ready, and the old ones are gone", nodes)) < REPLICAS:
             raise LabError("one node has a majority of the pods")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from storage.levels import LEVEL
-from tests.containers.guests import PER_SECOND
+from tests.containers.guests import PER_SECOND, STREAK
 from tests.containers.machine import LabError, wait_for
 from tests.support.releases import PREVIOUS, VERSIONS
 
@@ -59,23 +59,32 @@ def power_cut(recipe, _guests):
 
 def memory(recipe, _guests):
     def fill(mib):
-        return int(recipe.execute(f"python - {mib}", Path(__file__).with_name("fill.py").read_text()))
+        return map(int, recipe.execute(f"python - {mib}", Path(__file__).with_name("fill.py").read_text()).split())
 
     recipe.deploy(recipe.release, LOW_LIMIT_MIB)
     recipe.settle()
-    if not 0 < (added := fill(LOW_LIMIT_MIB)) < LOW_LIMIT_MIB:
+    _, added = fill(LOW_LIMIT_MIB)
+    if not 0 < added < LOW_LIMIT_MIB:
         raise LabError(f"the store takes {added} MiB under a limit of {LOW_LIMIT_MIB} MiB")
     recipe.deploy(recipe.release, HIGH_LIMIT_MIB)
     recipe.settle()
-    if fill(MORE_MIB) < MORE_MIB:
+    found, more = fill(MORE_MIB)
+    if found != added:
+        raise LabError(f"the store acknowledged {added} MiB, and has {found} MiB under the higher limit")
+    if more < MORE_MIB:
         raise LabError("the store stays full under the higher limit")
+
+
+def control(recipe, _guests):
+    recipe.wipe()
 
 
 class Step(NamedTuple):
     play: Callable
     title: str
     is_seamless: bool = False
-    """No request may fail on Kubernetes."""
+    """No request may fail on Kubernetes, except with `refusal`."""
+    refusal: str | None = None
 
 
 STEPS = {
@@ -86,18 +95,28 @@ STEPS = {
     "dead-node": Step(dead_node, "the leader's node dies, and boots again"),
     "dead-pods": Step(dead_pods, "two replicas are killed and deleted"),
     "zero": Step(zero, "down to zero replicas, and back"),
-    "power-cut": Step(power_cut, "all machines die, and boot again"),
-    "memory": Step(memory, f"the store fills a limit of {LOW_LIMIT_MIB} MiB, and gets {HIGH_LIMIT_MIB} MiB"),
+    "power-cut": Step(power_cut, "the machines of all replicas die, and boot again"),
+    "memory": Step(
+        memory,
+        f"the store fills a limit of {LOW_LIMIT_MIB} MiB, and gets {HIGH_LIMIT_MIB} MiB",
+        is_seamless=True,
+        refusal='503 {"detail":"StoreFull"}',
+    ),
+    "control": Step(control, "`down --volumes` deletes the backups; the lab must count the damage"),
 }
 
 
 def applies(recipe, step):
-    """Compose has only one machine."""
-    return recipe != "compose" or step not in ("drain", "dead-node")
+    """Compose has only one machine. All recipes share the counters, so one control is enough."""
+    return step not in (("drain", "dead-node") if recipe == "compose" else ("control",))
 
 
 def passes(recipe, step, result):
     """Writes may be lost only with the disks of a majority, and no more than two seconds bring."""
+    if not result.is_finished:
+        return False
+    if step == "control":
+        return result.failed > 0 and result.lost >= STREAK
     may_fail = recipe == "compose" or not STEPS[step].is_seamless
     may_lose = UNSHIPPED if step == "dead-pods" and recipe != "kubernetes-volumes" else 0
-    return result.is_finished and result.lost <= may_lose and (may_fail or not result.failed)
+    return result.lost <= may_lose and (may_fail or set(result.errors) <= {STEPS[step].refusal})

@@ -20,13 +20,18 @@ class Result(msgspec.Struct):
     errors: dict[str, int]
     lost: int | None
     load_average: int
+    failing_seconds: int = 0
+    """From the first failed request to the last."""
 
     @property
     def failed(self):
         return sum(self.errors.values())
 
     def __str__(self):
-        return f"{self.failed} of {self.requests} failed, {self.lost} lost" if self.is_finished else "did not finish"
+        if not self.is_finished:
+            return "did not finish"
+        during = f" within {self.failing_seconds} s" if self.failed else ""
+        return f"{self.failed} of {self.requests} failed{during}, {self.lost} lost"
 
 
 def record(recipe, step, result):

@@ -93,8 +93,9 @@ STEPS = {
     "bad-release": Step(bad_release, "a release that fails at import, and its rollback", is_seamless=True),
     "drain": Step(drain, "a drain of each node", is_seamless=True),
     "dead-node": Step(dead_node, "the leader's node dies, and boots again"),
-    "dead-pods": Step(dead_pods, "two replicas are killed and deleted"),
+    # It looks for copies of the store, so it precedes the kills, which leave some.
     "zero": Step(zero, "down to zero replicas, and back"),
+    "dead-pods": Step(dead_pods, "two replicas are killed and deleted"),
     "power-cut": Step(power_cut, "the machines of all replicas die, and boot again"),
     "memory": Step(
         memory,

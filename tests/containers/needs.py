@@ -10,7 +10,7 @@ import tomllib
 
 from tests.containers.machine import NAMESPACES, LabError, own_cgroups
 from tests.support.command import ROOT
-from tests.support.releases import PREVIOUS
+from tests.support.releases import PREVIOUS, commit_of
 
 PROGRAMS = {"mmdebstrap": "mmdebstrap", "ip": "iproute2", "pgrep": "procps", "unshare": "util-linux", "git": "git"}
 TOOLS = (
@@ -35,7 +35,8 @@ def check_host():
         if not os.access(folder, os.W_OK):
             raise LabError(f"the lab cannot make a cgroup in {folder}: run it outside a container")
     _run("the lab cannot make namespaces, so run it outside a container", "unshare", *NAMESPACES, "--fork", "true")
-    _run("the lab needs the previous release, so run git fetch --unshallow", "git", "-C", ROOT, "show", "-s", PREVIOUS)
+    previous = commit_of(PREVIOUS)
+    _run("the lab needs the previous release, so run git fetch --unshallow", "git", "-C", ROOT, "show", "-s", previous)
 
 
 def prepare(folder):

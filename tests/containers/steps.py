@@ -11,7 +11,6 @@ from typing import NamedTuple
 from storage.levels import LEVEL
 from tests.containers.guests import PER_SECOND, STREAK
 from tests.containers.machine import LabError, wait_for
-from tests.support.releases import PREVIOUS, VERSIONS
 
 LOW_LIMIT_MIB, HIGH_LIMIT_MIB = 448, 1024
 MORE_MIB = 16
@@ -88,7 +87,7 @@ class Step(NamedTuple):
 
 
 STEPS = {
-    "upgrade": Step(upgrade, f"an upgrade from {VERSIONS[PREVIOUS]}", is_seamless=True),
+    "upgrade": Step(upgrade, "an upgrade from the previous release", is_seamless=True),
     "good-release": Step(good_release, "a new release", is_seamless=True),
     "bad-release": Step(bad_release, "a release that fails at import, and its rollback", is_seamless=True),
     "drain": Step(drain, "a drain of each node", is_seamless=True),

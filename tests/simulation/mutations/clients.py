@@ -28,7 +28,7 @@ def a_failing_command_stops_the_server() -> Patch:
     return patch.object(Applier, "_apply_one", lambda self, command, *_: ("ok", self.machine.apply(command)))
 
 
-@MUTATIONS.row(19, seed=132)
+@MUTATIONS.row(19, seed=46)
 def answers_are_keyed_by_index_alone() -> Patch:
     """the proposer of an entry takes the answer of another term's at its index"""
     original = Applier._claim
@@ -70,7 +70,7 @@ def an_earlier_round_confirms_a_read() -> Patch:
     return patch.object(Leader, "_begin_round", begin_round)
 
 
-@MUTATIONS.row(20, seed=0)
+@MUTATIONS.row(20, seed=1)
 def a_new_leader_reads_at_once() -> Patch:
     """a leader reads before an entry of its term is committed"""
     original = Reads.flush
@@ -82,7 +82,7 @@ def a_new_leader_reads_at_once() -> Patch:
     return patch.object(Reads, "flush", flush)
 
 
-@MUTATIONS.row(20, scenario="deposing")
+@MUTATIONS.row(20, scenario="deposing", seed=2)
 def attestations_of_any_term_confirm_a_read() -> Patch:
     """an attested read is confirmed by servers that may have voted for another leader since"""
 
@@ -95,7 +95,7 @@ def attestations_of_any_term_confirm_a_read() -> Patch:
     return patch.object(client_attested, "is_confirmed", is_confirmed)
 
 
-@MUTATIONS.row(20, scenario="deposing")
+@MUTATIONS.row(20, scenario="deposing", seed=2)
 def a_leaders_attestation_confirms_a_read() -> Patch:
     """an attested read is confirmed by the leader alone"""
     return patch.object(client_attested, "is_confirmed", lambda leader, attestations: True)
@@ -115,13 +115,13 @@ def a_new_leader_attests_at_once() -> Patch:
     return patch.object(attesting, "_attest", attest)
 
 
-@MUTATIONS.row(20, seed=10)
+@MUTATIONS.row(20, story="actors/raft/core/test_guard_clients.py::test_only_a_majority_of_voters_confirms_a_read")
 def a_minority_confirms_a_read() -> Patch:
-    """one answer confirms a read, from any server"""
-    original = Reads._finish_round
+    """one answer confirms a read, from any server (only a deposed leader with a follower shows it)"""
+    original, is_quorum = Reads._finish_round, RaftState.is_quorum
 
     def finish(self: Reads) -> None:
-        with patch.object(RaftState, "is_quorum", lambda self, ids: bool(list(ids))):
+        with patch.object(RaftState, "is_quorum", lambda self, ids: bool(list(ids)) or is_quorum(self, ())):
             original(self)
 
     return patch.object(Reads, "_finish_round", finish)
@@ -169,7 +169,7 @@ def a_read_does_not_wait_to_be_applied() -> Patch:
     )
 
 
-@MUTATIONS.row(21, seed=2)
+@MUTATIONS.row(21)
 def a_retry_is_applied_again() -> Patch:
     """a session's command is applied as often as it is sent: no outcome is remembered"""
     original = SessionMachine._apply_once
@@ -182,7 +182,7 @@ def a_retry_is_applied_again() -> Patch:
     return patch.multiple(SessionMachine, _apply_once=apply_once, recall=lambda self, session, first, end: None)
 
 
-@MUTATIONS.row(21)
+@MUTATIONS.row(21, seed=1)
 def a_copy_is_appended() -> Patch:
     """what is sent again while it is on its way gets an entry of its own"""
     return patch.object(Repeats, "sift", lambda self, proposals: (proposals, []))

@@ -44,9 +44,9 @@ def a_leader_counts_what_its_disk_has_not() -> Patch:
     return patch.object(Engine, "advance_commit", advance)
 
 
-@MUTATIONS.row(22, seed=9)
+@MUTATIONS.row(22, story="actors/raft/core/test_guard_disk.py::test_count_ends_at_an_entry_of_this_term")
 def an_older_terms_entry_is_committed_by_counting() -> Patch:
-    """what is durable is committed, although it is of an older term (Raft, figure 8)"""
+    """what is durable is committed, although it is of an older term (Raft, figure 8; storms seldom get there)"""
 
     def advance(self: Engine) -> None:
         before = self.commit
@@ -74,7 +74,7 @@ def a_dead_actors_write_is_done() -> Patch:
     return patch.object(PersistenceActor, "write_raft", write)
 
 
-@MUTATIONS.row(22)
+@MUTATIONS.row(22, seed=1)
 def a_write_is_answered_while_it_is_in_the_thread() -> Patch:
     """the raft actor hears of a write before its commit has ended"""
     original = PersistenceActor._write_raft

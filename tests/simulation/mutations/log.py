@@ -18,7 +18,7 @@ from tests.simulation.mutations.table import Patch, Table
 MUTATIONS = Table()
 
 
-@MUTATIONS.row(1, seed=16)
+@MUTATIONS.row(1, seed=3)
 def append_replaces_what_matches() -> Patch:
     """entries that match are taken anew, and what follows them goes"""
 
@@ -75,7 +75,7 @@ def acknowledgement_rewinds() -> Patch:
     return patch.object(Engine, "acknowledge", acknowledge)
 
 
-@MUTATIONS.row(4)
+@MUTATIONS.row(4, seed=1)
 def every_mismatch_sends_again() -> Patch:
     """every message behind a gap asks for all of it again"""
 

@@ -41,7 +41,7 @@ def a_new_leader_changes_at_once() -> Patch:
     return patch.object(MembershipChanges, "_why_not_now", why_not_now)
 
 
-@MUTATIONS.row(13, seed=17)
+@MUTATIONS.row(13, seed=67)
 def a_truncated_change_stays_in_force() -> Patch:
     """a configuration outlives the entry that held it"""
     return patch.object(ConfigurationLog, "truncate_from", lambda self, index: False)
@@ -53,7 +53,7 @@ def a_change_waits_to_be_committed() -> Patch:
     return patch.object(ConfigurationLog, "append", lambda self, entries: False)
 
 
-@MUTATIONS.row(14, seed=4)
+@MUTATIONS.row(14, seed=7)
 def a_leader_takes_its_own_vote() -> Patch:
     """a leader removes itself, and counts itself all the same"""
     original = MembershipChanges._why_not
@@ -65,7 +65,7 @@ def a_leader_takes_its_own_vote() -> Patch:
     return patch.object(MembershipChanges, "_why_not", why_not)
 
 
-@MUTATIONS.row(15)
+@MUTATIONS.row(15, seed=2)
 def a_standby_votes_with_its_leader() -> Patch:
     """a standby's acknowledgements count"""
     original = Engine.reconfigure

@@ -93,7 +93,7 @@ def a_tail_that_does_not_match_stays() -> Patch:
     return patch.object(Journal, "install_snapshot", install)
 
 
-@MUTATIONS.row(17)
+@MUTATIONS.row(17, seed=3)
 def the_log_goes_before_the_snapshot_is_there() -> Patch:
     """the log is cut in memory, and no write holds the snapshot that covers what is gone"""
     original = Journal.save_snapshot
@@ -119,7 +119,7 @@ def a_restart_applies_the_tail_again() -> Patch:
     return patch.object(RaftCore, "__init__", begin)
 
 
-@MUTATIONS.row(17)
+@MUTATIONS.row(17, seed=3)
 def a_restart_discards_the_log_behind_a_snapshot() -> Patch:
     """only the snapshot is loaded, as the raw engine does with a dump"""
     original = Journal.__init__

@@ -250,16 +250,21 @@ def test_read_asks_a_bare_majority_and_everybody_when_that_is_slow() -> None:
     assert stage["s0"].reads_answered == 1
 
 
-def test_only_voters_confirm_a_read() -> None:
-    """Row 20: a standby's heartbeat answers say nothing about who leads."""
-    stage = Stage(voters=3, standbys=1)
+@pytest.mark.parametrize(("voters", "standbys", "away"), [(3, 1, "s1 s2"), (5, 0, "s1 s2 s4")])
+def test_only_a_majority_of_voters_confirms_a_read(voters: int, standbys: int, away: str) -> None:
+    """Row 20: the answer of a standby, or of one voter in five, says nothing about who leads."""
+    stage = Stage(voters=voters, standbys=standbys)
     stage.elect("s0")
-    stage.cut_off.update(("s1", "s2"))
-
+    stage.cut_off = set(away.split())
     stage.read("s0")
+    stage.beat("s0")  # the read itself asks only a bare majority
     stage.settle()
-
     assert stage["s0"].reads_answered == 0
+
+    stage.cut_off.remove("s1")
+    stage.beat("s0")
+    stage.settle()
+    assert stage["s0"].reads_answered == 1
 
 
 def test_follower_reads_through_the_leader() -> None:

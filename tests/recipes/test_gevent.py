@@ -96,7 +96,7 @@ IMPATIENT_GREENLET = """
 import gevent.monkey; gevent.monkey.patch_all()
 import os, time
 from transport.client.local_route import Pool
-from transport.local_socket import Ticket
+from transport.local_socket import SocketTicket
 from transport.system.unix_sockets import UnixSocket, new_name, remove_name
 
 silent, name, own = UnixSocket(), new_name(), TimeoutError("the program's own")
@@ -104,7 +104,7 @@ silent.bind(name)
 silent.listen()
 try:
     with gevent.Timeout(0.01, own):
-        Pool(Ticket(name, os.geteuid(), 1, b"", b"")).ask(b"", time.monotonic() + 600)
+        Pool(SocketTicket(name, os.geteuid(), 1, b"", b"")).ask(b"", time.monotonic() + 600)
 except TimeoutError as error:
     print(error is own)
 finally:

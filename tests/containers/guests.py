@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
-from itertools import count
+from itertools import count, cycle
 from typing import NamedTuple
 
 import aiohttp
@@ -20,6 +20,8 @@ EMAIL = "guest@example.org"
 PER_SECOND = 3
 TIMEOUT_S = 15
 STREAK = 5 * PER_SECOND
+_PORTS = cycle(range(20_000, 32_768))
+"""All guests share one address. For two minutes, conntrack sends a reused port to the dead pod that it last tried."""
 
 
 class Request(NamedTuple):
@@ -31,7 +33,7 @@ def ask(machine, address, path, body=None, timeout_s=TIMEOUT_S):
     """Return the answer to a GET, or with a body to a PUT. It is sent from the machine's network, never the host's."""
 
     def send():
-        with closing(HTTPConnection(address, timeout=timeout_s)) as web:
+        with closing(HTTPConnection(address, timeout=timeout_s, source_address=("", next(_PORTS)))) as web:
             web.request("PUT" if body else "GET", path, body, {"Content-Type": "application/json"})
             answer = web.getresponse()
             text = answer.read().decode()

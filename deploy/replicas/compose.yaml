@@ -55,6 +55,8 @@ services:
       # Streams and other requests that are still open are cancelled after this part of the grace.
       UVICORN_TIMEOUT_GRACEFUL_SHUTDOWN: "10"
     volumes: ["key:/run/secrets:ro", "backups:/var/backups/bookings"]
+    # The survivor of a lost majority is not ready for up to a minute. After three checks, `up --wait` would fail.
+    healthcheck: {retries: 9}
     restart: unless-stopped
     stop_grace_period: 30s
 

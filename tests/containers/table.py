@@ -20,7 +20,7 @@ class Result(msgspec.Struct):
     errors: dict[str, int]
     lost: int | None
     load_average: int
-    failing_seconds: int = 0
+    failing_seconds: int
     """From the first failed request to the last."""
 
     @property

@@ -102,7 +102,7 @@ STEPS = {
         is_seamless=True,
         refusal='503 {"detail":"StoreFull"}',
     ),
-    "control": Step(control, "`down --volumes` deletes the backups; the lab must count the damage"),
+    "control": Step(control, "all volumes are deleted, also the backups; the lab must count the damage"),
 }
 
 

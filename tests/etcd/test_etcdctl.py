@@ -347,7 +347,7 @@ def test_a_server_without_the_extra_says_what_to_install(
 
     for command in ("get k", "put k", "watch k", "member list"):
         assert "add the extra grpc" in Etcdctl(server)(command, "v" * 200_000, fails=True)
-    server.wait_log(r"pip install '\.\[grpc\]'")
+    server.wait_log("add the extra grpc")
 
 
 @pytest.mark.long

@@ -141,6 +141,7 @@ def pretend(system: str) -> None:
     import_module("sysconfig").get_config_vars()
     if "pytest" in sys.orig_argv:
         import_module("tests.ports")  # It keeps test runs apart by fcntl.
+        os.environ["HYPOTHESIS_NO_PLUGINS"] = "1"  # Selenium brings trio, whose plugin needs a real epoll or kqueue.
     hide_proc()
     remove(LINUX_ONLY)
     import_module("tempfile")._O_TMPFILE_WORKS = False

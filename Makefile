@@ -172,14 +172,14 @@ LONG_SUITES := long long-extras live simulate mutate linearizable chaos platform
 	gossip-scale soak fuzz beat patroni deployments containers
 .PHONY: $(LONG_SUITES)
 
-long: $(READY) ## The tests that take too long for CI (an hour)
+long: $(RECIPES_READY) ## The tests that take too long for CI (an hour)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
 
 long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long tests that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl
 	@$(RUN) -m pytest tests/etcd tests/operating tests/recipes $(addprefix --ignore=,$(DEPLOYMENTS)) -m long -n 2 --dist loadfile
 
-live: $(READY)  ## All tests of real servers, also the slow and long ones, with new seeds (over an hour)
+live: $(RECIPES_READY) ## All tests of real servers, also the slow and long ones, with new seeds (over an hour)
 	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "cluster or chaos"
 
 simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999 PLATFORM_SEEDS=0-99

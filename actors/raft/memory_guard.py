@@ -196,7 +196,8 @@ class MemoryGuard:
     def report(self, status: RaftStatus) -> RaftStatus:
         """The status with the budget's share and alarm."""
         budget = self._budget
-        status = replace(status, store_budget_ratio=round(budget.share, 3))
+        if budget.usage.limit:
+            status = replace(status, store_budget_ratio=max(round(budget.share, 3), 0.001))  # 0 means no budget.
         if not budget.is_over:
             return status
         alarm = self._alarm()

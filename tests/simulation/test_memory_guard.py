@@ -63,3 +63,10 @@ async def test_health_explains_a_refusal_in_a_burst_until_data_is_deleted(world)
         for number in range(5):
             await world.propose(delete(str(number)))
         assert not (await status(world))["warnings"]
+
+
+@story
+async def test_status_shows_the_budget_of_an_empty_store(world):
+    with container():
+        await world.found(1, backup_to="")
+        assert 0 < (await status(world))["store_budget_ratio"] < 0.01

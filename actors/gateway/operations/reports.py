@@ -58,7 +58,7 @@ SILENT_S: Final = 5.0
 """A voter that has not answered its leader for longer is down, in every profile."""
 
 TOLERANT_FROM_SERVERS: Final = 3
-"""A smaller cluster cannot survive a failure, and is not warned of it."""
+"""A smaller cluster cannot survive a failure, and is warned of it only if its servers name their nodes."""
 
 
 def status_report(
@@ -328,6 +328,9 @@ def _failure_warnings(raft: RaftStatus, view: MembersView | None) -> list[str]:
         return stalled
     down = _down(raft, view)
     if sum(peer.voter or peer not in down for peer in raft.peers) < TOLERANT_FROM_SERVERS:
+        # A drain leaves two of three pods, and the third waits for a node.
+        if len(raft.voters) == 2 and any(node_of(member) != UNTAGGED for member in view.members):
+            return [*stalled, "the cluster would not survive the loss of a node: only two servers run; add a third"]
         return stalled
     return [
         *stalled,

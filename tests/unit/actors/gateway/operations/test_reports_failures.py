@@ -65,3 +65,8 @@ def test_health_names_a_node_with_several_votes_that_the_quorum_needs(nodes: str
     warnings = " ".join(_failure_warnings(*cluster(nodes, stalled, tag="node")))
 
     assert ("loss of node" in warnings) == ("node 'x', which has 2 of the 3 votes" in warnings) == warns
+
+
+@pytest.mark.parametrize(("nodes", "warns"), [("xy", True), ("xx", True), ("--", False), ("x", False)])
+def test_health_warns_while_a_drain_leaves_two_pods(nodes, warns):
+    assert ("only two servers run" in str(_failure_warnings(*cluster(nodes, tag="node")))) == warns

@@ -11,6 +11,7 @@
 #
 # It needs three nodes. To try it on one: sed /minDomains:/d kubernetes.yaml | kubectl apply -f -
 #
+# Check:    kubectl exec deployment/bookings -- quorate health. The Service `bookings` has the page, at port 80.
 # Update:   kubectl apply -f kubernetes.yaml && kubectl rollout status deployment bookings
 # Scale:    kubectl scale deployment bookings --replicas 7. After zero, it takes three to come back.
 #           Scaling down ignores the spread. Restore it by: kubectl rollout restart deployment bookings

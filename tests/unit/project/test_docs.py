@@ -53,6 +53,7 @@ OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "-
 OPTIONS_OF_OTHERS |= {"--master", "--lazy-apps", "--die-on-term", "--enable-threads"}  # uWSGI
 OPTIONS_OF_OTHERS |= {"--graceful-timeout", "--max-requests"}  # gunicorn
 OPTIONS_OF_OTHERS |= {"--timeout-graceful-shutdown", "--limit-max-requests"}  # uvicorn
+OPTIONS_OF_OTHERS |= {"--delete-emptydir-data"}  # kubectl
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)

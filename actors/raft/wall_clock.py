@@ -116,9 +116,10 @@ class WallClock:
     def error_s(self) -> float:
         """How far this clock is ahead of the cluster's time. In doubt it is less, so nothing is dated too early."""
         state, clocks = self._core.state, self._clocks
+        # A heartbeat that comes late looks like a fast clock, also to a new leader until the voters have answered.
         if state.engine.is_leader:
-            return clocks.errors_ms()[state.self_id] / 1000 if clocks.time_ms() else 0.0
-        # A heartbeat that comes late looks like a fast clock.
+            error_ms = clocks.errors_ms()[state.self_id] if clocks.time_ms() else 0
+            return 0.0 if 0 < error_ms <= AGREED_MS else error_ms / 1000
         return min(clocks.lead_ms() / 1000, self._skew_s if self._skew_s * 1000 > AGREED_MS else 0.0)
 
     def warnings(self) -> list[str]:

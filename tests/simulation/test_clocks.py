@@ -101,6 +101,18 @@ def test_late_answers_do_not_look_like_clocks_that_are_behind() -> None:
         assert clocks.time_ms() == pytest.approx(cluster.true_ms, abs=300)
 
 
+def test_a_leader_that_last_heard_a_late_heartbeat_dates_no_change_too_early() -> None:
+    with running(1) as cluster:
+        cluster.run(1)
+        server = cluster.leader.server
+        clocks = server.core.clocks
+        question = clocks.question()
+        cluster.run(0.3)
+        clocks.answer(question)
+        clocks.won()
+        assert server.wall_clock.error_s() == 0
+
+
 def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server() -> None:
     with running(1) as cluster:
         leader, wrong, sound = voters(cluster)

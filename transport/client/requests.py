@@ -354,7 +354,7 @@ class _Sent(msgspec.Struct):
     to_leader: bool
 
 
-@define
+@define(eq=False)
 class Calls:
     """All calls of one client.
 

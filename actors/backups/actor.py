@@ -7,7 +7,6 @@ leader how it goes, so that `health` tells the same everywhere. No write of a cl
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from contextlib import suppress
 from functools import partial
@@ -23,7 +22,7 @@ from actors.backups.lease_messages import Hold, LeaseStatusRequest, Permit, Reco
 from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, Based, BreakOff, KeyNews, ShipTail, Tail
 from actors.backups.restorable import why_not_restorable
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
-from actors.backups.spool import OwnCopy, Position, Spool
+from actors.backups.spool import OwnCopy, Position, Spool, scratch_in
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
@@ -258,7 +257,7 @@ class BackupsActor(Actor):
         """Why the target does not restore, or ""."""
         folder = self._config.data_dir
         try:
-            return await why_not_restorable(self._target, lambda: tempfile.TemporaryFile(dir=folder))
+            return await why_not_restorable(self._target, scratch_in(folder))
         except OSError as error:
             _log.warning("cannot rehearse a restore in %s: %s", folder, error.strerror or error)
             return ""

@@ -1,14 +1,13 @@
 """The restore by founders: their leader sends the target's state through the log, while Raft refuses all clients.
 
 The first configuration of such a cluster says `restoring`, and only a later one ends that.  So it outlasts leaders and
-restarts, and reaches every server that joins.  A leader that finds it set restores from the beginning, over whatever
-an earlier one has committed: no client has seen that.
+restarts, and reaches every server that joins.  A leader that finds it set continues an earlier leader's upload, if that
+has the same content.  Otherwise it restores from the beginning, over whatever is committed: no client has seen that.
 """
 
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -18,11 +17,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import evolve, frozen
+from msgspec import convert
+from msgspec.structs import replace
 
 from actors.app import STORE
 from actors.backups.lease import NAME, Claimant, LeaseRefusedError, MustWaitError, how_to_skip, with_previous_owners
 from actors.backups.lease_messages import LeaseStatus
 from actors.backups.shipping import BACKLOG_BYTES_MAX
+from actors.backups.spool import scratch_in
 from actors.config import ConfigError
 from actors.raft.core.messages import EndRestore, FoundingStep, RaftStatusRequest, StoreRequest
 from actors.runtime.actor import AskError
@@ -32,7 +34,7 @@ from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, part_name
-from storage.backup.staging import BUILD_LEVEL, Begin, Build, Commit, Step, StorePlan, UploadPart
+from storage.backup.staging import BUILD_LEVEL, Abort, Build, Commit, Step, StorePlan, UploadPart, UploadProgress
 from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
 from transport.protocol import encode_payload
@@ -50,13 +52,14 @@ STEP_TIMEOUT_S: Final = 600.0
 """The commit waits for the `restore` of a program's class."""
 _FIRST_LOOK_S: Final = 3.0
 _RETRY_S: Final = 0.05
+_NO_UPLOAD: Final = -1
 _UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60))
 
 _log = logger("quorate.backups")
 
 
 class InterruptedRestoreError(AskError):
-    """Raft has not taken a step, as after a change of leader.  The restore has to begin again."""
+    """Raft has not taken a step, as after a change of leader."""
 
 
 @frozen
@@ -152,7 +155,7 @@ async def restore_latest(
     reaches: the last segment that the ownership lease names.
     """
     try:
-        async with fetched(target, lambda: tempfile.TemporaryFile(dir=folder), reaches=reaches) as found:
+        async with fetched(target, scratch_in(folder), reaches=reaches) as found:
             if not (found.base or found.is_replayed):
                 line = f"{target} has no backup: the cluster begins with an empty store"
                 status = LeaseStatus(
@@ -161,10 +164,11 @@ async def restore_latest(
                 return Restored(status, _takeover(me, found, 0, time_of_day()), {})
             shown = f"{found.source} at {target}"
             checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
+            earlier = await _earlier_upload(raft, me.term)
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
             level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).level
-            begin, parts = _upload(found, checked, survey, store, level)
-            if why := await _send(raft, me.term, begin, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
+            done, parts = _upload(found, checked, survey, store, level, earlier)
+            if why := await _send(raft, me.term, done, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
                 raise BackupError(f"{shown} cannot be restored ({why}): repair that, or {how_to_skip(backups)}")
     except DamagedBaseError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
@@ -172,7 +176,7 @@ async def restore_latest(
         raise BackupError(f"{error}: {how_to_repair(error)}") from None
     except OSError as error:
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
-    takeover = _takeover(me, found, revision_after(begin.plan), time_of_day()) if begin.plan else None
+    takeover = _takeover(me, found, revision_after(done.begin.plan), time_of_day()) if done.begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
     return Restored(_status(found, checked, shown, has_ended=has_ended), takeover, source)
 
@@ -224,39 +228,63 @@ def _check(
     return checked, survey
 
 
+async def _earlier_upload(raft: Ref, term: int) -> UploadProgress | None:
+    """How far earlier attempts have got.  It asks by a step without effect, which is applied after all of theirs."""
+    progress = (await _take_step(raft, term, Abort(_NO_UPLOAD)))["progress"]
+    return convert(progress, UploadProgress) if progress else None
+
+
 def _upload(
-    found: Found, checked: BackupReader | Overlaid, survey: Survey | None, store: dict[str, Any] | None, level: int
-) -> tuple[Begin, Iterator[bytes]]:
+    found: Found,
+    checked: BackupReader | Overlaid,
+    survey: Survey | None,
+    store: dict[str, Any] | None,
+    level: int,
+    earlier: UploadProgress | None,
+) -> tuple[UploadProgress, Iterator[bytes]]:
+    """Where the upload starts, and all its parts."""
     if survey is None or store is None:
         assert found.file is not None
         assert isinstance(checked, BackupReader), "a program's own state has no log"
-        return upload_of_state(found.file, checked, has_keys=store is not None)
+        begin, parts = upload_of_state(found.file, checked, has_keys=store is not None)
+        return UploadProgress(begin), parts
+    upload = partial(upload_of_keys, found.read(), survey, STORE, level=level, alive={*store["leases"]})
+    if earlier and earlier.begin.plan and earlier.begin.upload == survey.upload_id(earlier.begin.plan):
+        _log.info("the restore goes on after part %d of %d", earlier.parts, earlier.begin.parts)
+        return earlier, upload(earlier.begin.plan)[1]
     now_us, first = next_epoch(checked.head, store["revision"])
     plan = StorePlan("replace", now_us, first, first + len(survey.places))
-    return upload_of_keys(found.read(), survey, STORE, plan, level=level, alive={*store["leases"]})
+    begin, parts = upload(plan)
+    return UploadProgress(replace(begin, upload=survey.upload_id(plan))), parts
 
 
-async def _send(raft: Ref, term: int, begin: Begin, parts: Iterator[bytes], *, builds: bool) -> str:
-    """Send an upload and commit it; returns why the state machine refuses it, or "".  builds: also its indexes."""
+async def _send(raft: Ref, term: int, done: UploadProgress, parts: Iterator[bytes], *, builds: bool) -> str:
+    """Finish an upload and commit it; returns why the state machine refuses it, or "".  builds: also its indexes."""
+    begin = done.begin
 
     async def outcome_of(step: Step) -> str:
-        answer = await _ask(raft, FoundingStep(term, encode_payload(step)))
-        if not answer["ok"]:
-            raise InterruptedRestoreError(answer["reason"])
-        return str(answer["outcome"])
+        return str((await _take_step(raft, term, step))["outcome"])
 
-    if why := await outcome_of(begin):
-        return why
-    for number in range(begin.parts):
-        if why := await outcome_of(UploadPart(begin.upload, number, await in_thread(lambda: next(parts, b"")))):
+    if outcome := await outcome_of(begin):
+        return "" if outcome.isdigit() else outcome  # A number says that it is committed already.
+    for number in range(begin.parts) if done.parts < begin.parts else ():
+        data = await in_thread(lambda: next(parts, b""))
+        if number >= done.parts and (why := await outcome_of(UploadPart(begin.upload, number, data))):
             return why
-    for sent in count(1) if builds else ():
+    for sent in count(done.builds + 1) if builds else ():
         if not (outcome := await outcome_of(Build(begin.upload))).isdigit():
             return outcome
         if sent >= int(outcome):
             break
     outcome = await outcome_of(Commit(begin.upload, replace=True))
     return "" if outcome.isdigit() else outcome
+
+
+async def _take_step(raft: Ref, term: int, step: Step) -> dict[str, Any]:
+    answer = await _ask(raft, FoundingStep(term, encode_payload(step)))
+    if not answer["ok"]:
+        raise InterruptedRestoreError(answer["reason"])
+    return answer
 
 
 async def _ask(raft: Ref, message: FoundingStep | EndRestore) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -35,6 +34,7 @@ from actors.backups.lease_messages import (
 from actors.backups.messages import ShipTail, Tail
 from actors.backups.ownership import STALE_S, TICK_S, Ownership, Request
 from actors.backups.restorable import why_not_restorable
+from actors.backups.spool import scratch_in
 from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLease
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
@@ -301,7 +301,7 @@ class OwnershipActor(Actor):
             is_latest = raft.serves and not self._core.prospect(revision, self._now()).has_successor
             why_not = await why_not_restorable(
                 self._target,
-                lambda: tempfile.TemporaryFile(dir=self._config.data_dir),  # noqa: SIM115
+                scratch_in(self._config.data_dir),
                 state=(cluster_id, revision) if is_latest else None,
             )
         except (TargetError, AskError) as error:

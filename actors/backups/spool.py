@@ -11,8 +11,8 @@ import os
 import secrets
 import tempfile
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -30,6 +30,7 @@ from actors.raft.status import RaftStatus
 from actors.runtime.actor import Context
 from storage.backup.catalog import DIGEST_CHARS
 from storage.backup.file_format import BackupError, BackupPage, BackupReader, BackupWriter, Head, StatePage
+from storage.backup.replay import Scratch
 from storage.backup.target import in_thread
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Page, decode_result, list_keys
@@ -152,11 +153,8 @@ class OwnCopy:
     async def scratch_file(self) -> AsyncIterator[BinaryIO]:
         """An empty file in the data directory."""
         try:
-            file = await in_thread(lambda: tempfile.TemporaryFile(dir=self._folder))  # noqa: SIM115
-            try:
+            with _closing_in_thread(await in_thread(lambda: tempfile.TemporaryFile(dir=self._folder))) as file:
                 yield file
-            finally:
-                in_thread(partial(_close, file))  # freeing a large file takes time, and a thread may still be in it
         except OSError as error:
             raise BackupError(f"cannot hold a backup in {self._folder.absolute()}: {error.strerror or error}") from None
 
@@ -180,6 +178,20 @@ class OwnCopy:
         if not isinstance(page, BackupPage | StatePage):
             raise BackupError(page["reason"])
         return page
+
+
+def scratch_in(folder: Path) -> Scratch:
+    """Temporary files for a server's restores and rehearsals."""
+    return lambda: _closing_in_thread(tempfile.TemporaryFile(dir=folder))
+
+
+@contextmanager
+def _closing_in_thread(file: BinaryIO) -> Iterator[BinaryIO]:
+    """Freeing gigabytes takes longer than an election timeout, and another thread may still be in the file."""
+    try:
+        yield file
+    finally:
+        in_thread(partial(_close, file))
 
 
 def _close(file: BinaryIO) -> None:

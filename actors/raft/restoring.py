@@ -8,12 +8,15 @@ from collections.abc import Callable
 from itertools import count
 from typing import Final
 
+from msgspec import to_builtins
+
 from actors.raft.apply.applier import Answer, Applier
 from actors.raft.core.core import RaftCore
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.messages import EndRestore, FoundingStep
 from actors.raft.proposals import Proposal
 from actors.runtime.actor import Sender
+from storage.backup.restorable_machine import StagingMachine
 from storage.envelope import RESTORE
 from transport.wire import Json
 
@@ -68,5 +71,8 @@ class Restoring:
         for key, code, result in answers:
             if key in self.askers:
                 outcome = result[1:].decode(errors="replace")
-                self._reply(self.askers.pop(key), Json({"ok": code == "ok", "reason": code, "outcome": outcome}))
+                machine = self._applier.machine
+                progress = machine.upload_progress() if isinstance(machine, StagingMachine) else None
+                told = {"ok": code == "ok", "reason": code, "outcome": outcome, "progress": to_builtins(progress)}
+                self._reply(self.askers.pop(key), Json(told))
         return [answer for answer in answers if answer[0] >= 0]

@@ -7,7 +7,6 @@ server of the last quorum first rehearses the restore that its next start would 
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -67,6 +66,7 @@ async def _why_keep(config: NodeConfig, replacement: Replacement | None) -> str:
 
 async def _rehearse(config: NodeConfig, state: tuple[str, int]) -> str:
     from actors.backups.restorable import why_not_restorable
+    from actors.backups.spool import scratch_in
     from storage.backup.encrypted_target import EncryptedTarget, refuse_plain
     from storage.backup.target import in_thread, open_target
 
@@ -75,6 +75,6 @@ async def _rehearse(config: NodeConfig, state: tuple[str, int]) -> str:
     assert keys is not None, "--erase-on-stop needs --backup-to"
     inner = open_target(config.backup_to)
     target = EncryptedTarget(inner, keys) if config.restore_plain else EncryptedTarget(inner, keys, refuse_plain)
-    why = await why_not_restorable(target, lambda: tempfile.TemporaryFile(dir=config.data_dir), state)  # noqa: SIM115
+    why = await why_not_restorable(target, scratch_in(config.data_dir), state)
     target.check_key()
     return why

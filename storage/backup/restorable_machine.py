@@ -11,7 +11,16 @@ from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, zip_longest
 from typing import Protocol
 
-from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Begin, Build, Staging, Upload, decode_step
+from storage.backup.staging import (
+    DEADLINES_LEVEL,
+    STAGING_LEVEL,
+    Begin,
+    Build,
+    Staging,
+    Upload,
+    UploadProgress,
+    decode_step,
+)
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.errors import BadSnapshotError
 from storage.kv.state.history import History
@@ -51,6 +60,10 @@ class StagingMachine(SessionMachine):
         """The size of the parts of a restore in progress."""
         upload = self._staging.upload
         return 0 if upload is None else sum(map(len, upload.parts))
+
+    def upload_progress(self) -> UploadProgress | None:
+        """How far the latest restore has got."""
+        return self._staging.progress()
 
     def advance(self, time_ms: int) -> None:
         """Move the log's time, which also ends an abandoned restore."""

@@ -56,7 +56,7 @@ class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
 
 
 class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Begin an upload of this many parts. upload: a random number. time_ms: the log's time in the backup."""
+    """Begin an upload of this many parts. upload: a unique number. time_ms: the log's time in the backup."""
 
     upload: int
     app: str
@@ -121,6 +121,14 @@ class Building(Struct, array_like=True, frozen=True):
     revision: int
 
 
+class UploadProgress(Struct, frozen=True):
+    """How many parts and how many `Build` steps of an upload are applied, at least."""
+
+    begin: Begin
+    parts: int = 0
+    builds: int = 0
+
+
 class _StagingHead(Struct, array_like=True):
     outcomes: dict[int, Outcome]
     upload: Upload | None
@@ -139,6 +147,15 @@ class Staging:
         self.upload: Upload | None = None
         self.building: Building | None = None
         self._outcomes: dict[int, Outcome] = {}
+        # No snapshot has these two: they only spare work.
+        self._builds = 0
+        self._committed: Begin | None = None
+
+    def progress(self) -> UploadProgress | None:
+        """That of the latest upload, if it is in progress or has restored keys."""
+        if self.upload is not None:
+            return UploadProgress(self.upload.begin, len(self.upload.parts), self._builds)
+        return self._committed and UploadProgress(self._committed, self._committed.parts, self._builds)
 
     def apply(self, step: Step, time_ms: int, install: Callable[[Upload], Outcome]) -> Outcome:
         """Apply a step. `install` makes a whole upload the state."""
@@ -149,7 +166,7 @@ class Staging:
             if not isinstance(step, Begin):
                 return _GONE
             self.end(_GONE)
-            self.upload = Upload(step, time_ms + IDLE_MS)
+            self.upload, self._builds = Upload(step, time_ms + IDLE_MS), 0
             return ""
         match step:
             case UploadPart() if step.number > len(upload.parts) or step.number >= upload.begin.parts:
@@ -160,6 +177,7 @@ class Staging:
             case Build() | Commit() if not upload.is_whole:
                 return self.end(frozen_texts.PARTS_MISSING.format(len(upload.parts), upload.begin.parts))
             case Build():
+                self._builds += 1
                 upload.ends_ms = time_ms + IDLE_MS
             case Commit() if upload.was_written and not step.replace:
                 return self.end(frozen_texts.WRITTEN_MEANWHILE)
@@ -178,6 +196,7 @@ class Staging:
         """End the upload, and remember how."""
         if self.upload is not None:
             self._outcomes = dict([*self._outcomes.items(), (self.upload.begin.upload, outcome)][-OUTCOMES_KEPT:])
+            self._committed = self.upload.begin if isinstance(outcome, int) else None
             self.upload = self.building = None
         return outcome
 

@@ -18,8 +18,11 @@ import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from hashlib import sha256
 from itertools import accumulate, chain, islice, repeat
 from typing import BinaryIO, Final
+
+from msgspec.msgpack import encode
 
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.overlay import Overlaid
@@ -31,6 +34,7 @@ from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.keyspace import PLAUSIBLE_US, Keyspace
 from storage.kv.state.records import first_head, is_lock, key_value, record_of, with_deadline
 from transport.protocol import encode_payload
+from transport.version import __version__
 
 PART_BYTES: Final = 900 << 10
 """A part with several keys stays below this, and so fits into one command."""
@@ -50,7 +54,10 @@ class Survey:
         """A key whose value is too large for a cluster below level 3."""
         self.has_queues = self.has_deadlines = False
         renumbered = []
+        # Another release may divide the keys into other parts.
+        self._content = sha256(encode((__version__, self.head.cluster_id, self.head.revision)))
         for pairs in backup.pairs():
+            self._content.update(encode((pairs, backup.heads, backup.ttls_ms, backup.deadlines), order="sorted"))
             self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
             likely = [key for key, _ in pairs if key[-24:].isdigit()]  # quicker than the pattern
             self.has_queues = self.has_queues or any(map(_QUEUE_ITEM.fullmatch, likely))
@@ -63,6 +70,10 @@ class Survey:
             ]
         self.places = {key: place for place, (_, key) in enumerate(sorted(renumbered), 1)}
         """The leased keys that get new revisions, in their old order."""
+
+    def upload_id(self, plan: StorePlan) -> int:
+        """A number for an upload by which another server knows that it has the same parts to send."""
+        return int.from_bytes(sha256(self._content.digest() + plan.wall_us.to_bytes(8)).digest()[:8]) >> 1
 
 
 def next_epoch(head: Head, revision: int) -> tuple[int, int]:

@@ -434,7 +434,8 @@ class StoreRequest(Struct, frozen=True):
 class FoundingStep(Struct, frozen=True):
     """A step of the founders' restore (storage/backup/staging.py), if this server leads it in this term.
 
-    Answered with ``Json``: null if it does not, else {"ok": whether it was applied, "reason": code, "outcome": str}.
+    Answered with ``Json``: null if it does not, else {"ok": whether it was applied, "reason": code, "outcome": str,
+    "progress": an UploadProgress or null}.
     """
 
     term: int

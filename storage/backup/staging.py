@@ -155,7 +155,7 @@ class Staging:
         """That of the latest upload, if it is in progress or has restored keys."""
         if self.upload is not None:
             return UploadProgress(self.upload.begin, len(self.upload.parts), self._builds)
-        return self._committed and UploadProgress(self._committed, self._committed.parts, self._builds)
+        return UploadProgress(self._committed, self._committed.parts, self._builds) if self._committed else None
 
     def apply(self, step: Step, time_ms: int, install: Callable[[Upload], Outcome]) -> Outcome:
         """Apply a step. `install` makes a whole upload the state."""

@@ -237,7 +237,7 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 	@$(RUN) -m tests.patroni.needs
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
 
-deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose and Kubernetes (root; micromamba; Debian: debootstrap, systemd-container, buildah)
+deployments: $(READY) $(COMPOSE) $(WEED) ## The unit under systemd, the image, compose and Kubernetes (root; micromamba; Debian: debootstrap, systemd-container, buildah)
 	@$(INSTALL) --editable . --group deploy-tests
 	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
 

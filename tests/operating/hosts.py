@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import copy
 import ctypes
-import os
 import subprocess
 from contextlib import ExitStack
 from itertools import count
+from threading import get_native_id
 
 import pytest
 
@@ -80,9 +80,9 @@ class Hosts:
         self.switch.sh("ip link add net up type bridge")
 
     def enter(self):
-        """Move this process into the network, for good.  Returns its address there."""
+        """Move this thread into the network, for good.  Returns its address there."""
         assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0, "cannot make namespaces: run this as root"
-        self.switch.sh(f"ip link add name platform up master net type veth peer name eth0 netns {os.getpid()}")
+        self.switch.sh(f"ip link add name platform up master net type veth peer name eth0 netns {get_native_id()}")
         script = f"ip address add {NETWORK}.1/24 dev eth0; ip link set eth0 up; ip link set lo up"
         subprocess.run(["sh", "-ec", script], check=True)
         return f"{NETWORK}.1"

@@ -7,6 +7,8 @@ import os
 import re
 import shutil
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import zip_longest
 
 import pytest
@@ -16,6 +18,7 @@ import yaml
 from tests.operating.containers import Container, Image, compose_services, pod_variables, volume
 from tests.operating.debian import call
 from tests.support.command import ROOT, typed
+from tests.support.seaweed import seaweed
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.operating, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -52,6 +55,35 @@ def test_the_image_alone(image, hosts, tmp_path):
     os.kill(alone.init, signal.SIGUSR1)
     wait_until("it has reloaded", lambda: "reloaded the settings" in host.log.read_text())
     assert alone.stop() == 0
+
+
+@pytest.fixture
+def backup_variables(hosts, tmp_path):
+    """They lead to an empty bucket in the hosts' network."""
+
+    def serve():
+        s3 = stack.enter_context(seaweed(tmp_path / "s3", hosts.enter()))
+        return s3.environment | {"QUORATE_BACKUP_TO": s3.bucket()}
+
+    # Only this thread enters the network, so later tests keep the machine's.
+    with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
+        yield thread.submit(serve).result()
+
+
+def test_the_image_comes_back_from_a_bucket(image, hosts, backup_variables, tmp_path):
+    """A container with an empty volume finds what the last one has stored."""
+
+    def started(name):
+        config = image.config
+        mounts = {path: (volume(image, path, tmp_path / name), False) for path in config["Volumes"]}
+        container = Container(image, hosts.add(name), config["Entrypoint"] + config["Cmd"], backup_variables, mounts)
+        container.start()
+        return container
+
+    first = started("first")
+    first.passes("quorate", "kv", "put", "greeting", "hello")
+    assert first.stop() == 0
+    assert started("second").passes("quorate", "kv", "get", "greeting") == "hello"
 
 
 def test_the_compose_file(image, hosts, tmp_path):

@@ -34,10 +34,11 @@ class Shop(Replicated, name="paged-shop"):
         return [number for number, _ in self.orders.by("customer").find(customer)]
 
 
-async def until_health_says(node, text):
+async def until_health_says(client, text):
+    """A replay first collects the garbage of all earlier tests, which may outlast the 10 s of `Node.health`."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            if text in str(await node.health()):
+            if text in str(await client.call("health")):
                 return
             await asyncio.sleep(0.02)
 
@@ -53,7 +54,7 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
 
     monkeypatch.setattr(KeyValueStore, "at_cluster_level", note)
     config = NodeConfig(tmp_path, bind=f"127.0.0.1:{free_ports(1)}", http="off")
-    async with Node(config) as node, Client(config.bind, timeout_s=DEADLINE_S) as client:
+    async with Node(config), Client(config.bind, timeout_s=DEADLINE_S) as client:
         for number in range(40):
             await client.kv.put(f"key/{number:02}", b"good")
             if number == 30:
@@ -67,9 +68,9 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
         else:
             await asyncio.gather(client.call(met_by), return_exceptions=True)
 
-        await until_health_says(node, "a page of the store does not match its checksum")
+        await until_health_says(client, "a page of the store does not match its checksum")
         assert [item.value for item in (await client.kv.list("key/")).items] == [b"good"] * 40
-        await until_health_says(node, "'healthy': True")
+        await until_health_says(client, "'healthy': True")
 
 
 @pytest.mark.parametrize("earlier", [LEVEL_5], indirect=True)

@@ -229,13 +229,14 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
         may_end.wait()
 
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(3) as pool:
+        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
+        batcher._lease_s = 600
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_start.wait()))
             has_begun.wait()
-            waiting = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)._waiting
             quick = pool.submit(run, client, lambda tx: tx.add(key, 1))
             stuck = pool.submit(run, client, hang)
-            while len(waiting) < 2:
+            while len(batcher._waiting) < 2:
                 may_start.wait(0.001)
             may_start.set()
             quick.result()
@@ -324,6 +325,7 @@ async def test_calls_leave_the_default_pool_to_the_program(client: SyncClient) -
         await busy
 
 
+@pytest.mark.usefixtures("by_port")
 def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python refuses new threads at exit, and so does a system at its limit. The call must not wait half its time."""
 
@@ -334,12 +336,13 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
     monkeypatch.setattr(calls, "monotonic", lambda: 1e12)
     has_begun, may_end = threading.Event(), threading.Event()
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(2) as pool:
+        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
+        batcher._lease_s = 600
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
             has_begun.wait()
             second = pool.submit(run, client, lambda _: "done")
-            waiting = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)._waiting
-            while not waiting:
+            while not batcher._waiting:
                 may_end.wait(0.001)
             may_end.set()
             assert second.result(10) == "done"

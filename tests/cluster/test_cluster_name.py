@@ -44,6 +44,7 @@ def test_a_cluster_of_0_4_0_gets_its_name_by_a_rolling_restart(cluster, level_4)
     assert "production" in third.cli("status").out
 
 
+@pytest.mark.slow
 def test_a_target_passes_only_to_its_own_name_or_a_rename(cluster, tmp_path):
     """The ownership lease is free, so only the name keeps the other cluster out.  The new name is stored."""
     (tmp_path / "target").mkdir()

@@ -28,6 +28,7 @@ def reachability_without(server: Server, silent: Server) -> Outcome:
         silent.resume()
 
 
+@pytest.mark.slow
 def test_events_queries_and_who_can_be_reached(cluster: Cluster, tmp_path: Path) -> None:
     """A watcher sees what was sent elsewhere; handlers hear and answer; a stopped server is named by reachability."""
     heard = tmp_path / "heard"

@@ -54,6 +54,7 @@ def add_from_snapshot(cluster: Cluster, source: Server, *options: str) -> Server
     return heir
 
 
+@pytest.mark.slow
 def test_a_store_that_differs_is_kept_as_evidence_and_resynced(cluster: Cluster) -> None:
     """No operator does anything, and the server keeps its identity."""
     bad = with_bad_memory(cluster, 3)

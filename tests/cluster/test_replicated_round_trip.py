@@ -52,6 +52,7 @@ def played_by(program: tuple[str, str], address: str, seeds: range, instance: st
 @pytest.mark.parametrize(
     "stories", [20, *(pytest.param(100, id=f"long-{n}", marks=pytest.mark.long) for n in range(10))]
 )
+@pytest.mark.slow
 def test_a_command_leaves_what_plain_python_would_or_is_refused(client: SyncClient, seed: int, stories: int) -> None:
     """Each record keeps its own unknown fields, and only a change with a stated doubt may be refused."""
     counts: Counter[str] = Counter()

@@ -223,6 +223,12 @@ SECTIONS: Final = {
             "the others follow at further revisions, before the answer; refused with `prev_kv`",
         ),
         Limit(
+            "index entries of the rows that one step of a delete, of expiry or of a lease's end removes",
+            _count,
+            "storage.kv.state.indexes STEP_ENTRIES_MAX",
+            "the other rows follow in further steps",
+        ),
+        Limit(
             "keys that a transaction compares, reads and deletes",
             _count,
             "storage.kv.messages.etcd_protocol VISITS_MAX",

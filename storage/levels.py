@@ -27,8 +27,8 @@ does not open it; and what the leader sends above level 1 has a name that 0.1.0 
 
 from typing import Final
 
-LEVEL: Final = 6
-"""The highest level that this release knows. Releases 0.1.0 to 0.5.0 know levels 1 to 5."""
+LEVEL: Final = 7
+"""The highest level that this release knows. Releases 0.1.0 to 0.6.0 know levels 1 to 6."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -67,5 +67,6 @@ NEW_AT: Final = {
         "a memory budget",
         "indexes of floats, Decimals and lists, and indexes that ignore case",
     ),
+    7: ("shorter steps when indexed rows are deleted or expire",),
 }
 """What users gain with each level, as `status` says it."""

@@ -40,7 +40,7 @@ from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, ke
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.history import History, KeyChange, block_of
 from storage.kv.state.history_block import HistoryBlock
-from storage.kv.state.indexes import Entries, Indexes, IndexRow
+from storage.kv.state.indexes import STEP_ENTRIES_MAX, Entries, Indexes, IndexRow, highest_step_cost
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LeaseRow, Leases, OwnerRow
 from storage.kv.state.overdue import Cutoffs
@@ -164,14 +164,16 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
 def _possible_steps(blocks: list[HistoryBlock], floor: int) -> list[tuple[Sweep, int]]:
     """One step that covers each removal which may have been a step of a large delete: no snapshot has `swept`.
 
-    Such a delete begins with many removals at one revision, or before the history. It spares keys written since.
+    Such a delete begins with a full step at one revision, or before the history. It spares keys written since.
     """
-    many = min(etcd.VISITS_MAX, TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX))
+    many = min(etcd.VISITS_MAX, TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX), STEP_ENTRIES_MAX)
     began, done, bounds = floor, 0, list[bytes]()
     for block in blocks:
-        counts = Counter(revision for _, revision in block.removals())
-        began = max([began, *(revision for revision, count in counts.items() if count >= many)])
-        removed = compress(zip(block.keys, block.revisions, block.before, strict=True), map(not_, block.after))
+        removed = [*compress(zip(block.keys, block.revisions, block.before, strict=True), map(not_, block.after))]
+        costs = Counter[int]()
+        for key, revision, record in removed:
+            costs[revision] += highest_step_cost(key, record or b"")
+        began = max([began, *(revision for revision, cost in costs.items() if cost >= many)])
         if old := [(key, revision) for key, revision, record in removed if revision_of(record) <= began]:
             bounds += min(old)[0], max(old)[0]
             done = old[-1][1]

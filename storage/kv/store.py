@@ -88,8 +88,9 @@ from storage.kv.messages.protocol import (
 from storage.kv.snapshot import compared_chunks, read_snapshot, write_snapshot
 from storage.kv.state.claims import apply_claim
 from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
+from storage.kv.state.indexes import ENTRY_STEPS_LEVEL, STEP_ENTRIES_MAX
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
+from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease, keys_with_locks_last
 from storage.kv.state.read_views import LIST_VIEWS_MAX
 from storage.kv.state.records import found, revision_of, value_of
 from storage.kv.tables.catalog import browse
@@ -103,6 +104,8 @@ from transport.util.decoding import UNDECODABLE, tag_of
 PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
 _FEW_KEYS: Final = 32
+_KEYS_PER_ENTRY: Final = ENDED_KEYS_MAX // STEP_ENTRIES_MAX
+"""When a lease ends, an entry of an index counts as this many keys."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 
@@ -206,7 +209,7 @@ class KeyValueStore(StateMachine):
         self._keys.has_log_time_claims = level >= 5
         self._keys.reserved_ms = reserved_ms if level >= 5 else None
         self._keys.saves_pages = level >= 6
-        self._level = level
+        self._level = self._keys.level = level
         self._keys.indexes = self._keys.indexes.at_level(self._keys.records, level)
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
@@ -293,7 +296,7 @@ class KeyValueStore(StateMachine):
         keys.saves_pages |= self._keys.saves_pages
         keys.finishes_steps |= self._keys.finishes_steps
         keys.has_log_time_claims, keys.reserved_ms = self._keys.has_log_time_claims, self._keys.reserved_ms
-        keys.wall_ms = keys.wall_ms or self._keys.wall_ms
+        keys.wall_ms, keys.level = keys.wall_ms or self._keys.wall_ms, self._level
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
         if keys.indexes.level < self._level:  # A snapshot of a later level comes before the store is told that level.
@@ -465,7 +468,10 @@ class KeyValueStore(StateMachine):
         self._end(lease, self._ended_keys_max)
 
     def _end(self, lease: Lease, most: int) -> int:
-        """Remove some keys of a lease at one revision; returns the cost, which is one more than their number."""
+        """Remove some keys of a lease at one revision. Returns how much of `most` that has used up."""
+        entries = 0
+        if self._level >= ENTRY_STEPS_LEVEL and self._keys.indexes.of_table:
+            most, entries = self._affordable(lease, most)
         keys = self._keys.leases.take_keys(lease, most, locks_last=self._keys.finishes_steps)
         if self._keys.overdue_ms:
             self._keys.settle(sorted(keys))
@@ -473,7 +479,17 @@ class KeyValueStore(StateMachine):
         # In order from level 2 on, as watchers of etcd see them.
         for key in sorted(keys) if self._keys.has_versions else keys:
             self._keys.remove(revision, key)
-        return len(keys) + 1
+        return len(keys) + 1 + entries * _KEYS_PER_ENTRY
+
+    def _affordable(self, lease: Lease, most: int) -> tuple[int, int]:
+        """How many keys of a lease cost as much as `most` keys without indexes, and how many entries they have."""
+        count = entries = 0
+        for key in keys_with_locks_last(lease):
+            if count + entries * _KEYS_PER_ENTRY >= most:
+                break
+            count += 1
+            entries += self._keys.indexes.stored_step_cost(self._keys.records, key)
+        return count, entries
 
     # --- queries ------------------------------------------------------------------------------------------------------
 

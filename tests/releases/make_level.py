@@ -349,6 +349,26 @@ def with_prices_and_tags(run: Callable[[int, Plain], Plain]) -> None:
         run(100, ["put", "now", b""])
 
 
+def with_indexed_steps(run: Callable[[int, Plain], Plain]) -> None:
+    """Rows with three indexes that go in steps: by a delete, with their lease, and at their deadline."""
+    scope = "replicated/j/i/"
+    for definition in (b'[[0,"plain",null]]', b'[[1,"plain",null]]', b'[[2,"each:plain",null]]'):
+        run(0, ["put", f"{scope}~index/t/{sha256(definition).hexdigest()[:16]}", definition])
+    rows = {f"{scope}t/{row:04}": b'[%d,"%s",[1,2,3]]' % (row, b"x" * (row % 3 * 300)) for row in range(1_000)}
+    lease = run(0, ["grant", 5_000])[1]
+    for expiries in ({}, dict.fromkeys(rows, 1)):
+        run(0, ["commit_timed", 0, [], [], [], [], rows, [], None, expiries])
+        if not expiries:
+            run(0, ["e.delete", f"{scope}t/".encode(), f"{scope}t0".encode()])
+        for _ in range(10):
+            run(1, ["put", "now", b""])
+    for first in range(0, len(rows), 125):
+        run(0, ["txn", [], [["put", *row, lease] for row in [*rows.items()][first : first + 125]], []])
+    run(0, ["revoke", lease])
+    for _ in range(10):
+        run(1, ["put", "now", b""])
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -404,6 +424,8 @@ def main(level: int, folder: Path) -> None:
             with_counts(run)
         if level > 5:
             with_prices_and_tags(run)
+        if level > 6:
+            with_indexed_steps(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

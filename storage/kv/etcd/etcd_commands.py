@@ -17,10 +17,9 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.messages.keys import Span, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
-from storage.kv.state.indexes import COMMAND_ITEMS_MAX, STEP_ITEMS_MAX
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LEASES_MAX, Lease
-from storage.kv.state.records import REVISION_MAX, value_of
+from storage.kv.state.records import REVISION_MAX
 from transport import frozen_texts
 
 SWEEPS_MAX = 1_024
@@ -97,9 +96,8 @@ class EtcdKv:
         span = start, end = span_of(request.key, request.range_end)
         if start == end and any(sweep.end == end for sweep in keys.sweeps):
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), end)
-        doomed, following = self._step(
-            span, maxsize if request.prev_kv else COMMAND_ITEMS_MAX, with_values=request.prev_kv
-        )
+        room = maxsize if request.prev_kv else keys.indexes.step_limit(is_first=True)
+        doomed, following = self._step(span, room, with_values=request.prev_kv)
         if following and request.prev_kv:
             # Before the first step: the answers of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
@@ -121,7 +119,7 @@ class EtcdKv:
         keys, sweep = self.keys, self.keys.sweeps[0]
         if keys.has_items_due:
             return
-        visited, following = self._step((sweep.start, sweep.end), STEP_ITEMS_MAX, with_values=False, most=most)
+        visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
         revision = keys.revision + 1
         for key, record in visited.items():
             if sweep.takes(key, record):
@@ -130,21 +128,21 @@ class EtcdKv:
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
 
     def _step(
-        self, span: Span, items: int, *, with_values: bool, most: int = maxsize
+        self, span: Span, room: int, *, with_values: bool, most: int = maxsize
     ) -> tuple[dict[bytes, bytes], bytes]:
         """The records that one step of a delete visits, and the key after them if there is one.
 
-        items: how many items of indexed lists it may remove.
+        room: how much the step may cost in indexes (`Indexes.step_cost`).
         """
         visited: dict[bytes, bytes] = {}
         size, most = 0, min(most, etcd.VISITS_MAX)
         for key, record in self.keys.pairs(span):
             size += DELETED_KEY_WEIGHT * len(key) + (len(record) if with_values else 0)
-            if len(visited) >= most or items <= 0 or size > TXN_ANSWER_BYTES_MAX:
+            if len(visited) >= most or room <= 0 or size > TXN_ANSWER_BYTES_MAX:
                 return visited, key
             visited[key] = record
-            if self.keys.indexes.list_count:
-                items -= self.keys.indexes.items_in(key, value_of(record))
+            if self.keys.indexes.of_table:
+                room -= self.keys.indexes.step_cost(key, record)
         return visited, b""
 
     def _txn(self, request: etcd.TxnRequest) -> etcd.Result:

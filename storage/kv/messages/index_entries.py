@@ -62,6 +62,8 @@ each:KIND (level 6): a list, whose items are of that kind.
 """
 TIME_KIND: Final = "time:"
 EACH_KIND: Final = "each:"
+NEWEST_KIND_LEVEL: Final = 6
+"""The last level that has brought a new kind. A rise above it begins no index."""
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))

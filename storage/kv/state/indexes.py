@@ -15,7 +15,16 @@ from operator import add
 from sys import maxsize
 from typing import Final, TypeAlias
 
-from storage.kv.messages.index_entries import MARK, ROW_ITEMS_MAX, Definition, definition_in, table_of, tree_of
+from storage.kv.messages.catalog_protocol import ROOT
+from storage.kv.messages.index_entries import (
+    MARK,
+    NEWEST_KIND_LEVEL,
+    ROW_ITEMS_MAX,
+    Definition,
+    definition_in,
+    table_of,
+    tree_of,
+)
 from storage.kv.messages.keys import Span, prefix_span
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
@@ -31,8 +40,14 @@ ROWS_PER_MS: Final = 64
 STEP_ROWS_MAX: Final = 2_048
 COMMAND_ITEMS_MAX: Final = 20_000
 """Of the indexed lists in the rows that one commit writes or deletes. Other commands wait while it is applied."""
+ENTRY_STEPS_LEVEL: Final = 7
+STEP_ENTRIES_MAX: Final = 1_024
+"""From that level on, a step that removes rows ends with the row at which their index entries reach this number.
+
+Each entry may lie in a page of its own, so the entries cost much more than the rows, which are neighbours.
+"""
 STEP_ITEMS_MAX: Final = 4_096
-"""A step of expiry or of a large delete ends with the row that reaches so many."""
+"""Below that level, only the items of indexed lists count, and this is their limit."""
 DEFINITION_MARK: Final = MARK.encode()
 
 _ROW_BYTES: Final = 512
@@ -48,6 +63,7 @@ _DECODED_ROWS: Final = 256
 _SAMPLED_ROWS: Final = 64
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
+_INSTANCES: Final = ROOT.encode()
 _LASTING: Final = b"\0"
 
 IndexRow: TypeAlias = tuple[bytes, bytes | None]
@@ -173,11 +189,30 @@ class Indexes:
         """How many items of lists a row with this value gives to all indexes of its table."""
         return sum(index.items_in(value) for index in self.of_row(key))
 
+    # --- the size of a step, which is replicated and so must not depend on what is packed -----------------------------
+
+    def step_limit(self, *, is_first: bool = False) -> int:
+        """The `step_cost` at which a step ends. is_first: whether the step is the command that begins a delete."""
+        if self.level >= ENTRY_STEPS_LEVEL:
+            return STEP_ENTRIES_MAX
+        return COMMAND_ITEMS_MAX if is_first else STEP_ITEMS_MAX
+
+    def step_cost(self, key: bytes, record: bytes) -> int:
+        """How much the removal of a key counts towards `step_limit`. A definition counts, as it drops its index."""
+        if self.level < ENTRY_STEPS_LEVEL:
+            return self.items_in(key, value_of(record)) if self.list_count else 0
+        return sum([index.weight(record) for index in self.of_row(key)]) + (key in self._by_key)
+
+    def stored_step_cost(self, records: SortedMap, key: bytes) -> int:
+        """The `step_cost` of a key whose record the caller has not read. Most keys need no reading."""
+        record = records.get(key) if self.of_row(key) or key in self._by_key else None
+        return self.step_cost(key, record) if record else 0
+
     def first_to_remove(self, records: SortedMap, keys: list[bytes]) -> list[bytes]:
-        """The first of these keys, up to the row with which their indexed lists reach STEP_ITEMS_MAX."""
-        items = STEP_ITEMS_MAX
-        for count, key in enumerate(keys if self.list_count else (), 1):
-            if (record := records.get(key)) and (items := items - self.items_in(key, value_of(record))) <= 0:
+        """As many of these keys as one step removes."""
+        room = self.step_limit()
+        for count, key in enumerate(keys if self.of_table else (), 1):
+            if (room := room - self.stored_step_cost(records, key)) <= 0:
                 return keys[:count]
         return keys
 
@@ -359,10 +394,10 @@ class Indexes:
         """These indexes at a level. It is a lower one after the restore of a newer cluster's backup."""
         if level < 4 or not self.is_on:
             return self.found_in(records, level)
-        if level < self.level:
+        if level < min(self.level, NEWEST_KIND_LEVEL):
             return self.loaded(records, self.rows(), level, self.saved())
-        if level > self.level:
-            self.level = level
+        has_waited, self.level = self.level < min(level, NEWEST_KIND_LEVEL), level
+        if has_waited:
             self._begin_all(records)
         return self
 
@@ -406,6 +441,14 @@ class Indexes:
         if any(len(its) >= INDEXES_MAX for its in made.of_table.values()):
             made._begin_all(records)  # all that are left have to wait
         return made
+
+
+def highest_step_cost(key: bytes, record: bytes) -> int:
+    """What the removal of a key has cost at most, and at least 1. It is for keys whose indexes are not known."""
+    if not key.startswith(_INSTANCES):
+        return 1
+    items = 1 + record.count(b",") if b"[" in record else 1
+    return INDEXES_MAX * (items + len(record) // _ROW_BYTES)
 
 
 def _stub_of(record: bytes) -> bytes:

@@ -72,6 +72,8 @@ class Keyspace:
     compacted: int = -1
     """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
     time_ms: int = 0
+    level: int = field(default=1, eq=False)
+    """The level of the cluster (storage/levels.py)."""
     has_versions: bool = False
     """Whether the cluster is at level 2 or above."""
     has_wide_records: bool = False
@@ -192,9 +194,8 @@ class Keyspace:
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
         first = self.records.timers.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
-            self._expire_all(
-                self.indexes.first_to_remove(self.records, self.records.timers.due(wall_ms, EXPIRED_KEYS_MAX))
-            )
+            due = self.records.timers.due(wall_ms, EXPIRED_KEYS_MAX)
+            self._expire_all(self.indexes.first_to_remove(self.records, due))
             self._note_overdue()
         # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.
         if (

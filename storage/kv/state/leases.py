@@ -152,7 +152,7 @@ class Leases:
 
     def take_keys(self, lease: Lease, most: int, *, locks_last: bool = False) -> list[bytes]:
         """Take some keys from a lease that has ended. It is removed with its last key."""
-        keys = list(islice(_locks_last(lease) if locks_last else lease.keys, most))
+        keys = list(islice(keys_with_locks_last(lease) if locks_last else lease.keys, most))
         for key in keys:
             del self.of_key[key], lease.keys[key]
         if not lease.keys:
@@ -215,7 +215,7 @@ class Leases:
         self.next = None
 
 
-def _locks_last(lease: Lease) -> Iterator[bytes]:
+def keys_with_locks_last(lease: Lease) -> Iterator[bytes]:
     """A lease's keys in an order in which a lock's next holder finds none of the others.
 
     The key of a lock or an election ends with its lease. A lock of another make is written before the keys that it

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import pairwise
 from random import Random
 from typing import Any
 
@@ -14,6 +15,7 @@ from storage.backup.store_draft import Draft, Records
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import (
+    BEING_DELETED,
     Fetch,
     Fetched,
     IndexFetch,
@@ -30,6 +32,7 @@ from storage.kv.state.records import first_head
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import lookups
 from storage.quota import Quota
+from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import apply, code, read
 
 TABLE = "replicated/site/main/users/"
@@ -446,3 +449,73 @@ def test_a_large_delete_steps_by_the_items_of_lists() -> None:
         assert len(store) == left + 1  # and the definition
         store.advance(store.time_ms + 1)
     assert store.keyspace.indexes.size == 0
+
+
+def table_with_three_indexes(rows, level, *, lease=False, expiry_ms=0):
+    store = store_with(0, PLAN, BOTH, ANY, level=level)
+    store.advance_wall(WALL_MS)
+    lease_id = apply(store, encode(kv.Grant(1_000))).lease if lease else 0
+    for number in range(rows):
+        key, value = f"{TABLE}{number:05}", row(f"p{number}")
+        timed = TimedCommit(writes={key: value}, expiries={key: expiry_ms})
+        store.apply(encode(timed if expiry_ms else kv.Put(key, value, lease_id)))
+    return store
+
+
+def delete_table(store):
+    return store.apply(encode(etcd.DeleteRangeRequest(TABLE.encode(), TABLE.encode() + b"\xff")))
+
+
+@pytest.mark.parametrize("packed", [False, True])
+@pytest.mark.parametrize(("level", "steps"), [(6, [800]), (7, [342, 342, 116])])
+def test_a_step_of_a_delete_counts_index_entries_from_level_7_on(level, steps, packed, monkeypatch):
+    if packed:
+        use_tiny_pages(monkeypatch)
+    store = table_with_three_indexes(800, level)
+    sizes = [len(store)]
+
+    delete_table(store)
+    while store.keyspace.sweeps:
+        sizes.append(len(store))
+        store.advance(store.time_ms + 1)
+
+    assert [before - after for before, after in pairwise([*sizes, len(store)])] == steps
+    assert store.keyspace.indexes.size == 0
+
+
+@pytest.mark.parametrize(("level", "removed"), [(6, 800), (7, 316)])
+def test_a_step_at_the_end_of_a_lease_counts_index_entries_from_level_7_on(level, removed):
+    store = table_with_three_indexes(800, level, lease=True)
+    before = len(store)
+
+    store.advance(1_000)
+
+    assert before - len(store) == removed
+
+
+@pytest.mark.parametrize(("level", "removed"), [(6, 256), (7, 64)])
+def test_a_step_of_expiry_counts_index_entries_from_level_7_on(level, removed):
+    store = table_with_three_indexes(300, level, expiry_ms=50)
+    for number in range(INDEXES_MAX - 3):
+        definition = Definition([IndexPart(f"a{number}")])
+        store.apply(kv.put(definition.key(TABLE), definition.value))
+    before = len(store)
+
+    store.advance_wall(WALL_MS + 50)
+
+    assert before - len(store) == removed
+
+
+@pytest.mark.parametrize(("level", "items"), [(6, 1_000), (7, 1_000), (7, 1)])
+def test_a_restarted_server_shows_no_half_deleted_table_however_few_rows_a_step_had(level, items):
+    store = store_with(0, EACH, PLAN, BOTH, level=level)
+    for number in range(400 if items == 1 else 30):
+        store.apply(kv.put(f"{TABLE}{number}", row([*range(items)])))
+    delete_table(store)
+    halfway = store.revision
+    while store.keyspace.sweeps:
+        store.advance(store.time_ms + 1)
+
+    answer = read(restarted(store, level), encode(Fetch([], [(TABLE, TABLE[:-1] + "0", False, 999)], [], halfway)))
+
+    assert (code(answer), answer.revision) == ("compacted", BEING_DELETED)

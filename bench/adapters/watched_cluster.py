@@ -10,14 +10,14 @@ from tests.support.process import wait_for
 
 
 class WatchedServer(MeasuredServer):
-    """A server that notes its stalls beside its log. Its only option is its peer."""
+    """A server that notes its stalls beside its log. It takes only the options of watched_server.py."""
 
     has_own_session = False
 
     @property
     def command(self) -> list[str]:
         """The arguments of watched_server.py."""
-        return [self.name, self.address, str(self.data_dir), str(self.log.with_suffix(".stalls")), *self.options[1:]]
+        return [self.name, self.address, str(self.data_dir), str(self.log.with_suffix(".stalls")), *self.options]
 
 
 class WatchedCluster(MeasuredCluster):

@@ -1,11 +1,16 @@
 """A server as `cli.py start` runs it, with a probe on its event loop (bench/harness/stalls.py).
 
-python -m bench.adapters.watched_server NAME HOST:PORT DATA_DIR STALLS_FILE [PEER]
+    python -m bench.adapters.watched_server NAME HOST:PORT DATA_DIR STALLS_FILE [OPTIONS]
+
+SIGUSR2 makes the server collect all its garbage, which Python otherwise does at a time of its own choosing.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
+import gc
+import signal
 import sys
 from pathlib import Path
 
@@ -15,17 +20,26 @@ from bench.harness.stalls import StallProbe
 from quorate.settings.log_setup import configure_logs
 
 
-async def _run(config: NodeConfig, stalls: Path) -> int:
-    StallProbe(stalls)
-    return await run(config)
-
-
 def main() -> None:
     """Run until stopped."""
-    name, bind, data_dir, stalls, *peers = sys.argv[1:]
-    config = NodeConfig(Path(data_dir), name, bind, peers=tuple(peers), fault_hooks=True)
+    parser = argparse.ArgumentParser()
+    for name in ("name", "bind", "data_dir", "stalls"):
+        parser.add_argument(name)
+    parser.add_argument("--peer", action="append", default=[])
+    parser.add_argument("--backup-to", default="")
+    parser.add_argument("--stacks", action="store_true")
+    given = parser.parse_args()
+    gc.set_threshold(10_000, 50, 100)  # as in cli.py
+    config = NodeConfig(
+        given.data_dir, given.name, given.bind, peers=tuple(given.peer), backup_to=given.backup_to, fault_hooks=True
+    )
     configure_logs(config.log_level, config.log_format)
-    sys.exit(asyncio.run(_run(config, Path(stalls))))
+    probe = StallProbe(Path(given.stalls))
+    if given.stacks:
+        probe.sample_stacks()
+    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(probe)) as runner:
+        runner.get_loop().add_signal_handler(signal.SIGUSR2, gc.collect)
+        sys.exit(runner.run(run(config)))
 
 
 if __name__ == "__main__":

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from pathlib import Path
 
-from bench.harness.stalls import NOTED_FROM_S, TICK_S, StallProbe, read_stalls
+from bench.harness.stalls import NOTED_FROM_S, StallProbe, read_stalls
 
-LONG_S = 4 * NOTED_FROM_S
+LONG_S = 12 * NOTED_FROM_S
 
 
 def wait_in_a_handler() -> None:
@@ -16,17 +17,42 @@ def wait_in_a_handler() -> None:
     time.sleep(LONG_S)
 
 
-async def test_a_stall_is_noted(tmp_path: Path) -> None:
-    """How long it was, and how much of it was computing."""
-    probe = StallProbe(tmp_path / "stalls")
-    wait_in_a_handler()
-    await asyncio.sleep(2 * TICK_S)
-    probe.close()
+def compute_in_a_handler() -> None:
+    """Keep the loop busy."""
+    end = time.thread_time() + LONG_S
+    while time.thread_time() < end:
+        pass
 
-    stall = read_stalls(tmp_path / "stalls")[0]
-    assert stall.wall_ms >= (LONG_S - TICK_S) * 1000
-    assert stall.cpu_ms < stall.wall_ms
+
+def run_in_turns(probe: StallProbe, *handlers: Callable[[], None]) -> None:
+    """Give each handler a turn of its own, without a pause between the turns."""
+
+    async def run() -> None:
+        for handler in handlers:
+            handler()
+            await asyncio.sleep(0)
+
+    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(probe)) as runner:
+        runner.run(run())
+
+
+def test_a_stall_is_noted(tmp_path: Path) -> None:
+    """How long it was, and how much of it was computing."""
+    run_in_turns(StallProbe(tmp_path / "stalls"), wait_in_a_handler)
+
+    stalls = read_stalls(tmp_path / "stalls")
+    assert any(stall.cpu_ms < LONG_S * 1000 <= stall.wall_ms for stall in stalls)
     assert read_stalls(tmp_path / "stalls", since=time.monotonic()) == []
+
+
+def test_each_turn_is_a_stall_of_its_own_with_its_stack(tmp_path: Path) -> None:
+    """Work that is done in steps must not look like one long turn."""
+    probe = StallProbe(tmp_path / "stalls")
+    probe.sample_stacks()
+    run_in_turns(probe, *[compute_in_a_handler] * 3)
+
+    stalls = read_stalls(tmp_path / "stalls")
+    assert sum(any(stack.endswith("compute_in_a_handler") for stack in stall.stacks) for stall in stalls) == 3
 
 
 def test_a_line_that_is_not_whole_is_left_out(tmp_path: Path) -> None:

@@ -1,0 +1,166 @@
+"""A large store for bench/stalls.py, which is filled once and then copied for each operation."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Final, TypeVar
+from uuid import UUID
+
+from msgspec import json
+
+from bench.adapters.watched_cluster import WatchedCluster
+from bench.harness.stalls import Stall
+from bench.harness.usage import cpu_s
+from quorate import Replicated, SyncClient, Table, query
+from storage.kv.messages.commit_protocol import Fetch, Fetched
+from storage.kv.messages.protocol import TXN_OPS_MAX, decode_result, encode
+from storage.levels import LEVEL
+from tests.support.command import PROGRAM
+from tests.support.process import wait_for
+
+T = TypeVar("T")
+
+PATIENCE_S: Final = 1_800.0
+CLASS: Final = "replicated/site/"
+_QUIET_S: Final = 0.4
+_QUIET_CPU_S: Final = 0.03
+
+
+@dataclass
+class User:
+    """A row of about 110 bytes."""
+
+    email: str
+    team: int
+    token: str
+    seen: int
+
+
+class Site(Replicated, name="site"):
+    """One table with three indexes, whose order is unrelated to that of the keys."""
+
+    users: Table[UUID, User] = Table(index=["email", "token", ("team", "seen")])
+
+    @query
+    def sizes(self) -> list[int]:
+        """The first call defines the indexes, and each call waits until they are built."""
+        return [self.users.by(*by).count() for by in (["email"], ["token"], ["team", "seen"])]
+
+
+def batches(items: Iterable[T], size: int = TXN_OPS_MAX) -> Iterator[list[T]]:
+    """The items in lists of this size."""
+    rest = iter(items)
+    while batch := list(islice(rest, size)):
+        yield batch
+
+
+class FilledStore:
+    """So many rows, spread evenly over so many instances of `Site`, and the servers that hold them.
+
+    It begins empty. `keep` saves the first server's data, and each later `running` starts from a copy of that data.
+    """
+
+    client: SyncClient
+    cluster: WatchedCluster
+
+    def __init__(self, folder: Path, rows: int, instances: int, *options: str) -> None:
+        self.folder = folder / "running"
+        self._kept = folder / "kept"
+        self._options = options
+        self.random = random.Random(1)
+        self.instances = [f"i{number:07}" for number in range(instances)]
+        self.keys = self.new_keys(rows)
+        self.stalls: list[Stall] = []
+        """Those of the last `measured` block, on all servers."""
+        self.cluster = WatchedCluster(self.folder, *options, count=1)
+        self.server = self.cluster.servers[0]
+
+    def new_keys(self, count: int) -> list[str]:
+        """The sorted keys of so many rows that do not exist yet."""
+        ids = (UUID(int=self.random.getrandbits(128), version=4) for _ in range(count))
+        return sorted(f"{CLASS}{self.instances[n % len(self.instances)]}/users/{one}" for n, one in enumerate(ids))
+
+    def new_row(self) -> bytes:
+        """A row with random values."""
+        bits = self.random.getrandbits
+        return json.encode(User(f"{bits(48):x}@example.org", bits(12), f"{bits(128):032x}", bits(30)))
+
+    @contextmanager
+    def running(self, *, ships: bool = False) -> Iterator[None]:
+        """Run one server with the data that was kept, and discard all changes afterwards."""
+        target = self.folder / "target"
+        target.mkdir(parents=True)
+        if self._kept.exists():
+            shutil.copytree(self._kept, self.server.data_dir)
+        self.server.options = (*self._options, f"--backup-to={target}") if ships else self._options
+        try:
+            self.server.start()
+            self.until("the server is ready", lambda: self.server.is_ready() and self.server.status()["level"] == LEVEL)
+            with SyncClient(self.server.address, timeout_s=PATIENCE_S) as self.client:
+                yield
+        finally:
+            for server in self.cluster.servers:
+                server.kill()
+            del self.cluster.servers[1:]
+            shutil.rmtree(self.folder)
+
+    def keep(self) -> None:
+        """Stop the server, and save its data."""
+        self.command("raft", "snapshot")
+        self.server.kill()
+        shutil.copytree(self.server.data_dir, self._kept)
+
+    def add_follower(self) -> None:
+        """Start another server, and wait until it has the data."""
+        follower = self.cluster.add(*self._options)
+        follower.start()
+        applied = self.server.status(PATIENCE_S)["applied_index"]
+        self.until("the follower has caught up", lambda: follower.status()["applied_index"] >= applied)
+
+    @contextmanager
+    def measured(self) -> Iterator[None]:
+        """Collect the stalls of the block, and of the work that the servers do in the background after it."""
+        began = time.monotonic()
+        yield
+        self.await_quiet()
+        self.stalls = [one for index in range(len(self.cluster.servers)) for one in self.cluster.stalls(index, began)]
+
+    def await_quiet(self) -> None:
+        """Wait until the servers have nothing left to do."""
+
+        def is_quiet() -> bool:
+            before = sum(cpu_s(server.pid) for server in self.cluster.servers)
+            time.sleep(_QUIET_S)
+            return sum(cpu_s(server.pid) for server in self.cluster.servers) - before < _QUIET_CPU_S
+
+        self.until("the servers are idle", is_quiet)
+
+    def until(self, what: str, holds: Callable[[], object]) -> None:
+        """Wait for a condition. Raises ProcessError if a server exits meanwhile."""
+        wait_for(self.cluster.servers, what, holds, PATIENCE_S, period_s=0.1)
+
+    def put(self, pairs: Iterable[tuple[str, bytes]]) -> None:
+        """Write ready-made keys, which is much faster than calling commands."""
+        for batch in batches(pairs):
+            self.client.kv.put_many(dict(batch))
+
+    def count(self, prefix: str) -> int:
+        """How many keys begin with a prefix that ends in a slash."""
+        answer = decode_result(self.client.read(encode(Fetch([], [], [(prefix, prefix[:-1] + "0")]))))
+        assert isinstance(answer, Fetched), answer
+        return answer.counts[0]
+
+    def command(self, *words: str) -> None:
+        """Run a command of the command line in the folder of the servers."""
+        line = [*PROGRAM, *words, "--address", self.server.address, "--timeout", str(PATIENCE_S)]
+        done = subprocess.run(line, cwd=self.folder, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise RuntimeError(f"`{' '.join(words)}` has failed: {done.stdout}{done.stderr}")

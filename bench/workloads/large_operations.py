@@ -1,0 +1,264 @@
+"""The operations of bench/stalls.py: all that a server does on its event loop, and whose cost grows with the data.
+
+Each function gets a running server with the whole store, prepares what it needs, and has one `measured` block.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection
+from os.path import commonprefix
+from typing import Final
+
+from msgspec import json
+
+from bench.workloads.filled_store import CLASS, PATIENCE_S, FilledStore, Site, batches
+from quorate import Put, delete_instance, list_instances
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TimedCommit, Write
+from storage.kv.messages.protocol import Changed, decode_result, encode
+from storage.kv.state.claims import state_prefix
+
+_PART: Final = 10
+"""An operation that has to write its rows first takes one row in so many, to keep the run short."""
+_WRITES_A_SECOND: Final = 4_000
+"""A low estimate, so that all keys are written before their common deadline."""
+
+
+def fill(store: FilledStore) -> None:
+    """Write all rows, without indexes."""
+    with store.measured():
+        store.put((key, store.new_row()) for key in store.keys)
+
+
+def build_indexes(store: FilledStore) -> None:
+    """Define the three indexes of each instance."""
+    first, *others = store.instances
+    with store.measured():
+        Site.on(store.client, first).sizes()
+        # Copies of the definitions are quicker than a first call of each instance, and leave the same store.
+        found = store.client.kv.list(f"{CLASS}{first}/~index/").items
+        store.put((one.key.replace(first, name), one.value) for name in others for one in found)
+        Site.on(store.client, store.instances[-1]).sizes()
+
+
+def insert(store: FilledStore) -> None:
+    """Add rows to the indexed tables."""
+    keys = store.new_keys(len(store.keys) // _PART)
+    with store.measured():
+        store.put((key, store.new_row()) for key in keys)
+
+
+def large_command(store: FilledStore) -> None:
+    """Change as many random rows as one command may."""
+    keys = store.random.sample(store.keys, min(ROWS_WRITTEN_MAX, len(store.keys)))
+    with store.measured():
+        _commit(store, TimedCommit(writes={key: store.new_row() for key in keys}))
+
+
+def drop_indexes(store: FilledStore) -> None:
+    """Delete the definitions of all indexes."""
+    first = store.instances[0]
+    found = store.client.kv.list(f"{CLASS}{first}/~index/").items
+    with store.measured():
+        for batch in batches(one.key.replace(first, name) for name in store.instances for one in found):
+            _commit(store, TimedCommit(writes=dict.fromkeys(batch)))
+
+
+def delete_prefix(store: FilledStore) -> None:
+    """Delete all rows and indexes."""
+    with store.measured():
+        store.command("kv", "delete", "--prefix", CLASS)
+
+
+def delete_instances(store: FilledStore) -> None:
+    """Delete the large instance, or one in a hundred of the small instances."""
+    with store.measured():
+        for name in store.instances[::100]:
+            delete_instance(Site.on(store.client, name))
+
+
+def end_lease(store: FilledStore) -> None:
+    """Revoke a lease that holds a part of the rows."""
+    keys, lease = store.keys[::_PART], store.client.kv.grant(PATIENCE_S)
+    for batch in batches(keys):
+        store.client.kv.txn([], [Put(key, store.new_row(), lease) for key in batch])
+    left = store.count(CLASS) - len(keys)
+    store.await_quiet()
+    with store.measured():
+        store.client.kv.revoke(lease)
+        store.until("the keys of the lease are gone", lambda: store.count(CLASS) == left)
+
+
+def expire(store: FilledStore) -> None:
+    """Let a part of the rows expire at the same moment."""
+    keys = store.keys[::_PART]
+    left = store.count(CLASS) - len(keys)
+    _write_with_one_deadline(store, keys)
+    with store.measured():
+        store.until("the rows have expired", lambda: store.count(CLASS) == left)
+
+
+def jobs_fall_due(store: FilledStore) -> None:
+    """Let delayed items fall due at the same moment, in one queue or in the queues of many instances."""
+    queues = [f"{CLASS}{key.split('/')[2]}/jobs/" for key in store.keys[::_PART]]
+    _write_with_one_deadline(store, [f"{state_prefix(one, 'delayed')}{n:032x}/" for n, one in enumerate(queues)])
+    with store.measured():
+        store.until("the items are ready", lambda: store.count(queues[-1]) == queues.count(queues[-1]))
+
+
+def snapshot(store: FilledStore) -> None:
+    """Write a snapshot."""
+    store.client.kv.put("changed", b"")
+    with store.measured():
+        store.command("raft", "snapshot")
+
+
+def catch_up(store: FilledStore) -> None:
+    """Send a snapshot to a new server, which loads it."""
+    with store.measured():
+        store.add_follower()
+
+
+def verify(store: FilledStore) -> None:
+    """Compare two replicas."""
+    store.add_follower()
+    store.await_quiet()
+    with store.measured():
+        store.command("verify")
+
+
+def backup(store: FilledStore) -> None:
+    """Write a backup file."""
+    with store.measured():
+        store.command("backup", "all.backup")
+
+
+def ship(store: FilledStore) -> None:
+    """Ship a base to a folder, then changes of a part of the rows, and then the deletion of all rows."""
+
+    def is_shipped() -> bool:
+        answer = store.server.ask("backup.ship", timeout_s=PATIENCE_S)
+        return bool(answer) and not answer["why_not"]
+
+    with store.measured():
+        store.until("the base is shipped", is_shipped)
+        store.put((key, store.new_row()) for key in store.keys[::_PART])
+        store.until("the changes are shipped", is_shipped)
+        store.command("kv", "delete", "--prefix", CLASS)
+        store.until("the deletion is shipped", is_shipped)
+
+
+def restore_replace(store: FilledStore) -> None:
+    """Take the store back to a backup."""
+    _restore(store, "--replace")
+
+
+def restore_overwrite(store: FilledStore) -> None:
+    """Write a backup over the store."""
+    _restore(store, "--force")
+
+
+def export(store: FilledStore) -> None:
+    """Export all rows."""
+    with store.measured():
+        store.command("export", "all.jsonl")
+
+
+def import_rows(store: FilledStore) -> None:
+    """Import a part of the rows, over rows that have changed since the export."""
+    prefix = commonprefix([store.keys[0], store.keys[len(store.keys) // (2 * _PART)]])  # noqa: RUF071 - not paths
+    store.command("export", "part.jsonl", "--prefix", prefix)
+    store.put((key, store.new_row()) for key in store.keys if key.startswith(prefix))
+    store.await_quiet()
+    with store.measured():
+        store.command("import", "part.jsonl", "--overwrite")
+
+
+def list_all(store: FilledStore) -> None:
+    """Call `list_instances`."""
+    with store.measured():
+        assert list_instances(Site, store.client) == store.instances
+
+
+def browse(store: FilledStore) -> None:
+    """Ask for what the status page shows, and for the metrics. Both have the server count all queues."""
+    instance = f"{CLASS}{store.instances[-1]}/"
+    pages = "names?prefix=replicated/", f"names?prefix={CLASS}", f"fields?prefix={instance}"
+    with store.measured():
+        for page in (*pages, f"rows?prefix={instance}users/", f"rows?prefix={instance}users/&reverse=true"):
+            _get(store, f"/v1/replicated/{page}")
+        queues = "/v1/replicated/queues?prefix=replicated/"
+        store.until("the queues are counted", lambda: json.decode(_get(store, queues))["age_s"] is not None)
+        for path in ("/metrics", "/health", "/v1/status", "/v1/info"):
+            _get(store, path)
+
+
+def collect_garbage(store: FilledStore) -> None:
+    """Run a full garbage collection on a server that was sent its data, since a start exempts what it has loaded."""
+    store.add_follower()
+    store.await_quiet()
+    with store.measured():
+        store.cluster.servers[-1].signal(signal.SIGUSR2)
+
+
+def _restore(store: FilledStore, how: str) -> None:
+    store.command("backup", "all.backup")
+    store.put((key, store.new_row()) for key in store.new_keys(len(store.keys) // _PART**2))
+    store.await_quiet()
+    with store.measured():
+        store.command("restore", "all.backup", how)
+
+
+def _commit(store: FilledStore, commit: TimedCommit) -> None:
+    result = decode_result(store.client.propose(encode(commit)))
+    assert isinstance(result, Changed), result
+
+
+def _write_with_one_deadline(store: FilledStore, keys: list[str]) -> None:
+    deadline = time.monotonic() + 1 + len(keys) / _WRITES_A_SECOND
+    for batch in batches(keys):
+        left_ms = max(1, round(1000 * (deadline - time.monotonic())))
+        writes: dict[str, Write] = {key: store.new_row() for key in batch}
+        _commit(store, TimedCommit(writes=writes, expiries=dict.fromkeys(batch, left_ms)))
+
+
+def _get(store: FilledStore, path: str) -> bytes:
+    with closing(HTTPConnection(store.server.http, timeout=PATIENCE_S)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        assert response.status == HTTPStatus.OK, (path, response.read())
+        return response.read()
+
+
+Operation = Callable[[FilledStore], None]
+
+FILLING: Final[dict[str, Operation]] = {"fill": fill, "build-indexes": build_indexes}
+"""These make the store that the others use, so they always run."""
+OPERATIONS: Final[dict[str, Operation]] = {
+    "insert": insert,
+    "large-command": large_command,
+    "drop-indexes": drop_indexes,
+    "delete-prefix": delete_prefix,
+    "delete-instance": delete_instances,
+    "end-lease": end_lease,
+    "expire": expire,
+    "jobs-due": jobs_fall_due,
+    "snapshot": snapshot,
+    "catch-up": catch_up,
+    "verify": verify,
+    "backup": backup,
+    "ship": ship,
+    "restore-replace": restore_replace,
+    "restore-overwrite": restore_overwrite,
+    "export": export,
+    "import": import_rows,
+    "list-instances": list_all,
+    "browse": browse,
+    "collect-garbage": collect_garbage,
+}
+NOT_IN_STEPS: Final = frozenset({"large-command"})
+"""A command is one transaction, so the limit for steps does not apply to it."""

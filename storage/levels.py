@@ -67,6 +67,6 @@ NEW_AT: Final = {
         "a memory budget",
         "indexes of floats, Decimals and lists, and indexes that ignore case",
     ),
-    7: ("shorter steps when indexed rows are deleted or expire",),
+    7: ("shorter steps when indexed rows are deleted, expire or are restored",),
 }
 """What users gain with each level, as `status` says it."""

@@ -76,7 +76,7 @@ from actors.raft.memory_budget import MemoryReport
 from actors.raft.memory_guard import MemoryGuard
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.restoring import NOT_RESTORED, Restoring
-from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
+from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Packer, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import RaftStatus, raft_status, raft_view, with_comparison, with_store
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
@@ -173,7 +173,7 @@ class RaftActor(Actor):
         self._quota = Quota(config.quota)
         self._retention = Retention(round(config.history_age * 1000), config.history_bytes)
         self._set_retention()
-        self._preloader = Preloader(context, self._go_on)
+        self._preloader, self._packer = Preloader(context, self._go_on), Packer(context)
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
         self._gateway = context.ref("gateway")
@@ -660,6 +660,7 @@ class RaftActor(Actor):
             self._proposals.awaits_apply = False
             self._go_on()
         self._snapshots.make_if_due()
+        self._packer.begin_if_due(self._keyspace())
 
     def _begin_restore(self) -> None:
         restore = self._core.take_restore()

@@ -1,4 +1,4 @@
-"""The raft actor's work with snapshots that takes longer than a turn: restoring, making and sending one."""
+"""The raft actor's work that takes longer than a turn: restoring, making and sending a snapshot, and packing pages."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
@@ -31,6 +31,7 @@ from storage.disk.raft_messages import (
     SnapshotStaged,
 )
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.sorted_map import LargeChange
 from storage.kv.store import unlink
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.system.freeing import free_in_steps
@@ -165,6 +166,26 @@ class Preloader:
         await asyncio.to_thread(machine.preload, instance)
         self.is_under_way = False
         self._done()
+
+
+class Packer:
+    """Packs what a large change has left unpacked (storage/kv/state/sorted_map.py), while the server continues."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._is_under_way = False
+
+    def begin_if_due(self, keys: Keyspace | None) -> None:
+        """Call this after entries were applied."""
+        if keys is not None and keys.large_changes.has_work and not self._is_under_way:
+            self._is_under_way = True
+            self._context.spawn(self._pack(keys.large_changes), name="pack")
+
+    async def _pack(self, changes: LargeChange) -> None:
+        while changes.has_work:
+            changes.pack_some()
+            await asyncio.sleep(0)
+        self._is_under_way = False
 
 
 class _SnapshotWaiter(NamedTuple):

@@ -115,7 +115,8 @@ class Sleeps:
 END_RETRY_S = 0.1
 """An entry for something that ends is proposed again after this long, if it has not been applied by then."""
 STEP_S = 0.01
-"""The pause between the steps in which a large lease ends, while its revoke waits for them, or an index is built."""
+"""The pause between the steps in which a large lease ends, while its revoke waits for them, and between those of
+a large delete or of an index's build."""
 STAMP_S: Final = 1.0
 """While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
 STALLED_S: Final = 0.25
@@ -208,12 +209,12 @@ class LogClock:
         end_ms = self._applier.next_end_ms
         assert end_ms is not None, "something is to end"
         store = self._applier.store
-        is_building = store is not None and bool(store.keyspace.indexes.building)
+        has_steps = store is not None and bool(store.keyspace.indexes.building or store.keyspace.sweeps)
         is_applied = self._applier.applied == self._core.state.journal.last_index
-        if is_building and is_applied and self._is_end_entry_pending:
+        if has_steps and is_applied and self._is_end_entry_pending:
             # The pause begins after the step. Else slow steps leave none, and a request waits for one at each actor.
             self._end_entry_at, self._is_end_entry_pending = now, False
-        is_awaited = is_applied and (is_building or self._applier.revokes.held)
+        is_awaited = is_applied and (has_steps or self._applier.revokes.held)
         pause_s = STEP_S if is_awaited else END_RETRY_S
         return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + pause_s)
 

@@ -132,11 +132,12 @@ class ClusterConnection:
 
     def build_indexes(self, begin: Begin) -> None:
         """Have the servers build the indexes of a whole upload."""
-        steps = self._stage(Build(begin.upload))
-        if steps > _SILENT_STEPS_MAX:
-            say("building the indexes", err=True)
-        for _ in range(1, steps):
-            self._stage(Build(begin.upload))
+        sent, steps, has_said = 0, 1, False
+        while sent < steps:  # The servers may find more indexes as they go.
+            sent, steps = sent + 1, self._stage(Build(begin.upload))
+            if steps > _SILENT_STEPS_MAX and not has_said:
+                say("building the indexes", err=True)
+                has_said = True
 
     def commit(self, begin: Begin, *, replace: bool) -> Any:
         """Make the upload the state; returns the servers' answer."""

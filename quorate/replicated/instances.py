@@ -27,7 +27,8 @@ from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
-_INTERNAL: Final = (RESERVATIONS_KEY, "~index/", "~changes/", "~schedule/", KEY_BLOCKS, KEY_COUNTERS)
+_DEFINITIONS: Final = "~index/"
+_INTERNAL: Final = (RESERVATIONS_KEY, _DEFINITIONS, "~changes/", "~schedule/", KEY_BLOCKS, KEY_COUNTERS)
 """How the keys of an instance begin that hold none of its data."""
 _PAGE_ROWS: Final = 32
 
@@ -139,8 +140,9 @@ class _Deletion:
         self.client = backend.client
         first, self._end = prefix_span(key_bytes(backend.prefix))
         counters, self.start = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))
-        self._strays = [(first, counters)]
-        """Only keys that were put by hand sort before the counters."""
+        self._later = [(first, counters)]
+        """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
+        self._definitions = prefix_span(key_bytes(backend.prefix + _DEFINITIONS))
         self._has_begun = False
 
     def command(self) -> bytes:
@@ -150,9 +152,16 @@ class _Deletion:
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
-        self.start, self._has_begun = step.next, True
-        if not self.start and self._strays:
-            self.start, self._end = self._strays.pop()
+        if not self._has_begun and step.next == self._end:
+            # The servers delete the rest in steps, and calls wait for that. So the indexes can go first, which
+            # spares the servers the removal of every single entry.
+            self._later.append((step.next, self._end))
+            self.start, self._end = self._definitions
+        elif step.next or not self._later:
+            self.start = step.next
+        else:
+            self.start, self._end = self._later.pop()
+        self._has_begun = True
 
     def __enter__(self) -> None:
         pass

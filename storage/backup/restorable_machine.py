@@ -198,7 +198,7 @@ def _in_earlier_format(keys: Keyspace) -> Iterator[None]:
     """
     kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages
     keys.records, keys.saves_pages = keys.records.for_backup(keys.time_ms), False
-    if keys.wall_ms and not (keys.records.timed_count or keys.indexes.rows()):
+    if keys.wall_ms and not (keys.records.timed_count or keys.indexes.of_table):
         keys.wall_ms, keys.history, keys.loaded_bytes = 0, History(keys.revision), keys.size
     try:
         yield

@@ -6,10 +6,21 @@ staging.py counts the parts. Their keys go into a draft (store_draft.py), so the
 from __future__ import annotations
 
 from collections.abc import Iterable
+from sys import maxsize
 from typing import Final
 
 from storage.backup.restorable_machine import StagingMachine
-from storage.backup.staging import BUILD_LEVEL, STAGING_LEVEL, Begin, Build, Building, Outcome, Upload, decode_step
+from storage.backup.staging import (
+    BUILD_LEVEL,
+    STAGING_LEVEL,
+    SURVEY_LEVEL,
+    Begin,
+    Build,
+    Building,
+    Outcome,
+    Upload,
+    decode_step,
+)
 from storage.backup.store_draft import Draft
 from storage.envelope import MALFORMED, RESTORE
 from storage.kv.store import KeyValueStore
@@ -18,6 +29,8 @@ from transport import frozen_texts
 
 CATCH_UP_REVISIONS: Final = 32
 """How far a draft may fall behind the store while no part comes."""
+SURVEYED_KEYS_MAX = 128
+"""How many definitions of indexes one `Build` looks at."""
 LARGE_BYTES: Final = 8 << 20
 
 
@@ -82,8 +95,7 @@ class RestorableStore(StagingMachine):
             self._draft = Draft(self._kv.keyspace, upload.begin.plan)
             self._take_parts(upload, LEVEL)
             if self._staging.building:
-                for _ in range(self._draft.begin_indexes()):
-                    self._draft.build_indexes()
+                self._draft.build_all_indexes(self._staging.building)
 
     def _take_parts(self, upload: Upload, level: int) -> Outcome:
         """Move the new parts into the draft."""
@@ -99,10 +111,23 @@ class RestorableStore(StagingMachine):
 
     def _build(self) -> int:
         assert self._draft is not None, "each upload has a draft"
-        if self._staging.building is None:
-            self._staging.building = Building(self._draft.begin_indexes(), self._kv.revision)
+        building = self._staging.building
+        if building is None and self._level < SURVEY_LEVEL:
+            building = Building(self._draft.survey(b"", maxsize)[0], self._kv.revision)
+        elif building is None or building.sent:
+            building = self._with_one_more_step(building or Building(0, self._kv.revision, 0, b""))
+        self._staging.building = building
         self._draft.build_indexes()
-        return self._staging.building.steps
+        return building.steps
+
+    def _with_one_more_step(self, building: Building) -> Building:
+        """Count a `Build`. If it is the last that is known to be needed, it looks at the next definitions."""
+        assert self._draft is not None, "each upload has a draft"
+        steps, start, sent = building.steps, building.next_definition, building.sent + 1
+        if start is not None and sent >= steps:
+            more, start = self._draft.survey(start, SURVEYED_KEYS_MAX)
+            steps = building.sent + max(more, 1) + (start is not None)
+        return Building(steps, building.revision, sent, start)
 
     def _install(self, _upload: Upload) -> Outcome:
         assert self._draft is not None, "each upload has a draft"

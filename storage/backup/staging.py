@@ -16,6 +16,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
 from storage.chunk_stream import END_CHUNK, ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
@@ -26,6 +27,8 @@ STAGING_LEVEL: Final = 3
 DEADLINES_LEVEL: Final = 4
 BUILD_LEVEL: Final = 6
 """From this level on the store takes compressed parts, and the step `Build`."""
+SURVEY_LEVEL: Final = 7
+"""From this level on each `Build` looks at a few more definitions of indexes, instead of the first one at all."""
 IDLE_MS: Final = 600_000
 OUTCOMES_KEPT: Final = 16
 
@@ -76,7 +79,8 @@ class UploadPart(Struct, tag="part", array_like=True, frozen=True, forbid_unknow
 class Build(Struct, tag="build", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Work on the indexes of a whole upload of keys, so that they are ready at its commit.
 
-    It answers how often to send it. The commit does any work that is left.
+    It answers how often to send it in all. That number may rise from one answer to the next. If it is sent less
+    often, the indexes are built after the commit; below SURVEY_LEVEL the commit does the work that is left.
     """
 
     upload: int
@@ -115,10 +119,25 @@ class Upload(Struct, array_like=True):
 
 
 class Building(Struct, array_like=True, frozen=True):
-    """The answer to an upload's `Build`, and the store's revision at the first one."""
+    """How far the `Build` steps of an upload are."""
 
     steps: int
+    """The answer to the latest step: how many steps are needed in all, as far as that is known."""
     revision: int
+    """The store's revision at the first step."""
+    sent: int = 0
+    """How many steps were applied. It stays 0 in a build that began below SURVEY_LEVEL."""
+    next_definition: bytes | None = None
+    """The definitions from this key on are not in `steps` yet. None if all are."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the commit makes the indexes ready. It would otherwise have too much work left."""
+        return not self.sent or self.sent >= self.steps
+
+    def fields(self) -> tuple[object, ...]:
+        """For a snapshot. Servers of earlier levels know only the first two."""
+        return astuple(self) if self.sent else (self.steps, self.revision)
 
 
 class UploadProgress(Struct, frozen=True):
@@ -207,7 +226,7 @@ class Staging:
             return ()
         bare = upload and msgspec.structs.replace(upload, parts=[])
         fields = self._outcomes, bare, len(upload.parts) if upload else 0
-        head = msgspec.msgpack.encode((*fields, self.building) if self.building else fields)
+        head = msgspec.msgpack.encode((*fields, self.building.fields()) if self.building else fields)
         pieces = chain.from_iterable((_with_length(part), END_CHUNK) for part in parts)
         return chunks_of(chain([_MAGIC, _with_length(head)], pieces))
 

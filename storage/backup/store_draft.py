@@ -8,16 +8,18 @@ only the parts, which the draft gives back, and a server builds it again from th
 3. Other keys of the store stay. In the mode "replace" only those with a lease do.
 4. A key of the backup has the backup's deadline, or none. If that has passed, no read shows the key.
 
-After a `Build`, the indexes are ready at the commit, except any that a client has defined since. Without one they
-all begin anew.
+After the `Build` steps, the indexes are ready at the commit, except any that a client has defined since the first
+step. Without these steps they all begin anew.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from operator import lt
+from sys import maxsize
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -28,7 +30,7 @@ from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, Building, Store
 from storage.kv.messages.etcd_protocol import TTL_MAX_S
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.state.history import History
-from storage.kv.state.indexes import Indexes
+from storage.kv.state.indexes import DEFINITION_MARK, INDEXES_MAX, Indexes, steps_for, work_ahead
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASES_MAX
 from storage.kv.state.record_map import RecordMap
@@ -88,7 +90,9 @@ class Draft:
         self._parts: list[tuple[int, dict[int, int]]] = []
         """The number of keys in each part, and its TTLs."""
         self.part_bytes = 0
-        self._indexes = Indexes()
+        self._indexes = Indexes(BUILD_LEVEL)
+        self._redefined: set[bytes] = set()
+        """The definitions that clients may have changed since the first `Build`."""
         self._last_key = b""
         self._records = store.records.copy() if store.records and not self._replaces else self._backup
         """The result. It is the same map as the backup until they differ, which in a new cluster they never do."""
@@ -157,11 +161,30 @@ class Draft:
                 self._count(key, bool(self._seen.get(key)) - bool(before.get(key)))
             self._settle(key)
 
-    def begin_indexes(self) -> int:
-        """Find the indexes, after the last part; returns how often `build_indexes` is needed."""
+    def survey(self, start: bytes, most: int) -> tuple[int, bytes | None]:
+        """Begin the next indexes from a key on, after the last part.
+
+        Returns how often `build_indexes` is needed for them, and the key with which to continue; None at the end.
+        Both are replicated, so they follow from the records and not from the work that this server has done.
+        """
         self._settle_all()
-        self._indexes = Indexes.found_in(self._records, BUILD_LEVEL)
-        return self._indexes.steps_ahead(self._records, self.size)
+        keys = self._records.keys_with(DEFINITION_MARK, start, min(most + 1, maxsize))
+        following = keys.pop() if len(keys) > most else None
+        self._indexes.begin_all(self._records, keys)
+        rows, work = work_ahead(self._records, keys)
+        if following is not None:
+            return steps_for(work), following
+        return steps_for(work, self.size) if rows or start else 0, None
+
+    def build_all_indexes(self, building: Building) -> None:
+        """Do the work of all `Build` steps, as a server that has loaded a snapshot amid them."""
+        self._settle_all()
+        keys = self._records.keys_with(DEFINITION_MARK)
+        self._redefined.update(key for key in keys if not self._was_defined(key, building.revision))
+        for first in range(0, len(keys), INDEXES_MAX):
+            self._indexes.begin_all(self._records, keys[first : first + INDEXES_MAX])
+            while self._indexes.building:
+                self.build_indexes()
 
     def build_indexes(self) -> None:
         """Take one step."""
@@ -178,10 +201,12 @@ class Draft:
         store.leases.detach_all(self._detached)
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
-        indexes = Indexes.found_in(self._records, store.indexes.level)
-        if building:
-            known = (key for key in indexes.building if self._was_defined(key, building.revision))
-            indexes.finish(self._records, known, self._indexes)
+        if building and building.is_complete:
+            is_due = partial(self._was_defined, revision=building.revision)
+            self._indexes.finish_ahead(self._records, self._redefined, is_due)
+            indexes = self._indexes.at_level(self._records, store.indexes.level)
+        else:
+            indexes = Indexes.found_in(self._records, store.indexes.level)
         store.records, store.indexes, store.loaded_bytes = self._records, indexes, self.size
         store.resume_claims()
         store.history = History(retention=store.history.retention)
@@ -233,6 +258,8 @@ class Draft:
         now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
         record = now if is_held or not self._replaces else None
         self._detached.discard(key)
+        if DEFINITION_MARK in key:
+            self._redefined.add(key)
         if lease := self._lease_ids.get(key):
             if record:
                 self._attached[lease].pop(key, None)

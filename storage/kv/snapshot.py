@@ -15,34 +15,35 @@ QKV6 is QKV5 with the wall time and its past (state/overdue.py) in the rest, and
 (state/indexes.py). A store writes it only while it has deadlines or an index. Level 1 (storage/levels.py) writes QKV3,
 which has each key as its text (messages/keys.py), and no compaction.
 
-Level 6 writes QKV7 while a store has pages or a ready index. It is QKV6 with maps (map_snapshot.py) in place of the
-keys: that of the records, a frame with the key and size of each ready index, and the maps of their entries.
+Level 6 writes QKV7 while a store has pages or a ready index. It is QKV6 with maps (state/map_snapshot.py) in place of
+the keys: that of the records, a frame with the key and size of each ready index, and the maps of their entries.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, compress
 from operator import not_
 from struct import Struct
 
-import msgspec
+from msgspec.msgpack import encode
 from msgspec.structs import astuple
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
-from storage.kv.map_snapshot import compared_pairs, compared_timers, frame_of, map_pieces, read_frame, read_map
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.history import History, KeyChange, block_of
 from storage.kv.state.history_block import HistoryBlock
-from storage.kv.state.indexes import STEP_ENTRIES_MAX, Entries, Indexes, IndexRow, highest_step_cost
+from storage.kv.state.index_maps import Entries, FrozenMaps, IndexMaps
+from storage.kv.state.indexes import STEP_ENTRIES_MAX, Indexes, IndexRow, SavedIndexes, highest_step_cost
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LeaseRow, Leases, OwnerRow
+from storage.kv.state.map_snapshot import compared_pairs, compared_timers, frame_of, map_pieces, read_frame, read_map
 from storage.kv.state.overdue import Cutoffs
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import is_whole, revision_of
@@ -59,11 +60,11 @@ _HEADER = Struct(">4sQQI")
 _LENGTHS = Struct(">II")
 _CHANGE = Struct(">QIII")
 _REST = Struct(">I")
+_UINT64 = Struct(">BQ")
 
 _Rest = tuple[int, int, list[LeaseRow], int]
 _ThirdRest = tuple[_Rest, list[Sweep], tuple[int, Tombstones] | None, list[OwnerRow]]
 _Times = tuple[int, int, list[tuple[int, int]], list[IndexRow]]
-_Saved = dict[bytes, tuple[Entries, int]]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
@@ -82,41 +83,37 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     if keys.finishes_steps:
         past = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
-        indexes = keys.indexes.rows()
+        ready, building = keys.indexes.frozen()
         cutoffs = keys.cutoffs.after(past.floor) if with_history else []
-        saved = keys.indexes.saved() if keys.saves_pages and with_history else {}
-        if keys.saves_pages and with_history and (saved or keys.records.has_pages()):
-            magic, body = _PAGED_MAGIC, _maps(keys.records.copy(), saved)
+        if keys.saves_pages and with_history and (ready or keys.records.has_pages()):
+            magic, body = _PAGED_MAGIC, _maps(keys.records.copy(), ready)
         else:
-            magic, body = (
-                _TIMED_MAGIC if keys.records.timed_count or cutoffs or indexes else _THIRD_MAGIC,
-                _pairs(records),
-            )
+            is_timed = keys.records.timed_count or cutoffs or ready or building
+            magic, body = _TIMED_MAGIC if is_timed else _THIRD_MAGIC, _pairs(records)
         header = _HEADER.pack(magic, keys.revision, len(keys.records), len(past))
         sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
-        times = keys.wall_ms, keys.overdue_ms, cutoffs, indexes
+        times = keys.wall_ms, keys.overdue_ms, cutoffs
 
-        def whole_rest() -> object:
+        def whole_rest() -> Iterator[bytes]:
             third = rest, sweeps, (past.floor, past.tombstones), owners
-            return third if magic == _THIRD_MAGIC else (third, times)
+            yield from _framed(third) if magic == _THIRD_MAGIC else _rest_with_indexes(third, times, ready, building)
 
-        return chunks_of(_pieces(header, body, past.pieces(), whole_rest))
+        return chunks_of(chain([header], body, past.pieces(), whole_rest()))
     changes = keys.history.tail() if with_history else []
     sizes = keys.revision, len(keys.records), len(changes)
     if keys.has_versions:
-        return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), _pairs(records), map(_written, changes), lambda: rest))
+        return chunks_of(chain([_HEADER.pack(_MAGIC, *sizes)], _pairs(records), map(_written, changes), _framed(rest)))
     if keys.has_spelled_keys:
         records = sorted((key_text(key).encode(), record) for key, record in records)
     changes = [KeyChange(one.revision, key_text(one.key).encode(), one.before, one.after) for one in changes]
-    return chunks_of(
-        _pieces(_HEADER.pack(_FIRST_MAGIC, *sizes), _pairs(records), map(_written, changes), lambda: _first_rest(rest))
-    )
+    header = _HEADER.pack(_FIRST_MAGIC, *sizes)
+    return chunks_of(chain([header], _pairs(records), map(_written, changes), _first_rest(rest)))
 
 
 def compared_chunks(keys: Keyspace) -> Iterator[bytes]:
     """What replicas compare as of now. From level 6 on a start rebuilds no index and no order, so these count too."""
     chunks = write_snapshot(keys, with_history=False)
-    return chain(chunks, _derived(keys.records.copy(), keys.indexes.saved())) if keys.saves_pages else chunks
+    return chain(chunks, _derived(keys.records.copy(), keys.indexes.frozen()[0])) if keys.saves_pages else chunks
 
 
 def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
@@ -127,13 +124,15 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
         raise BadSnapshotError("a snapshot of the key-value store does not begin like this")
     is_first = magic == _FIRST_MAGIC
     keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic not in (_FIRST_MAGIC, _MAGIC))
-    saved: _Saved = {}
+    saved = None
     try:
         if is_first:
             keys.records, keys.has_spelled_keys = _first_records(_records(stream, count))
         elif magic == _PAGED_MAGIC:
             keys.records, keys.saves_pages = read_map(stream, RecordMap), True
-            saved = {key: (read_map(stream, Entries), size) for key, size in read_frame(stream, _decode_sizes).items()}
+            saved = SavedIndexes(IndexMaps(), read_frame(stream, _decode_sizes))
+            for key in saved.sizes:
+                saved.maps.add(key, read_map(stream, Entries))
         else:
             keys.records = RecordMap.of_sorted(_records(stream, count))
         if keys.finishes_steps:
@@ -180,38 +179,58 @@ def _possible_steps(blocks: list[HistoryBlock], floor: int) -> list[tuple[Sweep,
     return [(Sweep(min(bounds), max(bounds) + b"\0", floor), done)] if bounds else []
 
 
-def _pieces(
-    header: bytes, body: Iterable[bytes], past: Iterable[bytes | None], rest: Callable[[], object]
-) -> Iterator[bytes | None]:
-    yield header
-    yield from body
-    yield from past
-    # Encoded only now: with a million keys on leases this takes long, and the server can work between two chunks.
-    encoded = msgspec.msgpack.encode(rest())
-    yield _REST.pack(len(encoded)) + encoded
+def _framed(content: object) -> Iterator[bytes]:
+    """A frame that is encoded only when it is taken, because that takes long with a million keys on leases."""
+    yield frame_of(content)
+
+
+def _rest_with_indexes(
+    third: object, times: tuple[object, ...], ready: FrozenMaps, building: list[IndexRow]
+) -> Iterator[bytes]:
+    """The frame of `(third, (*times, rows))`. It comes in pieces, because there may be very many rows."""
+    start = encode((third, (*times, [])))[:-1] + _collection_head(len(ready) + len(building), is_map=False)
+    end = b"".join(map(encode, building))
+    yield _REST.pack(len(start) + ready.key_bytes + len(encode((None,))) * len(ready) + len(end)) + start
+    yield from (encode((key, None)) for key in ready.keys())  # noqa: SIM118 - it is no dict
+    yield end
+
+
+def _sizes(ready: FrozenMaps) -> Iterator[bytes]:
+    """The frame with the size of each index, in pieces. Sizes have a fixed width, so its length is known ahead."""
+    start = _collection_head(len(ready), is_map=True)
+    yield _REST.pack(len(start) + ready.key_bytes + _UINT64.size * len(ready)) + start
+    yield from (encode(key) + _UINT64.pack(0xCF, size) for key, size in ready.sizes())
+
+
+def _collection_head(count: int, *, is_map: bool) -> bytes:
+    """How a map or an array with so many items begins in MessagePack."""
+    if count < 16:
+        return bytes([(0x80 if is_map else 0x90) + count])
+    if count < 1 << 16:
+        return (b"\xde" if is_map else b"\xdc") + count.to_bytes(2)
+    return (b"\xdf" if is_map else b"\xdd") + count.to_bytes(4)
 
 
 def _pairs(records: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
     return (_LENGTHS.pack(len(key), len(record)) + key + record for key, record in records)
 
 
-def _maps(records: RecordMap, saved: _Saved) -> Iterator[bytes]:
+def _maps(records: RecordMap, ready: FrozenMaps) -> Iterator[bytes]:
     yield from map_pieces(records)
-    yield frame_of({key: size for key, (_, size) in saved.items()})
-    for entries, _ in saved.values():
-        yield from map_pieces(entries)
+    yield from _sizes(ready)
+    yield from ready.pieces()
 
 
-def _derived(records: RecordMap, saved: _Saved) -> Iterator[bytes]:
+def _derived(records: RecordMap, ready: FrozenMaps) -> Iterator[bytes]:
     yield from compared_timers(records)
-    for key, (entries, size) in saved.items():
-        yield frame_of((key, size, len(entries)))
+    for key, entries in ready.maps():
+        yield frame_of((key, entries.charged_bytes, len(entries)))
         yield from compared_pairs(entries)
 
 
-def _first_rest(rest: _Rest) -> _FirstRest:
+def _first_rest(rest: _Rest) -> Iterator[bytes]:
     time_ms, last_id, rows, _ = rest
-    return time_ms, last_id, [(lease, ttl, ends, [*map(key_text, keys)]) for lease, ttl, ends, keys in rows]
+    yield frame_of((time_ms, last_id, [(lease, ttl, ends, [*map(key_text, keys)]) for lease, ttl, ends, keys in rows]))
 
 
 def _records(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes]]:

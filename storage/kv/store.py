@@ -475,10 +475,8 @@ class KeyValueStore(StateMachine):
         keys = self._keys.leases.take_keys(lease, most, locks_last=self._keys.finishes_steps)
         if self._keys.overdue_ms:
             self._keys.settle(sorted(keys))
-        revision = self._keys.revision + 1
         # In order from level 2 on, as watchers of etcd see them.
-        for key in sorted(keys) if self._keys.has_versions else keys:
-            self._keys.remove(revision, key)
+        self._keys.remove_all(self._keys.revision + 1, sorted(keys) if self._keys.has_versions else keys)
         return len(keys) + 1 + entries * _KEYS_PER_ENTRY
 
     def _affordable(self, lease: Lease, most: int) -> tuple[int, int]:

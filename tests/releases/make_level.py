@@ -369,6 +369,21 @@ def with_indexed_steps(run: Callable[[int, Plain], Plain]) -> None:
         run(1, ["put", "now", b""])
 
 
+SCENARIOS = (
+    (4, at_level_4),
+    (4, with_deadlines),
+    (4, with_claims),
+    (4, with_instances),
+    (5, with_turns),
+    (5, with_stored_forms),
+    (5, with_counts),
+    (6, with_prices_and_tags),
+    (7, with_indexed_steps),
+    (4, with_indexes),
+)
+"""Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -413,20 +428,9 @@ def main(level: int, folder: Path) -> None:
         run(0, ["e.raise", 1 << 51])
         for _ in range(3):
             run(0, ["put", "wide", b""])
-    if level > 3:
-        at_level_4(run)
-        with_deadlines(run)
-        with_claims(run)
-        with_instances(run)
-        if level > 4:
-            with_turns(run)
-            with_stored_forms(run)
-            with_counts(run)
-        if level > 5:
-            with_prices_and_tags(run)
-        if level > 6:
-            with_indexed_steps(run)
-        with_indexes(run)
+    for since, scenario in SCENARIOS:
+        if level >= since:
+            scenario(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))
 

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from storage.kv import snapshot
-from storage.kv.map_snapshot import read_map
+from storage.kv.state.map_snapshot import read_map
 from tests.simulation.runner import run_seeds
 from tests.support.tiny_pages import use_tiny_pages
 

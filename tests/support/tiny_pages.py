@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from storage.kv.state import pages, sorted_map
+from storage.kv.state import index_maps, keyspace, pages, sorted_map
 from storage.kv.state.sorted_map import Budget, SortedMap
 
 TINY_PAGES = (sys.executable, "-mtests.support.tiny_pages")
@@ -13,11 +13,16 @@ TINY_PAGES = (sys.executable, "-mtests.support.tiny_pages")
 
 
 def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
-    """Give each new map pages of about three pairs, and a budget of its own, so that a seed repeats its run."""
+    """Give each new map pages of about three pairs, and a budget of its own, so that a seed repeats its run.
+
+    Only one index stays open, and a change of a few keys counts as large.
+    """
     patch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
     patch.setattr(pages, "PAGE_BYTES", 600)
     patch.setattr(pages, "LARGE_BYTES", 600)
-    patch.setattr(SortedMap, "budget", property(lambda _: Budget(2 * hot_bytes)))
+    patch.setattr(SortedMap, "budget", property(lambda _: Budget(2 * hot_bytes, hot_bytes)))
+    patch.setattr(index_maps, "OPEN_MAX", 1)
+    patch.setattr(keyspace, "LARGE_CHANGE_KEYS", 4)
 
 
 def damage(records: SortedMap) -> None:

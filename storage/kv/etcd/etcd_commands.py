@@ -102,9 +102,7 @@ class EtcdKv:
             # Before the first step: the answers of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
-        revision = keys.revision + 1
-        for key in doomed:
-            keys.remove(revision, key)
+        keys.remove_all(keys.revision + 1, doomed)
         deleted = len(doomed)
         if keys.may_have_items_due(span) and len(keys.sweeps) < SWEEPS_MAX:
             following = start
@@ -120,10 +118,7 @@ class EtcdKv:
         if keys.has_items_due:
             return
         visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
-        revision = keys.revision + 1
-        for key, record in visited.items():
-            if sweep.takes(key, record):
-                keys.remove(revision, key)
+        keys.remove_all(keys.revision + 1, [key for key, record in visited.items() if sweep.takes(key, record)])
         keys.note_step(sweep._replace(end=following or sweep.end))
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
 

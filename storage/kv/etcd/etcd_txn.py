@@ -195,7 +195,7 @@ class Transaction:
         for key, before, after, lease in self._changes:
             keys.history.add(keys.revision, key, before, after)
             keys.leases.attach(key, lease)
-            keys.indexes.note(keys.records, key, before, after)
+        keys.indexes.note_all(keys.records, [change[:3] for change in self._changes])
 
 
 def _operations(branch: _Branch) -> Iterator[etcd.Operation]:

@@ -2,8 +2,10 @@
 
 - keyspace.py, record_map.py, sorted_map.py: the keys, and the map that holds them
 - map_block.py, pages.py: that map's blocks, and their compressed pages
+- map_snapshot.py: the bytes of such a map in a snapshot
 - records.py: the binary format of a key's value, revisions and lease
 - indexes.py: builds the indexes of tables, and keeps them current
+- index_maps.py: holds the entries of ready indexes, and closes small indexes that are not in use
 - sorter.py: puts the entries of a new index in order
 - claims.py: delayed, claimed and failed items of queues
 - deadlines.py, timers.py: the kinds of deadline, and which keys are due next

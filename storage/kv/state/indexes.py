@@ -7,13 +7,17 @@ rows into a sorter (sorter.py), and has merged them into the entries when the cu
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import lru_cache
 from itertools import islice
 from math import ceil
 from operator import add
 from sys import maxsize
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
+
+from msgspec import Struct
 
 from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.index_entries import (
@@ -26,9 +30,10 @@ from storage.kv.messages.index_entries import (
     tree_of,
 )
 from storage.kv.messages.keys import Span, prefix_span
-from storage.kv.state.record_map import RecordMap
-from storage.kv.state.records import IS_TIMED, deadline_of, first_head, value_of, with_deadline
-from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.index_maps import LASTING, Entries, FrozenMaps, IndexMaps, stub_of
+from storage.kv.state.pages import even_parts
+from storage.kv.state.records import IS_TIMED, value_of
+from storage.kv.state.sorted_map import LargeChange, SortedMap
 from storage.kv.state.sorter import Sorter
 
 INDEXES_MAX: Final = 16
@@ -60,50 +65,77 @@ _INDEX_WORK: Final = 32
 _MERGED_AT_ONCE: Final = 8_192
 _DECODED_ROWS: Final = 256
 """So many stay in the processor's cache."""
+_DECODED_BYTES: Final = 4 << 20
 _SAMPLED_ROWS: Final = 64
-_ENTRY_BYTES: Final = 8
-"""What an entry counts beside its text, as a record's head does."""
+_ANY_DIGEST: Final = b"0" * 16
+_MANY_ROWS: Final = 8
+"""The entries of so many changed rows are made together, which is quicker than row by row."""
 _INSTANCES: Final = ROOT.encode()
-_LASTING: Final = b"\0"
 
 IndexRow: TypeAlias = tuple[bytes, bytes | None]
 """In a snapshot: the key of a definition, and the row with which its build goes on; None if it is ready."""
+
+RecordChange: TypeAlias = tuple[bytes, bytes | None, bytes | None]
+"""A key, and its records before and after."""
+
+
+class SavedIndexes(NamedTuple):
+    """The ready indexes that a snapshot has, and the size of each."""
+
+    maps: IndexMaps
+    sizes: dict[bytes, int]
+
 
 _definition_in = lru_cache(maxsize=256)(definition_in)
 """The instances of a class share their definitions."""
 
 
-class Entries(RecordMap):
-    """Each entry with its row's name, and a stub of the row's record that has only its deadline."""
+class _Rows(NamedTuple):
+    """Rows of one table, decoded once for all its indexes."""
 
-    # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
-    BLOCKS_SMALLER_BY = 8
-    # An entry ends with its row.
-    HAS_TIMERS = False
+    names: list[bytes]
+    trees: list[object]
+    stubs: dict[bytes, bytes]
+    """By name, for the rows that have a deadline."""
+
+    @classmethod
+    def of(cls, table: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> _Rows:
+        start = len(table)
+        names, trees = [key[start:] for key, _ in pairs], [tree_of(value_of(record)) for _, record in pairs]
+        return cls(names, trees, {key[start:]: stub_of(record) for key, record in pairs if record[0] == IS_TIMED})
 
 
-class TableIndex:
-    """One definition on one table."""
+class TableIndex(Struct, eq=False, gc=False):
+    """One definition on one table. The garbage collector does not visit it, since there may be very many."""
 
-    __slots__ = ("definition", "entries", "key", "next_row", "owed_rows", "size", "sorter", "table", "unread")
+    key: bytes
+    table: bytes
+    definition: Definition
+    maps: IndexMaps
+    """They have its entries once it is ready."""
+    built: Entries | None = None
+    """Its entries until then."""
+    next_row: bytes | None = None
+    """The cursor; None once the index is ready."""
+    unread: bytes | None = None
+    """The rows from this key on have yet to get to the sorter; None if there are none."""
+    sorter: Sorter | None = None
+    """None once the entries are whole."""
+    owed_rows: int = 0
+    """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
+    size: int = 0
 
-    def __init__(self, key: bytes, table: bytes, definition: Definition) -> None:
-        self.key = key
-        self.table = table
-        self.definition = definition
-        self.entries = Entries()
-        self.next_row: bytes | None = table
-        """The cursor; None once the index is ready."""
-        self.unread: bytes | None = table
-        """The rows from this key on have yet to get to the sorter; None if there are none."""
-        self.sorter: Sorter | None = Sorter(_LASTING)
-        """None once `entries` is whole."""
-        self.owed_rows = 0
-        """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
-        self.size = 0
+    @property
+    def entries(self) -> Entries:
+        """The entries, to be read only."""
+        return self.maps.to_read(self.key) if self.built is None else self.built
+
+    def entries_to_change(self) -> Entries:
+        """The entries, for a caller that sets `size` after its change."""
+        return self.maps.to_change(self.key) if self.built is None else self.built
 
     def sort_keys_of(self, key: bytes, tree: object) -> list[bytes]:
-        """Where a decoded row is in `entries`, in order."""
+        """Where a decoded row is in the entries, in order."""
         name = key[len(self.table) :]
         if self.definition.has_list:
             return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
@@ -129,22 +161,31 @@ class TableIndex:
         """The key of the row at a sort key."""
         return self.table + sort_key.split(b"#", len(self.definition.parts))[-1]
 
-    def set(self, sort_key: bytes, stub: bytes | None) -> None:
-        """Put or remove one entry."""
-        if self.sorter and sort_key >= self.sorter.next_key:
-            self.sorter.change(sort_key, stub)
-        else:
-            before = self.entries.put(sort_key, stub) if stub else self.entries.delete(sort_key)
-            self.size += (bool(stub) - bool(before)) * (_ENTRY_BYTES + len(sort_key))
-
-    def read(self, names: list[bytes], trees: list[object], stubs: dict[bytes, bytes], unread: bytes | None) -> None:
-        """Give the sorter the next rows: their names, their decoded values, and the stubs of those with a deadline."""
-        assert self.sorter, "an index with unread rows has a sorter"
-        entries, names = self.definition.entries_of_trees(trees, names)
+    def stubs_of(self, rows: _Rows) -> tuple[list[bytes], dict[bytes, bytes]]:
+        """The sort keys of many rows, and the stubs of those sort keys whose rows have a deadline."""
+        entries, names = self.definition.entries_of_trees(rows.trees, rows.names)
         sort_keys = [*map(add, map(str.encode, entries), names)]
-        named = zip(sort_keys, names, strict=True) if stubs else ()
-        self.sorter.add(sort_keys, {sort_key: stubs[name] for sort_key, name in named if name in stubs})
-        self.unread = unread
+        named = zip(sort_keys, names, strict=True) if rows.stubs else ()
+        return sort_keys, {sort_key: rows.stubs[name] for sort_key, name in named if name in rows.stubs}
+
+    def entries_of(self, rows: _Rows) -> dict[bytes, bytes]:
+        """The stub at each sort key of many rows."""
+        sort_keys, stubs = self.stubs_of(rows)
+        return dict.fromkeys(sort_keys, LASTING) | stubs
+
+    def exchange(self, old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
+        """Replace the entries that some rows had by those that they have now."""
+        if not old.keys().isdisjoint(new):
+            kept = {sort_key for sort_key, _ in old.items() & new.items()}
+            old, new = ({key: stub for key, stub in some.items() if key not in kept} for some in (old, new))
+        if self.sorter:
+            for sort_key in [key for key in old | new if key >= self.sorter.next_key]:
+                old.pop(sort_key, None)
+                self.sorter.change(sort_key, new.pop(sort_key, None))
+        if old or new:
+            entries = self.entries_to_change()
+            entries.exchange(old, new)
+            self.size = entries.charged_bytes
 
     def merge(self, count: int) -> int:
         """Move about so many entries out of the sorter; returns the work done."""
@@ -152,7 +193,7 @@ class TableIndex:
         sort_keys, stubs = self.sorter.take(count)
         if sort_keys:
             self.entries.update(sort_keys, stubs)
-            self.size += _ENTRY_BYTES * len(sort_keys) + sum(map(len, sort_keys))
+            self.size = self.entries.charged_bytes
         if not self.sorter.is_done:
             return count
         self.sorter = None
@@ -166,14 +207,16 @@ class Indexes:
         self.level = level
         """A definition of a later level is an ordinary key, as it is to the servers that do not know that level."""
         self.is_on = level >= 4
-        self.of_table: dict[bytes, list[TableIndex]] = {}
-        self.building: dict[bytes, TableIndex] = {}
+        self.of_table: dict[bytes, tuple[TableIndex, ...]] = {}
+        """The garbage collector would visit lists, but it skips these tuples."""
+        self.building: OrderedDict[bytes, TableIndex] = OrderedDict()
         """The indexes that are not ready. The first takes the next step."""
         self.size = 0
         """The bytes of all entries."""
         self.list_count = 0
         """How many indexes have a list."""
         self._by_key: dict[bytes, TableIndex] = {}
+        self._maps = IndexMaps()
         self._waiting = SortedMap()
         """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
 
@@ -181,9 +224,9 @@ class Indexes:
         """The index of the definition with this key, ready or not."""
         return self._by_key.get(key)
 
-    def of_row(self, key: bytes) -> list[TableIndex]:
+    def of_row(self, key: bytes) -> tuple[TableIndex, ...]:
         """The indexes of the table that has this key."""
-        return self.of_table.get(key[: len(key) - len(key.split(b"/", 4)[-1])], [])
+        return self.of_table.get(key[: len(key) - len(key.split(b"/", 4)[-1])], ())
 
     def items_in(self, key: bytes, value: bytes) -> int:
         """How many items of lists a row with this value gives to all indexes of its table."""
@@ -225,34 +268,69 @@ class Indexes:
             self._define(records, key, table)
 
     def note_row(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
-        """Follow a change in the indexes that there are."""
-        if not (indexes := self.of_row(key)):
-            return
+        """Follow a change in the indexes that there are. They must not have this change already."""
+        if indexes := self.of_row(key):
+            self._follow(indexes, key, before, after)
+
+    def note_all(self, records: SortedMap, changes: Sequence[RecordChange], large: LargeChange | None = None) -> None:
+        """Follow changes that the records already have. large: postpones the packing of the indexes."""
+        if len(changes) < _MANY_ROWS:
+            for change in changes:
+                self.note_row(*change)
+        elif self.of_table:
+            for indexes, rows in self._by_table(changes).items():
+                self._follow_all(indexes, rows, large)
+        # Definitions come last, because a new index reads the present rows and must not get their changes again.
+        for key, _, _ in changes if self.is_on else ():
+            if DEFINITION_MARK in key and (table := _table_of(key)):
+                self._define(records, key, table)
+
+    def _by_table(self, changes: Iterable[RecordChange]) -> dict[tuple[TableIndex, ...], list[RecordChange]]:
+        """The indexes of each table, with one change for each of its rows."""
+        joined: dict[bytes, RecordChange] = {}
+        for change in changes:
+            key = change[0]
+            joined[key] = (key, joined[key][1], change[2]) if key in joined else change
+        tables: dict[tuple[TableIndex, ...], list[RecordChange]] = {}
+        prefix, rows = b"", list[RecordChange]()
+        for key, change in joined.items():
+            if prefix and key.startswith(prefix):
+                rows.append(change)
+            elif indexes := self.of_row(key):
+                prefix, rows = indexes[0].table, tables.setdefault(indexes, [])
+                rows.append(change)
+        return tables
+
+    def _follow(self, indexes: Iterable[TableIndex], key: bytes, before: bytes | None, after: bytes | None) -> None:
         old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))
+        old_stub, new_stub = stub_of(before) if before else b"", stub_of(after) if after else b""
         for index in indexes:
             if index.sorter:
                 index.owed_rows += index.weight(before) + (index.weight(after) if index.definition.has_list else 0)
                 if index.unread is not None and key >= index.unread:
                     continue
-            left, sort_keys = index.sort_keys_of(key, old) if before else [], index.sort_keys_of(key, new)
-            if left and deadline_of(before) == deadline_of(after):
-                if left == sort_keys:
-                    continue
-                if index.definition.has_list:
-                    left, sort_keys = sorted({*left} - {*sort_keys}), sorted({*sort_keys} - {*left})
-            self.size -= index.size
-            for sort_key in left if left != sort_keys else ():
-                index.set(sort_key, None)
-            for sort_key in sort_keys:
-                index.set(sort_key, after and _stub_of(after))
-            self.size += index.size
+            left, came = index.sort_keys_of(key, old) if before else [], index.sort_keys_of(key, new) if after else []
+            if left != came or old_stub != new_stub:
+                self.size -= index.size
+                index.exchange(dict.fromkeys(left, old_stub), dict.fromkeys(came, new_stub))
+                self.size += index.size
 
-    def note_all(
-        self, records: SortedMap, keys: Iterable[bytes], before: Iterable[bytes | None], after: Iterable[bytes]
-    ) -> None:
-        """Follow several changes."""
-        for change in zip(keys, before, after, strict=True):
-            self.note(records, *change)
+    def _follow_all(self, indexes: Sequence[TableIndex], rows: list[RecordChange], large: LargeChange | None) -> None:
+        is_few = len(rows) < _MANY_ROWS
+        if one_by_one := [index for index in indexes if is_few or index.sorter]:
+            for change in rows:
+                self._follow(one_by_one, *change)
+        if len(one_by_one) == len(indexes):
+            return
+        for some in _in_parts(rows):
+            old = _Rows.of(indexes[0].table, [(key, before) for key, before, _ in some if before])
+            new = _Rows.of(indexes[0].table, [(key, after) for key, _, after in some if after])
+            for index in indexes:
+                if not index.sorter:
+                    self.size -= index.size
+                    with large.of(index.entries_to_change()) if large else nullcontext():
+                        index.exchange(index.entries_of(old), index.entries_of(new))
+                    self.size += index.size
 
     def _define(self, records: SortedMap, key: bytes, table: bytes) -> None:
         """Begin or drop the index of a key that has changed."""
@@ -268,15 +346,23 @@ class Indexes:
             self._build(records, index, AT_ONCE_ROWS)
 
     def _begin(self, records: SortedMap, key: bytes, table: bytes) -> TableIndex | None:
+        if index := self._add(records, key, table):
+            index.built, index.sorter, index.next_row, index.unread = Entries(), Sorter(LASTING), table, table
+            self.building[key] = index
+        return index
+
+    def _add(self, records: SortedMap, key: bytes, table: bytes) -> TableIndex | None:
+        """Give a definition its place among the indexes of its table, if it gets one."""
         if key in self._by_key or (definition := _defined(key, records.get(key))) is None:
             return None
         if definition.level > self.level:
             return None
-        if len(self.of_table.get(table, ())) >= INDEXES_MAX:
+        others = self.of_table.get(table, ())
+        if len(others) >= INDEXES_MAX:
             self._waiting.put(key, b"")
             return None
-        index = self._by_key[key] = self.building[key] = TableIndex(key, table, definition)
-        self.of_table.setdefault(table, []).append(index)
+        index = self._by_key[key] = TableIndex(key, others[0].table if others else table, definition, self._maps)
+        self.of_table[table] = (*others, index)
         self.list_count += definition.has_list
         return index
 
@@ -290,17 +376,22 @@ class Indexes:
                 return index
         return None
 
-    def _begin_all(self, records: SortedMap) -> None:
-        for key in records.keys_with(DEFINITION_MARK):
+    def begin_all(self, records: SortedMap, keys: Iterable[bytes]) -> None:
+        """Begin the indexes that these keys define and that are not there yet, without building any."""
+        for key in keys:
             if table := _table_of(key):
                 self._begin(records, key, table)
+
+    def _begin_all(self, records: SortedMap) -> None:
+        self.begin_all(records, records.keys_with(DEFINITION_MARK))
 
     def _drop(self, index: TableIndex) -> None:
         del self._by_key[index.key]
         self.list_count -= index.definition.has_list
         self.building.pop(index.key, None)
         self.size -= index.size
-        self.of_table[index.table].remove(index)
+        self._maps.remove(index.key)
+        self.of_table[index.table] = tuple(one for one in self.of_table[index.table] if one is not index)
         if not self.of_table[index.table]:
             del self.of_table[index.table]
 
@@ -310,8 +401,8 @@ class Indexes:
         """Build on for the time that has passed. The indexes take turns, so a small one never waits for a large one."""
         rows = min(STEP_ROWS_MAX, ROWS_PER_MS * max(passed_ms, 1))
         while rows > 0 and self.building:
-            index = self.building.pop(next(iter(self.building)))
-            self.building[index.key] = index
+            index = next(iter(self.building.values()))
+            self.building.move_to_end(index.key)
             rows -= 1 + self._build(records, index, rows)
 
     def _build(self, records: SortedMap, index: TableIndex, rows: int) -> int:
@@ -327,7 +418,8 @@ class Indexes:
 
     def _finish(self, records: SortedMap, index: TableIndex) -> None:
         self._work(records, index, maxsize)
-        index.next_row = None
+        self._maps.add(index.key, index.entries)
+        index.built = index.next_row = None
         del self.building[index.key]
 
     def _work(self, records: SortedMap, index: TableIndex, work: int) -> int:
@@ -338,11 +430,11 @@ class Indexes:
             peers = [index] if index.definition.has_list else [one for one in peers if not one.definition.has_list]
             most = min(_DECODED_ROWS, 1 + work // (_READ_WORK * len(peers)))
             pairs, counted, unread = _next_rows(records, index, index.unread, most)
-            start = len(index.table)
-            names, trees = [key[start:] for key, _ in pairs], [tree_of(value_of(record)) for _, record in pairs]
-            stubs = {key[start:]: _stub_of(record) for key, record in pairs if record[0] == IS_TIMED}
+            rows = _Rows.of(index.table, pairs)
             for one in peers:
-                one.read(names, trees, stubs, unread)
+                assert one.sorter, "an index with unread rows has a sorter"
+                one.sorter.add(*one.stubs_of(rows))
+                one.unread = unread
             work -= _READ_WORK * (counted + len(pairs) * (len(peers) - 1))
         self.size -= index.size
         while work > 0 and index.sorter:
@@ -352,13 +444,6 @@ class Indexes:
 
     # --- building for a restore, before any client sees the records ---------------------------------------------------
 
-    def steps_ahead(self, records: SortedMap, size: int) -> int:
-        """How often `step_ahead` is needed at most, for records of this size in bytes."""
-        rows = sum(len(its) * records.count(*prefix_span(table)) for table, its in self.of_table.items())
-        rows += sum(_estimated_items(records, one) for one in self.building.values() if one.definition.has_list)
-        work = _ROW_WORK * rows + _INDEX_WORK * len(self.building) + _READ_WORK * size // _ROW_BYTES
-        return ceil(work / (_ROW_WORK * STEP_ROWS_MAX)) if rows else 0
-
     def step_ahead(self, records: SortedMap) -> None:
         """Do the work of a full step. An index is ready as soon as it is whole."""
         work = _ROW_WORK * STEP_ROWS_MAX
@@ -367,18 +452,31 @@ class Indexes:
             if not index.sorter:
                 self._finish(records, index)
 
-    def finish(self, records: SortedMap, keys: Iterable[bytes], ahead: Indexes) -> None:
-        """Make these new indexes ready, with the work that `ahead` has done on the same records."""
-        for index in [self.building[key] for key in keys]:
-            if done := ahead.get(index.key):
-                index.entries, index.size, index.sorter, index.unread = (
-                    done.entries,
-                    done.size,
-                    done.sorter,
-                    done.unread,
-                )
-                self.size += index.size
+    def finish_ahead(self, records: SortedMap, changed: Iterable[bytes], is_due: Callable[[bytes], bool]) -> None:
+        """Do the work that is left, so that the indexes are those that the records define now.
+
+        changed: the definitions that have changed since the work began. is_due: whether a definition's index has to
+        be ready. Any other index begins anew, since servers have done different amounts of its work.
+        """
+        late: list[bytes] = []
+        for span in sorted({prefix_span(key[: key.rindex(b"/") + 1]) for key in changed if _table_of(key)}):
+            late += self._redefine(records, span, is_due)
+        for index in [*self.building.values()]:
             self._finish(records, index)
+        self.begin_all(records, sorted(late))
+
+    def _redefine(self, records: SortedMap, span: Span, is_due: Callable[[bytes], bool]) -> list[bytes]:
+        """Keep or begin the due indexes among one table's first definitions; returns the table's other definitions."""
+        pairs = ((key, _defined(key, record)) for key, record in records.pairs(*span) if _table_of(key))
+        keys = [key for key, definition in pairs if definition and definition.level <= self.level]
+        due = [*filter(is_due, keys[:INDEXES_MAX])]
+        for key in [key for key, _ in self._waiting.pairs(*span)]:
+            self._waiting.delete(key)
+        for index in self.of_table.get(_table_of(span[0] + _ANY_DIGEST), ()):
+            if index.key not in due:
+                self._drop(index)
+        self.begin_all(records, due)
+        return [key for key in keys if key not in due]
 
     # --- all at once --------------------------------------------------------------------------------------------------
 
@@ -395,29 +493,25 @@ class Indexes:
         if level < 4 or not self.is_on:
             return self.found_in(records, level)
         if level < min(self.level, NEWEST_KIND_LEVEL):
-            return self.loaded(records, self.rows(), level, self.saved())
+            sizes = {key: index.size for key, index in self._by_key.items() if index.built is None}
+            return self.loaded(records, self.rows(), level, SavedIndexes(self._maps, sizes))
         has_waited, self.level = self.level < min(level, NEWEST_KIND_LEVEL), level
         if has_waited:
             self._begin_all(records)
         return self
 
     def rows(self) -> list[IndexRow]:
-        """The replicated state, for a snapshot."""
-        ready: list[IndexRow] = [(key, None) for key in sorted(self._by_key.keys() - self.building.keys())]
-        return ready + [(key, index.next_row) for key, index in self.building.items()]
+        """The replicated state: the ready indexes in the order of their keys, and then the others."""
+        ready, building = self.frozen()
+        return [(key, None) for key in ready.keys()] + building  # noqa: SIM118 - it is no dict
 
-    def saved(self) -> dict[bytes, tuple[Entries, int]]:
-        """A frozen copy of each ready index's entries, and its size, in the order of the keys. All servers agree."""
-        ready = (self._by_key[key] for key in sorted(self._by_key.keys() - self.building.keys()))
-        return {index.key: (index.entries.copy(), index.size) for index in ready}
+    def frozen(self) -> tuple[FrozenMaps, list[IndexRow]]:
+        """For a snapshot: the ready indexes as of now, and how far the others are."""
+        return self._maps.frozen(), [(key, index.next_row) for key, index in self.building.items()]
 
     @classmethod
     def loaded(
-        cls,
-        records: SortedMap,
-        rows: Sequence[IndexRow],
-        level: int | None = None,
-        saved: Mapping[bytes, tuple[Entries, int]] | None = None,
+        cls, records: SortedMap, rows: Sequence[IndexRow], level: int | None = None, saved: SavedIndexes | None = None
     ) -> Indexes:
         """The indexes of a snapshot. Those that it has not `saved` are built as far as they were.
 
@@ -425,13 +519,18 @@ class Indexes:
         """
         levels = (one.level for key, _ in rows if (one := _defined(key, records.get(key))))
         made = cls(level or max(levels, default=4))
+        made._maps, sizes = saved or (made._maps, {})
         for key, next_row in rows:
-            if not (table := _table_of(key)) or not (index := made._begin(records, key, table)):
+            if not (table := _table_of(key)):
                 continue
-            index.next_row = next_row
-            if saved and key in saved:
-                (index.entries, index.size), index.sorter, index.unread = saved[key], None, None
+            if key not in sizes:
+                if index := made._begin(records, key, table):
+                    index.next_row = next_row
+            elif index := made._add(records, key, table):
+                index.size = sizes[key]
                 made.size += index.size
+            else:
+                made._maps.remove(key)
         for index in [*made.building.values()]:
             if index.next_row is None:
                 made._finish(records, index)
@@ -451,8 +550,24 @@ def highest_step_cost(key: bytes, record: bytes) -> int:
     return INDEXES_MAX * (items + len(record) // _ROW_BYTES)
 
 
-def _stub_of(record: bytes) -> bytes:
-    return with_deadline(first_head(0), deadline_of(record)) if record[0] == IS_TIMED else _LASTING
+def work_ahead(records: SortedMap, keys: Iterable[bytes]) -> tuple[int, int]:
+    """How many rows and items the indexes of these definitions have together, and the work of building them."""
+    new = Indexes(NEWEST_KIND_LEVEL)
+    new.begin_all(records, keys)
+    rows = sum(len(its) * records.count(*prefix_span(table)) for table, its in new.of_table.items())
+    rows += sum(_estimated_items(records, one) for one in new.building.values() if one.definition.has_list)
+    return rows, _ROW_WORK * rows + _INDEX_WORK * len(new.building)
+
+
+def steps_for(work: int, size: int = 0) -> int:
+    """How often `step_ahead` is needed for so much work, and for reading records of this size in bytes."""
+    return ceil((work + _READ_WORK * size // _ROW_BYTES) / (_ROW_WORK * STEP_ROWS_MAX))
+
+
+def _in_parts(rows: list[RecordChange]) -> Iterator[list[RecordChange]]:
+    """Parts whose decoded rows take little memory."""
+    sizes = [_ROW_BYTES + len(before or b"") + len(after or b"") for _, before, after in rows]
+    return map(rows.__getitem__, even_parts(sizes, _DECODED_BYTES))
 
 
 def _table_of(key: bytes) -> bytes:

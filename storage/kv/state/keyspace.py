@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from heapq import merge
-from itertools import chain, groupby, islice
+from itertools import chain, compress, groupby, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -36,7 +37,10 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
+from storage.kv.state.sorted_map import LargeChange
 
+LARGE_CHANGE_KEYS = 1_024
+"""A change of so many keys leaves the packing of what it has written for later."""
 CHECKED_KEYS_MAX = 262_144
 """How many keys are looked at to tell that a watch has missed nothing."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
@@ -102,6 +106,8 @@ class Keyspace:
     overdue_ms: int = 0
     """The wall time while overdue keys are left over (overdue.py), else 0."""
     cutoffs: Cutoffs = field(factory=Cutoffs)
+    large_changes: LargeChange = field(factory=LargeChange, eq=False)
+    """The packing that large changes have left for later. No result depends on it."""
 
     @property
     def visible(self) -> View:
@@ -158,19 +164,66 @@ class Keyspace:
         if lease or key in self.leases.of_key:
             self.leases.attach(key, lease)
 
-    def put_all(self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Set each key to the value at its place, without a lease. The revisions begin with the next one."""
+    def put_all(
+        self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes], deadlines: Sequence[int] = ()
+    ) -> None:
+        """Set each key to the value at its place, without a lease. The revisions begin with the next one.
+
+        deadlines: as for `put`, of the first keys. No key may come twice then.
+        """
         self.revision = revisions[-1]
-        if self.has_versions:
-            olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
-        else:
+        large = self.large_changes if len(keys) >= LARGE_CHANGE_KEYS else None
+        if not self.has_versions:
             news = [first_head(revision) + value for revision, value in zip(revisions, values, strict=True)]
             olds = [*map(self.records.put, keys, news)]
             self.has_spelled_keys |= not all(key.isascii() or is_text(key) for key in keys)
+        elif large or deadlines:
+            with large.of(self.records) if large else nullcontext():
+                olds, news = self._put_in_order(revisions, keys, values, deadlines)
+        else:
+            olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
         self.history.add_all(revisions, keys, olds, news)
         self.leases.detach_all(keys)
         if self.indexes.of_table or DEFINITION_MARK in b"".join(keys):
-            self.indexes.note_all(self.records, keys, olds, news)
+            self.indexes.note_all(self.records, [*zip(keys, olds, news, strict=True)], large)
+
+    def _put_in_order(
+        self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes], deadlines: Sequence[int]
+    ) -> tuple[list[bytes | None], list[bytes]]:
+        """`put_records` in key order, so that each page is unpacked once. The results have the order of `keys`."""
+        order = sorted(range(len(keys)), key=keys.__getitem__)
+        ordered = [revisions[at] for at in order], [keys[at] for at in order], [values[at] for at in order]
+        olds, news = put_records(self.records, *ordered, wide=self.has_wide_records)
+        places = sorted(range(len(keys)), key=order.__getitem__)
+        olds, news = [olds[at] for at in places], [news[at] for at in places]
+        for at, deadline in enumerate(deadlines):
+            news[at] = with_deadline(news[at], deadline)
+            self.records.put(keys[at], news[at])
+        return olds, news
+
+    def remove_all(self, revision: int, keys: Iterable[bytes]) -> None:
+        """As `remove` for each of some different keys, but quicker."""
+        for is_definition, group in groupby(keys, lambda key: DEFINITION_MARK in key):
+            some = [*group]
+            if is_definition or len(some) == 1:  # A waiting index may begin, and it reads the rows that are left.
+                for key in some:
+                    self.remove(revision, key)
+            else:
+                self._remove_rows(revision, some)
+
+    def _remove_rows(self, revision: int, keys: list[bytes]) -> None:
+        if self.overdue_ms:
+            keys = [*compress(keys, self.visible.get_all(keys))]
+        large = self.large_changes if len(keys) >= LARGE_CHANGE_KEYS else None
+        with large.of(self.records) if large else nullcontext():
+            removed = {key: self.records.delete(key) for key in sorted(keys)}
+        changes = [(key, before, None) for key in keys if (before := removed[key])]
+        for key, before, _ in changes:
+            self.revision = revision
+            self.history.add(revision, key, before, None)
+        self.leases.detach_all(keys)
+        if self.indexes.of_table:
+            self.indexes.note_all(self.records, changes, large)
 
     def remove(self, revision: int, key: bytes) -> bool:
         """Remove a key, at the store's revision or the next; False if it is not there, or overdue."""

@@ -14,7 +14,10 @@ from typing import Final
 
 from msgspec import Struct
 
-from storage.kv.state.pages import NOTED_PART, CompressedPage, is_scant, pages_of
+from storage.kv.state.pages import NOTED_PART, CompressedPage, is_scant, pages_of, weight_of
+
+DELETED_BYTES: Final = 150
+"""About how much memory the stale key of a deleted pair takes."""
 
 _FIRST: Final = attrgetter("first")
 
@@ -39,6 +42,10 @@ class MapBlock(Struct, eq=False, gc=False):
         """A block without hot pairs."""
         pages = tuple(pages)
         return cls(sum(page.count for page in pages), pages=pages)
+
+    def weight(self) -> int:
+        """About how much memory its changes take until it is packed."""
+        return weight_of(self.hot) + DELETED_BYTES * self.deletes
 
     def copy(self, epoch: object) -> MapBlock:
         """An equal block that can be changed."""

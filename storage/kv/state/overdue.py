@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import takewhile
 from operator import itemgetter
 from typing import TypeAlias
@@ -39,9 +39,9 @@ class Unexpired:
         """The record of a key, None when there is none."""
         return unless_overdue(self._records.get(key), self._cutoff_ms)
 
-    def get_all(self, keys: Iterable[bytes]) -> list[bytes | None]:
+    def get_all(self, keys: Collection[bytes]) -> list[bytes | None]:
         """`get` of each key."""
-        return [*map(self.get, keys)]
+        return [unless_overdue(record, self._cutoff_ms) for record in self._records.get_all(keys)]
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The keys of a range in order, with their records."""

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise
-from typing import Final
+from typing import Final, NoReturn
 from zlib import crc32
 
 from msgspec import Struct, msgpack
@@ -41,6 +41,12 @@ class _ThreadState(threading.local):
 this_thread: Final = _ThreadState()
 
 
+def report_damage() -> NoReturn:
+    """Raise DamagedPageError, and count it for the owner of the store."""
+    this_thread.damaged_pages += 1
+    raise DamagedPageError
+
+
 class CompressedPage(Struct, array_like=True, eq=False, gc=False):
     """data: a zstd frame of a MessagePack map in key order, or one large value as it is."""
 
@@ -58,8 +64,7 @@ class CompressedPage(Struct, array_like=True, eq=False, gc=False):
     def check(self) -> None:
         """Raise DamagedPageError unless it is."""
         if _checksum(self) != self.checksum:
-            this_thread.damaged_pages += 1
-            raise DamagedPageError
+            report_damage()
 
     def unpack(self) -> dict[bytes, bytes]:
         """The pairs in order, in a new dict. Raises DamagedPageError."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import repeat
 from typing import Final, Self
@@ -53,6 +53,20 @@ class RecordMap(SortedMap):
         if before and before[0] == IS_TIMED:
             self._change_deadline(key, deadline_of(before), 0)
         return before
+
+    def exchange(self, removed: Mapping[bytes, bytes], added: Mapping[bytes, bytes]) -> None:
+        """Remove records that the map certainly has, and add records whose keys it certainly does not have."""
+        if self.timed_count:
+            for key, record in removed.items():
+                self._change_deadline(key, deadline_of(record), 0)
+        if not deadlines_in(added.values()):
+            super().exchange(removed, added)
+            return
+        super().exchange(removed, {})
+        # A split takes the deadlines of its halves from their records, so each deadline is noted before the next split.
+        for key, record in added.items():
+            super().exchange({}, {key: record})
+            self._change_deadline(key, 0, deadline_of(record))
 
     def copy(self) -> Self:
         """A map with the same records, which shares the blocks."""

@@ -7,6 +7,9 @@ A pair is hot once it is written. All maps of a process share one budget for hot
 hot as the budget has left. Beyond that, a write packs the map's oldest hot blocks into pages. So a small map is never
 packed, a large one leaves room for the next, and no map touches another, which may belong to another thread.
 
+Packing is most of the cost of a large, scattered change. Such a change may therefore overdraw the budget by a limited
+amount, and the server packs afterwards, between other work (`LargeChange`).
+
 Which pairs are hot, and where blocks and pages end, differs between servers. No result depends on it.
 """
 
@@ -15,14 +18,15 @@ from __future__ import annotations
 import weakref
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import attrgetter
 from sys import maxsize
 from typing import Final, Self
 
-from storage.kv.state.map_block import MapBlock
+from storage.kv.state.map_block import DELETED_BYTES, MapBlock
 from storage.kv.state.pages import PAIR_BYTES, weight_of
 from transport.system.memory import memory_limit
 
@@ -30,7 +34,12 @@ BLOCK_PAIRS_MAX = 512
 """Of a block without pages. One with pages holds twice as many."""
 HOT_BYTES_MAX: Final = 64 << 20
 """The budget for hot pairs. Under a memory limit it is a sixteenth of that at most."""
+OVERDRAFT_BYTES_MAX: Final = 8 << 20
+"""How far maps that postpone packing may exceed the budget. It is half of the budget at most."""
 
+_BUDGET_BYTES: Final = min(HOT_BYTES_MAX, (memory_limit() or maxsize) // 16)
+_SORTED_FROM: Final = 256
+"""So many keys are read in key order, because the cache of pages would not outlast another order."""
 _COUNT: Final = attrgetter("count")
 
 
@@ -39,6 +48,7 @@ class Budget:
     """How many more bytes may be hot."""
 
     left: int
+    overdraft: int = 0
 
 
 class SortedMap:
@@ -46,7 +56,9 @@ class SortedMap:
 
     BLOCKS_SMALLER_BY = 1
     """Smaller blocks make short ranges of hot pairs quicker."""
-    budget = Budget(min(HOT_BYTES_MAX, (memory_limit() or maxsize) // 16))
+    budget = Budget(_BUDGET_BYTES, min(OVERDRAFT_BYTES_MAX, _BUDGET_BYTES // 2))
+    is_postponing = False
+    """Set by `LargeChange`."""
     _charged = 0
     """What a map has taken from the budget."""
 
@@ -60,9 +72,9 @@ class SortedMap:
         self._epoch = object()
         """Replaced when a view is taken, which then shares all blocks."""
         self._written: OrderedDict[bytes, None] = OrderedDict()
-        """The lower bounds of the blocks whose hot pairs this map pays for, the oldest first."""
+        """The lower bounds of the blocks whose changes this map pays for, the oldest first."""
         self._hot_bytes = 0
-        """The weight of those pairs."""
+        """The weight of those blocks."""
         self._original: weakref.ref[SortedMap] | None = None
         """Of a copy: the map that pays for the shared blocks."""
 
@@ -95,9 +107,11 @@ class SortedMap:
         block = self._blocks[bisect_right(self._firsts, key) - 1]
         return block.get(key) if block.pages else block.hot.get(key)
 
-    def get_all(self, keys: Iterable[bytes]) -> list[bytes | None]:
+    def get_all(self, keys: Collection[bytes]) -> list[bytes | None]:
         """`get` of each key, but quicker."""
         blocks, firsts = self._blocks, self._firsts
+        if len(keys) >= _SORTED_FROM:
+            return [*map({key: self.get(key) for key in sorted(keys)}.__getitem__, keys)]
         return [
             block.get(key) if (block := blocks[bisect_right(firsts, key) - 1]).pages else block.hot.get(key)
             for key in keys
@@ -123,9 +137,10 @@ class SortedMap:
         outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
         return sum(map(_COUNT, blocks[1:-1])) + sum(block.count_between(start, end) for block in outer)
 
-    def keys_with(self, part: bytes) -> list[bytes]:
-        """In order, the keys that contain these bytes. Unless they contain NOTED_PART, every page is unpacked."""
-        return [key for block in self._blocks for key in block.keys_with(part)]
+    def keys_with(self, part: bytes, start: bytes = b"", most: int = maxsize) -> list[bytes]:
+        """In order, the first keys that contain these bytes. Unless they contain NOTED_PART, each page is unpacked."""
+        blocks = self._blocks[bisect_right(self._firsts, start) - 1 :]
+        return [*islice((key for block in blocks for key in block.keys_with(part) if key >= start), most)]
 
     def _numbers_of(self, start: bytes, end: bytes) -> slice:
         return slice(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
@@ -156,8 +171,7 @@ class SortedMap:
             self._hot_bytes += len(value)
         else:
             if block.count >= (2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max):
-                self._split(number, key)
-                block = self._own(bisect_right(self._firsts, key) - 1)
+                block = self._split_for(number, key)
             block.count += 1
             self._count += 1
             self._size += len(key)
@@ -173,8 +187,9 @@ class SortedMap:
         if added := self._hot_bytes - self._charged:
             self._budget.left -= added
             self._charged = self._hot_bytes
-            if self._hot_bytes > self._budget.left:
-                self._cool(added)
+            if self._hot_bytes > self._budget.left and not self._may_postpone():
+                # A write frees about twice what it has added, so none pays for a backlog.
+                self._cool(2 * added)
 
     def delete(self, key: bytes) -> bytes | None:
         """Remove a key; returns its value, None when it was not there."""
@@ -196,14 +211,75 @@ class SortedMap:
         self._size -= len(key) + len(before)
         if key in block.stale:
             block.deletes += 1
-            if block.deletes > block.count // 8:  # Deletes must free memory, though they make nothing hot.
+            self._hot_bytes += DELETED_BYTES
+            # Deletes must free memory even if the budget has room. The share differs from block to block, because
+            # random deletes would otherwise bring all blocks to it at the same time.
+            if block.deletes * (8 + number % 8) > block.count:
                 self._pack(number)
         if block.count < self._pairs_max // 4:
-            both = self._blocks[max(number - 1, 0) : max(number + 1, 2)]
-            if len(both) == 2 and (not block.count or sum(map(_COUNT, both)) <= 3 * self._pairs_max // 4):
-                self._join(max(number - 1, 0))
+            self._join_if_small(number)
         self.grew(0)
         return before
+
+    def exchange(self, removed: Mapping[bytes, bytes], added: Mapping[bytes, bytes]) -> None:
+        """Remove pairs that the map certainly has, and then add pairs whose keys it certainly does not have.
+
+        This unpacks no page, whereas `put` and `delete` have to look whether the key is there. The values must be
+        small, since they stay in their pages for longer.
+        """
+        if removed:
+            self._remove_blindly(removed)
+        if added:
+            self._add_blindly(added)
+        self._count += len(added) - len(removed)
+        self.grew(0)
+
+    def _remove_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
+        keys, at = sorted(pairs), 0
+        while at < len(keys):
+            number, end = self._own_next(keys, at)
+            block, some, at = self._blocks[number], keys[at:end], end
+            hot, stale, deletes = block.hot, block.stale, len(some)
+            for key in some:
+                if key not in hot:
+                    stale[key] = None
+                    continue
+                self._hot_bytes -= len(key) + len(hot.pop(key)) + PAIR_BYTES
+                deletes -= key not in stale
+                if block.order is not None:
+                    del block.order[bisect_left(block.order, key)]
+            block.count -= len(some)
+            block.deletes += deletes
+            self._hot_bytes += DELETED_BYTES * deletes
+            if block.deletes * (8 + number % 8) > 8 * block.count:
+                self._pack(number)
+            if block.count < self._pairs_max // 4:
+                self._join_if_small(number)
+        self._size -= sum(map(len, keys)) + sum(map(len, pairs.values()))
+
+    def _add_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
+        keys, at = sorted(pairs), 0
+        while at < len(keys):
+            number, end = self._own_next(keys, at)
+            block = self._blocks[number]
+            if (room := (2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max) - block.count) <= 0:
+                block, room = self._split_for(number, keys[at]), 1
+            for key in (some := keys[at : min(end, at + room)]):
+                self._hot_bytes += len(key) + len(value := pairs[key]) + PAIR_BYTES
+                block.hot[key] = value
+                if block.order is not None:
+                    insort(block.order, key)
+            block.count += len(some)
+            at += len(some)
+        self._size += sum(map(len, keys)) + sum(map(len, pairs.values()))
+
+    def _own_next(self, keys: list[bytes], at: int) -> tuple[int, int]:
+        """Own the block of one of some sorted keys; returns its number, and where its keys end among them."""
+        following = bisect_right(self._firsts, keys[at])
+        if self._blocks[following - 1].epoch is not self._epoch:
+            self._own(following - 1)
+        is_last = following == len(self._firsts)
+        return following - 1, len(keys) if is_last else bisect_left(keys, self._firsts[following], at + 1)
 
     def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
         """Put one or more pairs in ascending key order; returns by how much `size` has grown. Appending is quickest."""
@@ -272,7 +348,7 @@ class SortedMap:
         """Fill a new map with the `frozen_blocks` of one of this size. Hot pairs stay hot while the budget lasts."""
         self._blocks, self._firsts, self._size = [], [], size
         for first, block in blocks:
-            has_room = weight_of(block.hot) <= max(0, self._budget.left - self._hot_bytes // 4)
+            has_room = block.weight() <= max(0, self._budget.left - self._hot_bytes // 4)
             self._add_block(first, block if has_room else block.packed())
             self._charge()
 
@@ -282,7 +358,7 @@ class SortedMap:
         self._blocks.append(block)
         self._firsts.append(first)
         self._count += block.count
-        if block.hot:
+        if block.hot or block.deletes:
             self._pay_for(-1)
 
     def _own(self, number: int) -> MapBlock:
@@ -292,6 +368,11 @@ class SortedMap:
         self._pay_for(number)
         block = self._blocks[number] = self._blocks[number].copy(self._epoch)
         return block
+
+    def _split_for(self, number: int, new: bytes) -> MapBlock:
+        """Split a full block, and return the half that takes the new key."""
+        self._split(number, new)
+        return self._own(bisect_right(self._firsts, new) - 1)
 
     def _split(self, number: int, new: bytes) -> None:
         """Make room for a new key in a full block that this map owns."""
@@ -312,13 +393,18 @@ class SortedMap:
         self._blocks[number : number + 1] = halves
         self._firsts.insert(number + 1, border)
 
+    def _join_if_small(self, number: int) -> None:
+        both = self._blocks[max(number - 1, 0) : max(number + 1, 2)]
+        if len(both) == 2 and (not self._blocks[number].count or sum(map(_COUNT, both)) <= 3 * self._pairs_max // 4):
+            self._join(max(number - 1, 0))
+
     def _join(self, number: int) -> None:
         """Join a block with the next one."""
         self._release(number)
         self._release(number + 1)
         self._blocks[number : number + 2] = [self._blocks[number].joined(self._blocks[number + 1])]
         del self._firsts[number + 1]
-        if self._blocks[number].hot:
+        if self._blocks[number].hot or self._blocks[number].deletes:
             self._pay_for(number)
 
     def _pack(self, number: int) -> None:
@@ -328,21 +414,38 @@ class SortedMap:
 
     # --- the budget ---------------------------------------------------------------------------------------------------
 
-    def _cool(self, added: int) -> None:
-        """Pack the oldest hot blocks. A write frees about twice what it has added, so none pays for a backlog."""
-        enough = max(0, self._hot_bytes - 2 * added)
-        while self._hot_bytes > max(enough, self._budget.left):
-            number = bisect_left(self._firsts, next(iter(self._written)))
-            block = self._blocks[number]
-            if not block.hot:
-                self._release(number)
-                block.epoch = None
-                continue
-            self._pack(number)
-            lower = self._blocks[number - 1]
-            if number and not lower.hot and lower.count + block.count <= 3 * BLOCK_PAIRS_MAX // 2:
-                self._join(number - 1)
-            self._charge()
+    @property
+    def is_over_its_share(self) -> bool:
+        """Whether the map has more unpacked changes than the budget allows it."""
+        return self._hot_bytes > max(0, self._budget.left)
+
+    def pack(self) -> None:
+        """Pack all changes."""
+        while self._written:
+            self.pack_oldest()
+
+    def _may_postpone(self) -> bool:
+        return self.is_postponing and self._budget.left > -self._budget.overdraft
+
+    def _cool(self, most_bytes: int) -> None:
+        """Pack the oldest changed blocks, until the map is within its share or about so many bytes are free."""
+        enough = max(0, self._hot_bytes - most_bytes)
+        while self._hot_bytes > max(enough, self._budget.left) and not self._may_postpone():
+            self.pack_oldest()
+
+    def pack_oldest(self) -> None:
+        """Pack the block that has had changes for the longest time."""
+        number = bisect_left(self._firsts, next(iter(self._written)))
+        block = self._blocks[number]
+        if not (block.hot or block.deletes):
+            self._release(number)
+            block.epoch = None
+            return
+        self._pack(number)
+        lower = self._blocks[number - 1]
+        if number and not (lower.hot or lower.deletes) and lower.count + block.count <= 3 * BLOCK_PAIRS_MAX // 2:
+            self._join(number - 1)
+        self._charge()
 
     def _charge(self) -> None:
         self._budget.left -= self._hot_bytes - self._charged
@@ -351,20 +454,50 @@ class SortedMap:
     def _pay_for(self, number: int) -> None:
         if self._firsts[number] not in self._written:
             self._written[self._firsts[number]] = None
-            self._hot_bytes += weight_of(self._blocks[number].hot)
+            self._hot_bytes += self._blocks[number].weight()
 
     def _release(self, number: int) -> None:
         if self._firsts[number] in self._written:
             del self._written[self._firsts[number]]
-            self._hot_bytes -= weight_of(self._blocks[number].hot)
+            self._hot_bytes -= self._blocks[number].weight()
 
     def _inherit(self) -> None:
         """Pay for all hot pairs, now that this copy has outlived its original."""
         self._original = None
         for number, block in enumerate(self._blocks):
-            if block.hot:
+            if block.hot or block.deletes:
                 self._pay_for(number)
         self._charge()
+
+
+class LargeChange:
+    """Postpones the packing of the maps that large changes write to, and catches up on it afterwards."""
+
+    def __init__(self) -> None:
+        self._maps: dict[int, weakref.ref[SortedMap]] = {}
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `pack_some` is to be called."""
+        return bool(self._maps)
+
+    @contextmanager
+    def of(self, changed: SortedMap) -> Iterator[None]:
+        """Let the writes to a map overdraw the budget, until the end of the block."""
+        changed.is_postponing = True
+        try:
+            yield
+        finally:
+            changed.is_postponing = False
+        if changed.is_over_its_share:
+            self._maps[id(changed)] = weakref.ref(changed)
+
+    def pack_some(self) -> None:
+        """Pack one block. The maps take turns, because the share of each depends on the others."""
+        reference = self._maps.pop(number := next(iter(self._maps)))
+        if (changed := reference()) is not None and changed.is_over_its_share:
+            changed.pack_oldest()
+            self._maps[number] = reference
 
 
 class HotMap(SortedMap):

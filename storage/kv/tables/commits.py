@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from itertools import accumulate, chain, islice
+from itertools import accumulate, chain, compress, islice
 from typing import Final
 
 from storage.kv.messages.claim_protocol import Claimed
@@ -38,7 +38,7 @@ from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, k
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.state.claims import apply_claims, claims_error, let_in
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
-from storage.kv.state.indexes import COMMAND_ITEMS_MAX
+from storage.kv.state.indexes import COMMAND_ITEMS_MAX, DEFINITION_MARK
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import View
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
@@ -224,15 +224,19 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: di
         if error := put_error(key, value):
             return error
         values[raw] = value
+    deadlines: dict[bytes, int] = {}
     for key, in_ms in expiries.items():
-        raw = key_bytes(key)
-        if raw in values:
-            keys.put(revision, raw, values.pop(raw), deadline=in_ms and keys.wall_ms + in_ms)
+        if (raw := key_bytes(key)) in values:
+            deadlines.setdefault(raw, in_ms and keys.wall_ms + in_ms)
+    if any(DEFINITION_MARK in raw for raw in deadlines):  # Its index reads the rows that are written before it.
+        for raw, deadline in deadlines.items():
+            keys.put(revision, raw, values.pop(raw), deadline=deadline)
+        deadlines = {}
     if values:
-        keys.put_all([revision] * len(values), [*values], [*values.values()])
-    for key, write in writes.items():
-        if write is None:
-            keys.remove(revision, key_bytes(key))
+        ordered = [*(deadlines | values)]
+        keys.put_all([revision] * len(values), ordered, [values[raw] for raw in ordered], [*deadlines.values()])
+    if len(values) < len(writes):
+        keys.remove_all(revision, dict.fromkeys(key_bytes(key) for key, write in writes.items() if write is None))
     return None
 
 
@@ -312,14 +316,20 @@ def _can_validate(keys: Keyspace, commit: Commit) -> bool:
 
 def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
     revision, records = commit.revision, keys.visible
-    changed = [key for key in commit.present if not 0 < revision_of(records.get(key_bytes(key))) <= revision]
-    changed += [key for key in commit.absent if records.get(key_bytes(key))]
+    changed: list[str] = []
+    if commit.present:
+        present = zip(commit.present, records.get_all(all_key_bytes(commit.present)), strict=True)
+        changed += [key for key, record in present if not 0 < revision_of(record) <= revision]
+    if commit.absent:
+        changed += compress(commit.absent, records.get_all(all_key_bytes(commit.absent)))
     lost = [(key, key + "\0") for key in changed]
     for start, end, count in commit.scans:
         pairs = [*islice(records.pairs(key_bytes(start), key_bytes(end)), abs(count) + 1)]
         if len(pairs) != count or any(revision_of(record) > revision for _, record in pairs):
             lost.append((start, end))
-    lost += [one[:2] for one in _lookups(commit) if not holds(keys, *one, revision)]
+    # In key order, so that neighbouring lookups share the unpacking of a page.
+    if outdated := {one for one in sorted(_lookups(commit)) if not holds(keys, *one, revision)}:
+        lost += [one[:2] for one in _lookups(commit) if one in outdated]
     for start, end, count in commit.counts:
         if type(commit) is CountedCommit and is_lookup(start):
             if Lookups(keys, keys.revision, None).count(start, end) != count:

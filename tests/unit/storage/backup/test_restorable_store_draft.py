@@ -1,10 +1,12 @@
 """A backup replaces the keys of the store at one entry, whatever clients write meanwhile."""
 
 from random import Random
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
+from storage.backup import restorable_store
 from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import IDLE_MS, Begin, Build, Commit, StorePlan, UploadPart
 from storage.backup.store_draft import Records, encode_part
@@ -14,7 +16,7 @@ from storage.kv.messages.index_entries import Definition
 from storage.kv.messages.index_entries import IndexPart as Attribute
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
-from storage.kv.state import indexes, keyspace, overdue, sorter
+from storage.kv.state import index_maps, indexes, keyspace, overdue, sorter
 from storage.kv.state.keyspace import PLAUSIBLE_US
 from storage.kv.state.records import first_head, next_record
 from storage.kv.store import KeyValueStore
@@ -156,11 +158,12 @@ def orders(rng):
     return Records([key.encode() for key in rows], [first_head(1) + value for value in rows.values()])
 
 
+@pytest.mark.parametrize("level", [6, 7])
 @pytest.mark.parametrize("mode", ["overwrite", "replace"])
-def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_server_starts(mode, monkeypatch):
+def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_server_starts(mode, level, monkeypatch):
     """The store's own index is half built meanwhile. One that is defined late must not hold up the commit."""
     monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 100)
-    rng, machine = Random(1), made(6)
+    rng, machine = Random(1), made(level)
     lease = run(machine, Grant(60_000)).lease
     for number in range(300, 600):
         run(machine, Put(f"{TABLE}{number}", order(rng)))
@@ -169,7 +172,7 @@ def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_serv
     count, servers = send(machine, *upload, Build(1)), [machine]
     run(machine, Put(LATE.key(TABLE), LATE.value, lease))
     for _ in range(int(count)):
-        servers.append(made(6))
+        servers.append(made(level))
         servers[-1].restore(machine.snapshot())
         keys = [f"{TABLE}{number}" for number in rng.sample(range(300, 700), 40)]
         writes = [Delete(key) if rng.random() < 0.3 else Put(key, order(rng), rng.choice([0, lease])) for key in keys]
@@ -216,12 +219,12 @@ def test_pages_and_restarts_change_nothing_while_rows_expire_amid_a_build_and_a_
                 machine.restore(snapshot)
             yield [*machine.compared_state()]
             store = machine.inner.keyspace
-            for key, (entries, _) in store.indexes.saved().items():
+            for key, entries in store.indexes.frozen()[0].maps():
                 places = dict(store.indexes.get(key).sort_keys(store.pairs(prefix_span(TABLE.encode()))))
                 shown = overdue.view_of(entries, store.overdue_ms)
                 assert ([*dict(shown.pairs(*ALL_KEYS))], shown.count(*ALL_KEYS)) == (sorted(places), len(places))
         assert store.overdue_ms
-        assert SAVED.key(TABLE).encode() in store.indexes.saved()
+        assert (SAVED.key(TABLE).encode(), None) in store.indexes.rows()
 
     plain = [*story(())]
     use_tiny_pages(monkeypatch)
@@ -254,3 +257,80 @@ def test_compressed_parts_and_builds_wait_for_level_6():
     snapshot = b"".join(old.snapshot())
     assert snapshot[8:].startswith(encode_payload([{}, [begin, IDLE_MS, False, []], 1]))
     assert plain.data in snapshot
+
+
+def instances(count, rng):
+    """The keys of small instances with two indexes each."""
+    pairs = {}
+    for number in range(count):
+        table = f"replicated/shop/{number:04}/orders/"
+        pairs |= {f"{table}{row}": order(rng) for row in range(3)}
+        pairs |= {one.key(table): one.value for one in (SAVED, LIVE)}
+    return dict(sorted(pairs.items()))
+
+
+def part_of(pairs):
+    return Records([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
+
+
+def test_no_step_of_a_restore_looks_at_all_indexes(monkeypatch):
+    machine, (*upload, commit) = made(7), steps(part_of(instances(500, Random(1))))
+    send(machine, *upload)
+    made_indexes = mock.Mock(side_effect=indexes.TableIndex)
+    monkeypatch.setattr(indexes, "TableIndex", made_indexes)
+    sent, needed, most = 0, 1, 0
+
+    while sent < needed:
+        made_indexes.reset_mock()
+        sent, needed = sent + 1, int(send(machine, Build(1)))
+        most = max(most, made_indexes.call_count)
+    made_indexes.reset_mock()
+    send(machine, commit)
+
+    assert (most, made_indexes.call_count) == (2 * restorable_store.SURVEYED_KEYS_MAX, 0)
+    assert [next_row for _, next_row in machine.inner.keyspace.indexes.rows()] == [None] * 1_000
+
+
+def test_a_commit_after_too_few_builds_leaves_the_indexes_for_later():
+    """The command of 0.6.0 goes by the first answer alone."""
+    machine, (*upload, commit) = made(7), steps(part_of(instances(200, Random(1))))
+    count = int(send(machine, *upload, Build(1)))
+
+    assert send(machine, *[Build(1)] * (count - 1), commit) == b"0"
+    assert len(machine.inner.keyspace.indexes.building) == 400
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_servers_agree_on_the_indexes_however_definitions_change_amid_a_restore(seed, monkeypatch):
+    """The cluster may also rise to level 7 meanwhile, and tables have more definitions than places."""
+    monkeypatch.setattr(restorable_store, "SURVEYED_KEYS_MAX", 3)
+    monkeypatch.setattr(indexes, "INDEXES_MAX", 2)
+    monkeypatch.setattr(index_maps, "OPEN_MAX", 2)
+    rng, level = Random(seed), 6 + bool(seed)
+    servers = [made(level)]
+    lease = run(servers[0], Grant(60_000)).lease
+    *upload, commit = steps(part_of(instances(8, rng)), mode=("overwrite", "replace")[seed % 2])
+    sent, needed = 1, int(send(servers[0], *upload, Build(1)))
+    while sent < max(needed, 5):
+        servers.append(made(7))
+        servers[-1].restore(servers[0].snapshot())
+        writes = []
+        for _ in range(8):
+            table, definition = f"replicated/shop/{rng.randrange(10):04}/orders/", rng.choice((SAVED, LIVE, LATE))
+            key, value = rng.choice(((definition.key(table), definition.value), (f"{table}1", order(rng))))
+            writes.append(Delete(key) if rng.random() < 0.3 else Put(key, value, rng.choice([0, lease])))
+        for server in servers:
+            server.at_cluster_level(7)
+            for write in writes:
+                run(server, write)
+        (answer,) = {send(server, Build(1)) for server in servers}
+        sent, needed = sent + 1, int(answer)
+
+    assert len({send(server, commit) for server in servers}) == 1
+    assert len({b"".join(server.compared_state()) for server in servers}) == 1
+    keys = servers[0].inner.keyspace
+    ready = {key for key, next_row in keys.indexes.rows() if next_row is None}
+    assert ready
+    assert {*dict(keys.indexes.rows())} == {*dict(indexes.Indexes.found_in(keys.records, 7).rows())}
+    for index in map(keys.indexes.get, ready):
+        assert [*dict(index.entries.freeze())] == sorted(dict(index.sort_keys(keys.pairs(prefix_span(index.table)))))

@@ -185,6 +185,9 @@ class Story:
             put,
             etcd.TxnRequest([], operations + [too_late] * rng.randrange(2)),
         ]
+        many = dict(self._pair() for _ in range(30))
+        many |= dict.fromkeys(rng.sample([*many], rng.randrange(len(many))))
+        commands.append(TimedCommit(writes=many, expiries=dict.fromkeys([*many][: rng.choice((0, 9))], 300)))
         if rng.random() < 0.03:
             wide = etcd.DeleteRangeRequest(TABLE.encode(), TABLE.encode() + b"x")
             commands = [wide, etcd.LoadRequest([loaded], revision, revision + 1)]
@@ -197,6 +200,8 @@ class Story:
 def test_lookups_agree_with_a_scan_on_every_server(
     seed: int, second: Definition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if seed % 2:
+        use_tiny_pages(monkeypatch)
     monkeypatch.setattr(indexes, "AT_ONCE_ROWS", 6)
     monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 4)
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from storage.kv.state.pages import NOTED_PART, CompressedPage, weight_of
-from storage.kv.state.sorted_map import Budget, SortedMap
+from storage.kv.state.sorted_map import Budget, LargeChange, SortedMap
 from tests.support.tiny_pages import use_tiny_pages
 
 
@@ -37,7 +37,12 @@ def test_a_map_with_tiny_pages_and_its_copies_behave_as_dicts(monkeypatch, seed)
     for step in range(2000):
         paged, model = rng.choice(twins[:1] * 4 + twins)
         key, value = any_key(), rng.choice([b"", b"a", b"b" * 90, b"c" * 700, b"%d" % step])
-        if rng.random() < (0.2, 0.8)[step // 500 % 2]:
+        if step % 7 == 0:
+            removed = {one: model.pop(one) for one in rng.sample([*model], min(len(model), rng.randrange(12)))}
+            added = dict.fromkeys({any_key() for _ in range(rng.randrange(12))} - model.keys(), value)
+            paged.exchange(removed, added)
+            model |= sorted(added.items())
+        elif rng.random() < (0.2, 0.8)[step // 500 % 2]:
             key = rng.choice([key, *model])
             assert paged.delete(key) == model.pop(key, None)
         elif step % 50:
@@ -54,9 +59,13 @@ def test_a_map_with_tiny_pages_and_its_copies_behave_as_dicts(monkeypatch, seed)
         if step % 23 == 0:
             other, its_model = rng.choice(twins)
             assert paged.changed_since(other) == {key for key, _ in model.items() ^ its_model.items()}
-            assert paged.keys_with(NOTED_PART) == sorted(key for key in model if NOTED_PART in key)
+            noted = sorted(key for key in model if NOTED_PART in key)
+            assert paged.keys_with(NOTED_PART) == noted
+            assert paged.keys_with(NOTED_PART, start, 2) == [one for one in noted if one >= start][:2]
             assert [*paged.freeze()] == sorted(model.items())
             assert paged.size() == sum(map(len, [*model, *model.values()]))
+            paid = (block for first, block in zip(paged._firsts, paged._blocks, strict=True) if first in paged._written)
+            assert paged._hot_bytes == sum(block.weight() for block in paid)
             twins = [*rng.sample(twins, min(2, len(twins))), (paged.copy(), dict(model))]
 
 
@@ -113,3 +122,31 @@ def test_threads_pack_and_read_their_maps_at_once(budget):
     with ThreadPoolExecutor(4) as threads:
         read = threads.map(lambda count: [*SortedMap.of_sorted(rows(count)).freeze()], [5000] * 4)
         assert [*read] == [[*rows(5000)]] * 4
+
+
+def test_an_exchange_unpacks_no_page(budget, monkeypatch):
+    filled, pairs = SortedMap.of_sorted(rows(20_000)), dict(random.Random(1).sample([*rows(20_000)], 100))
+    budget.left += 1 << 20
+    with monkeypatch.context() as patch:
+        patch.delattr(CompressedPage, "unpack")
+        patch.delattr(CompressedPage, "read")
+        filled.exchange(pairs, {})
+
+    assert dict(filled.freeze()) == {key: value for key, value in rows(20_000) if key not in pairs}
+
+
+def test_a_large_change_overdraws_the_budget_only_so_far_and_is_packed_afterwards(budget):
+    filled, large = SortedMap.of_sorted(rows(20_000)), LargeChange()
+    budget.overdraft = 100_000
+    lowest = 0
+
+    with large.of(filled):
+        for pair in random.Random(1).sample([*rows(20_000)], 3_000):
+            filled.put(*pair)
+            lowest = min(lowest, budget.left)
+    while large.has_work:
+        large.pack_some()
+
+    assert -100_000 < lowest < -90_000
+    assert hot_bytes(filled) <= budget.left
+    assert [*filled.freeze()] == [*rows(20_000)]

@@ -1,11 +1,11 @@
-"""A map of records in a snapshot of level 6 (snapshot.py): its blocks as they lie in memory.
+"""A map of records in a snapshot of level 6 (storage/kv/snapshot.py): its blocks as they lie in memory.
 
 Nothing is compressed to write it, and nothing is unpacked to read it. A frame is a length, and so many bytes of
 MessagePack. The layout:
 
 - the frame `_Map`; then for each block, the frame `_SavedBlock`, its frames of hot pairs, and its frames of pages
 - a frame that says whether a key has a deadline
-- if so: a frame with the deadlines of each block, and the three sets of timers (state/timers.py), each as a map.
+- if so: a frame with the deadlines of each block, and the three sets of timers (timers.py), each as a map.
   Those of an index are empty.
 """
 

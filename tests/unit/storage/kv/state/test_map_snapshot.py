@@ -9,9 +9,9 @@ from storage.errors import BadSnapshotError, DamagedPageError
 from storage.kv.messages.commit_protocol import Fetched, IndexFetch, TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart, row_key
 from storage.kv.messages.protocol import encode, put
+from storage.kv.state.index_maps import Entries
 from storage.kv.state.indexes import Indexes
 from storage.kv.state.pages import CompressedPage
-from storage.kv.state.sorted_map import SortedMap
 from storage.kv.store import KeyValueStore
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
 from tests.support.tiny_pages import damage, use_tiny_pages
@@ -85,14 +85,14 @@ def test_an_index_of_expiring_rows_is_built_without_a_write_out_of_order(monkeyp
     """Each would unpack a page, and a step of a build has thousands of entries."""
     use_tiny_pages(monkeypatch)
     keys = filled().keyspace
-    with mock.patch.object(SortedMap, "put", side_effect=AssertionError):
+    with mock.patch.object(Entries, "put", side_effect=AssertionError):
         built = Indexes.loaded(keys.records, keys.indexes.rows())
     assert built.size == keys.indexes.size
 
 
 def test_a_digest_covers_the_entries_of_an_index():
     store = filled()
-    before, entries = compared(store), store.keyspace.indexes.get(PLAN.key(TABLE).encode()).entries
+    before, entries = compared(store), store.keyspace.indexes.get(PLAN.key(TABLE).encode()).entries_to_change()
     place, stub = next(entries.freeze())
     entries.delete(place)
     entries.put(place[:-1] + b"x", stub)

@@ -1,0 +1,172 @@
+"""Where the entries of ready indexes are kept, so that a hundred thousand small indexes cost little.
+
+A sorted map is several objects. With a map for every index, the garbage collector would visit millions of objects in
+one pause, and a snapshot would have to copy every map in one turn. So only large and recently used indexes are *open*
+maps. Every other index is *closed*: it is the bytes that a snapshot has for it, stored as one value of a shared map.
+
+Which indexes are open differs between servers. No result depends on it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from storage.chunk_stream import ChunkStream
+from storage.kv.state.map_snapshot import map_pieces, read_map
+from storage.kv.state.pages import report_damage
+from storage.kv.state.record_map import RecordMap
+from storage.kv.state.records import IS_TIMED, deadline_of, first_head, with_deadline
+from storage.kv.state.sorted_map import SortedMap
+
+OPEN_MAX = 2_048
+"""How many of the most recently used indexes stay open."""
+CLOSED_ENTRIES_MAX: Final = 4_096
+"""A larger index is never closed, because closing it and opening it again would take too long."""
+LASTING: Final = b"\0"
+"""The stub of a row that has no deadline."""
+
+_UNPACKED_ENTRIES_MAX: Final = 64
+"""So few entries get no page of their own. The shared map compresses them together with their neighbours."""
+_ENTRY_BYTES: Final = 8
+"""What an entry counts beside its text, as a record's head does."""
+_TIMED_STUB_BYTES: Final = len(with_deadline(first_head(0), 1))
+_HEAD: Final = Struct(">QI")
+"""A closed index begins with its `charged_bytes`, and a CRC-32 of the rest."""
+
+
+class Entries(RecordMap):
+    """Each entry with its row's name, and a stub of the row's record that has only its deadline."""
+
+    # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
+    BLOCKS_SMALLER_BY = 8
+    # An entry ends with its row.
+    HAS_TIMERS = False
+
+    @property
+    def charged_bytes(self) -> int:
+        """What the entries count towards the quota."""
+        stub_bytes = len(LASTING) * (self._count - self.timed_count) + _TIMED_STUB_BYTES * self.timed_count
+        return self._size - stub_bytes + _ENTRY_BYTES * self._count
+
+
+def stub_of(record: bytes) -> bytes:
+    """What an index keeps of a row's record."""
+    return with_deadline(first_head(0), deadline_of(record)) if record[0] == IS_TIMED else LASTING
+
+
+class FrozenMaps:
+    """The ready indexes as of one moment. Each method goes through them in the order of their keys."""
+
+    def __init__(self, closed: SortedMap, changed: dict[bytes, Entries], key_bytes: int) -> None:
+        self._closed, self._changed = closed, changed
+        self.key_bytes = key_bytes
+        """The size of all keys in MessagePack."""
+
+    def __len__(self) -> int:
+        return len(self._closed)
+
+    def keys(self) -> Iterator[bytes]:
+        """The keys of the definitions."""
+        return (key for key, _ in self._closed.freeze())
+
+    def sizes(self) -> Iterator[tuple[bytes, int]]:
+        """Each key with the `charged_bytes` of its index."""
+        for key, data in self._closed.freeze():
+            yield key, _HEAD.unpack_from(data)[0] if data else self._changed[key].charged_bytes
+
+    def maps(self) -> Iterator[tuple[bytes, Entries]]:
+        """Each key with the entries of its index."""
+        for key, data in self._closed.freeze():
+            yield key, _opened(data) if data else self._changed[key]
+
+    def pieces(self) -> Iterator[bytes]:
+        """The maps as a snapshot has them."""
+        for key, data in self._closed.freeze():
+            yield from [_checked(data)] if data else map_pieces(self._changed[key])
+
+
+class IndexMaps:
+    """The entries of all ready indexes, by the keys of their definitions.
+
+    A map that a method returns may be closed by the next call, so finish changing one index before asking for another.
+    """
+
+    def __init__(self) -> None:
+        self._closed = SortedMap()
+        """Every index. Its value is empty while the index is in `_changed`."""
+        self._changed: dict[bytes, Entries] = {}
+        self._recent: OrderedDict[bytes, Entries] = OrderedDict()
+        """The most recently used index comes last."""
+        self._key_bytes = 0
+
+    def to_read(self, key: bytes) -> Entries:
+        """The entries of an index, which the caller must not change."""
+        if (entries := self._recent.get(key)) is not None:
+            self._recent.move_to_end(key)
+            return entries
+        if (entries := self._changed.get(key)) is None:
+            entries = _opened(self._closed.get(key) or b"")
+        self._keep_open(key, entries)
+        return entries
+
+    def to_change(self, key: bytes) -> Entries:
+        """The entries of an index, which the caller may change."""
+        entries = self.to_read(key)
+        if key not in self._changed:
+            self._changed[key] = entries
+            self._closed.put(key, b"")
+        return entries
+
+    def add(self, key: bytes, entries: Entries) -> None:
+        """Take over an index that has become ready."""
+        self._closed.put(key, b"")
+        self._changed[key] = entries
+        self._key_bytes += _encoded_bytes(key)
+        self._keep_open(key, entries)
+
+    def remove(self, key: bytes) -> None:
+        """Drop an index if it is here. None of its pages is unpacked."""
+        if self._closed.delete(key) is not None:
+            self._key_bytes -= _encoded_bytes(key)
+            self._changed.pop(key, None)
+            self._recent.pop(key, None)
+
+    def frozen(self) -> FrozenMaps:
+        """All indexes as of now. Only the open ones that have changed are copied."""
+        changed = {key: entries.copy() for key, entries in self._changed.items()}
+        return FrozenMaps(self._closed.copy(), changed, self._key_bytes)
+
+    def _keep_open(self, key: bytes, entries: Entries) -> None:
+        self._recent[key] = entries
+        if len(self._recent) > OPEN_MAX:
+            oldest, entries = self._recent.popitem(last=False)
+            if oldest in self._changed and len(entries) <= CLOSED_ENTRIES_MAX:
+                if len(entries) > _UNPACKED_ENTRIES_MAX or entries.has_pages():
+                    entries.pack()
+                self._closed.put(oldest, _closed(entries.charged_bytes, map_pieces(entries)))
+                del self._changed[oldest]
+
+
+def _closed(charged_bytes: int, pieces: Iterable[bytes]) -> bytes:
+    saved = b"".join(pieces)
+    return _HEAD.pack(charged_bytes, crc32(saved)) + saved
+
+
+def _checked(data: bytes) -> bytes:
+    """The saved map in a closed index. Raises DamagedPageError, so that no damage reaches a disk."""
+    saved = data[_HEAD.size :]
+    if crc32(saved) != _HEAD.unpack_from(data)[1]:
+        report_damage()
+    return saved
+
+
+def _opened(data: bytes) -> Entries:
+    return read_map(ChunkStream([_checked(data)]), Entries)
+
+
+def _encoded_bytes(key: bytes) -> int:
+    return len(key) + (2 if len(key) < 256 else 3)

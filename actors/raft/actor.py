@@ -105,7 +105,7 @@ LOAD_TIMEOUT_S = 120.0
 
 APPLY_ENTRIES_PER_TURN = 64
 APPLY_TURN_S = 0.02
-"""After this long the rest waits behind heartbeats: commands of a program's own state machine may be slow."""
+"""After this long, further entries wait until the event loop has served its sockets and timers."""
 SLOW_ENTRY_S = 0.25
 TIMER_SLACK_S = 0.01
 PEERS_MAX = 1024
@@ -146,6 +146,9 @@ class RaftActor(Actor):
     _loading: Loading | None
     _restoring: Restoring
     _backups: BackupSource
+
+    _is_on_break = False
+    """Whether a turn has used up its time for applying, and the event loop has not served its sockets since."""
 
     def __init__(
         self,
@@ -426,6 +429,10 @@ class RaftActor(Actor):
     def _on_continue(self, msg: Continue, sender: Sender) -> None:
         """Have one more turn: it follows every message."""
         self._is_turn_for_reads_due = False
+        if msg.ends_break:
+            self._is_on_break = False
+            # An overdue heartbeat has to leave before the next entry, and its own timer may come after this one.
+            self._core.tick(self.context.now())
 
     @handles(MemberChanged)
     def _on_member(self, msg: MemberChanged, sender: Sender) -> None:
@@ -621,7 +628,7 @@ class RaftActor(Actor):
 
     def _apply(self) -> None:
         core = self._core
-        if self._restorer.is_under_way or self._preloader.is_under_way:
+        if self._is_on_break or self._restorer.is_under_way or self._preloader.is_under_way:
             return
         if core.restore is not None:
             self._begin_restore()
@@ -639,16 +646,20 @@ class RaftActor(Actor):
             self._apply_entry(entry)
             applied_bytes += len(entry[0])
             now = self.context.now()
+            core.took(now, entry[1], now - before)
             if now - before >= SLOW_ENTRY_S:
                 _log.warning(
-                    "the state machine took %.0f ms for one entry: this server says nothing meanwhile, and others may "
-                    "elect a new leader; let a command do less",
+                    "the state machine took %.0f ms for one entry: all other requests wait meanwhile; let a "
+                    "command do less",
                     (now - before) * 1000,
                 )
             if entry[1] == self._comparison.digester.index:
                 self._comparison.digester.reached()
                 self._drive_comparison()
             if now - began >= APPLY_TURN_S:
+                # Every message brings another turn. Only a timer comes after all the sockets that are waiting.
+                self._is_on_break = True
+                self.context.after(0.0, Continue(ends_break=True))
                 break
         if 0 < core.state.loads_until <= self._applier.applied:
             self._go_on()  # The next turn tells the leader.

@@ -263,4 +263,4 @@ def _match(core: RaftCore, server_id: str) -> int | None:
 
 def _heard_s_ago(core: RaftCore, server_id: str) -> float | None:
     progress = core.leader.progress.get(server_id) if core.state.engine.is_leader else None
-    return None if progress is None else round(max(core.state.now - progress.last_ack, 0.0), 3)
+    return None if progress is None else round(core.leader.silent_s(progress), 3)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import define, field
 
 from actors.raft.core.entries import decode_commands
+from actors.raft.core.long_entries import SLOWER
 from actors.raft.core.messages import (
     Append,
     AppendReply,
@@ -62,6 +63,8 @@ class _Books:
     won_at: float = 0.0
     compared: tuple[int, int] = (0, 0)
     """The term of a leader, and up to where the log is known to be that leader's."""
+    applying_s: float = 0.0
+    """How long all long entries have taken together."""
     hands_over: tuple[int, float] = (0, 0.0)
     """The term of a leader that hands over, and until when it does."""
 
@@ -123,7 +126,7 @@ class Conduct:
         in_term, until = books.hands_over
         if in_term == state.engine.term and now > until + SLACK_S and self._core.handover.is_under_way:
             self._breach(Invariant.TRANSFER, "hands over for more than an election timeout")
-        since = now - self._timing.election_max_s - SLACK_S
+        since = now - self._timing.election_max_s - SLOWER * books.applying_s - SLACK_S
         if state.engine.is_leader and books.won_at < since:
             for peer, counter in self._core.leader.progress.items():
                 if peer not in books.answered_at or books.answered_at[peer][1] is not counter:
@@ -131,6 +134,11 @@ class Conduct:
             heard = [peer for peer, (at, _) in books.answered_at.items() if at >= since]
             if not state.is_quorum(heard):
                 self._breach(Invariant.CHECK_QUORUM, f"leads term {state.engine.term}, and only {heard} answer")
+
+    def took(self, now: float, index: int, took_s: float) -> None:
+        """An entry has taken long to apply."""
+        self._core.took(now, index, took_s)
+        self._books.applying_s += took_s
 
     def peer_gone(self, now: float, peer: str) -> None:
         """There is evidence against a peer."""

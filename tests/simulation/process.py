@@ -158,7 +158,10 @@ class Process:
             return
         self.is_paused = False
         backlog, self._backlog = self._backlog, []
-        self.resumed()
+        if self.server.busy_s:
+            self._finish_entry()
+        else:
+            self.resumed()
         life = self.life
         for action in backlog:
             if self.life == life:
@@ -234,6 +237,21 @@ class Process:
                 self.server.conduct.tick(self.local_now())
             self.wake()
 
+    def _finish_entry(self) -> None:
+        """A long entry is applied. The timers act before the waiting messages are read, which is the worse order."""
+        server = self.server
+        server.conduct.took(self.local_now(), server.applied, server.busy_s * server.rate)
+        server.conduct.tick(self.local_now())
+        self._later_for_raft(0.0, self._end_break)
+
+    def _end_break(self) -> None:
+        self.server.busy_s = 0.0
+        self.wake()
+
+    def _resume_life(self, life: int) -> None:
+        if self.life == life:
+            self.resume()
+
     # --- the turn -------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
@@ -246,6 +264,8 @@ class Process:
     def _turn(self) -> None:
         self._turn_due = False
         server, simulation = self.server, self.simulation
+        if server.busy_s:
+            return  # As in the raft actor, the waiting messages are read before the next entry is applied.
         now = simulation.clock.now
         self._mind_disk()
         if self.has_callers and simulation.is_stormy:
@@ -273,6 +293,9 @@ class Process:
             self.wake()
         if server.judge.follower_commit > follower_commit:
             self._chase_commit()
+        if server.busy_s:
+            self.pause()
+            simulation.clock.later(server.busy_s, partial(self._resume_life, self.life))
 
     def _chase_commit(self) -> None:
         """Read everywhere at the worst moment: this follower has committed what its leader has not."""

@@ -127,6 +127,10 @@ class SimServer:
     """Whether its disk may hold snapshots that are not sent any more."""
     applies_later: bool = False
     """Whether it put applying off in its last turn."""
+    apply_s: Callable[[Entry], float] | None = None
+    """How long an entry takes to apply. Without this function, applying takes no time."""
+    busy_s: float = 0.0
+    """How long the last turn's last entry takes. The driver lets that time pass."""
     last_token: int = 0
     _proposes_at: float = 0.0
     """By its own clock."""
@@ -214,7 +218,7 @@ class SimServer:
         self.applier = Applier(self.make_machine(self.effects))
         self.queries, self.floors = {}, {}
         self.is_restoring = self.applies_later = False
-        self.holds_snapshots = True
+        self.holds_snapshots, self.busy_s = True, 0.0
         self.seen = Seen(term=self.disk.state.term)
         loaded = loaded or self.disk.load()
         clock = self.clock(now)
@@ -389,6 +393,9 @@ class SimServer:
             self.effects.clear()
             if len(self.applier.answers) > heard:
                 self._heard(heard)
+            if self.apply_s is not None and (busy_s := self.apply_s(entry)):
+                self.busy_s = busy_s
+                break
 
     def _answer(self) -> None:
         heard = len(self.applier.answers)

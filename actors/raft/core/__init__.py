@@ -12,4 +12,5 @@
 - snapshots.py: snapshots between servers
 - lineage.py: which copies count against another, and the dispute when too few do
 - stuck_disk.py: when a write neither ends nor fails; stalled_peers.py: followers that answer but do not store
+- long_entries.py: entries that take so long to apply that a server seems dead
 """

@@ -20,6 +20,7 @@ from actors.raft.core.follower_commit import FollowerCommit
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX, Journal
 from actors.raft.core.leader import Leader
 from actors.raft.core.lineage import loaded_lineage
+from actors.raft.core.long_entries import SLOWER
 from actors.raft.core.membership_changes import MembershipChanges
 from actors.raft.core.messages import (
     Append,
@@ -112,7 +113,7 @@ class RaftCore:
     4. Send ``take_chunks()`` too, with their bytes and checksum from disk, or not at all; the core keeps none. Keep the
        snapshots of ``sender.in_use`` on disk, whatever newer one is written.
     5. Apply ``committed()`` in order and say ``applied(index)``; but restore ``take_restore()`` first, if there is one,
-       and say ``restored(index)``.
+       and say ``restored(index)``. Say how long each entry ``took()``.
     6. Answer reads of ``take_reads()`` whose index is applied; tell ``take_failed_reads()`` to try again.
     7. Call ``tick()`` at ``next_deadline()`` at the latest.
     8. When the disk refuses a write, keep it and ``halt()``; ``resume()`` when what was refused is on disk.
@@ -360,6 +361,13 @@ class RaftCore:
         if 0 < self.state.loads_until <= index:
             self.follower.loaded()
 
+    def took(self, now: float, index: int, took_s: float) -> None:
+        """The entry at ``index`` has just been applied, which took this long."""
+        # A quicker entry fits into an election timeout on a slower server too.
+        if SLOWER * took_s >= self.state.timing.election_min_s:
+            self.state.now = now
+            self.state.long_entries.add(now, index, took_s)
+
     def restored(self, index: int) -> None:
         """The state machine is set to the snapshot at ``index``. What was committed meanwhile is part of the load."""
         state = self.state
@@ -385,7 +393,7 @@ class RaftCore:
             return self.reads.deadline
         if self.state.engine.is_leader:
             return min(self.leader.heartbeat_at, self.leader.spread.due_at, self.reads.deadline)
-        return min(self.election.deadline, self.reads.deadline)
+        return min(self.election.due_at, self.reads.deadline)
 
     # --- what it says of itself -----------------------------------------------------------------------------------
 

@@ -18,8 +18,10 @@ stand before it. Rules:
 6. A server does not vote for one that, as leader, contradicted what is committed here (state.py).
 7. A server that still loads its state votes, but leaves the others two timeouts to replace a leader. Then it stands
    too, since it may have the longest log.
+8. Entries that take long to apply extend the timeout (long_entries.py).
 """
 
+from math import inf
 from typing import Literal
 
 from actors.raft.core.messages import VoteReply, VoteRequest
@@ -38,11 +40,21 @@ class Election:
         self.campaigns = 0
         """How often this server has stood for election; lost pre-votes do not count."""
         self.deadline = state.now
+        """When the timeout ends, unless long entries extend it."""
+        self._reset_at = state.now
         self._asked_at = state.now
         self._trip_s = 0.0
         """How long the latest successful pre-vote took."""
         if not state.is_quorum(()):
             self.reset()
+
+    @property
+    def due_at(self) -> float:
+        """When this server asks for pre-votes, unless it hears a leader before."""
+        state = self._state
+        if state.leader is None or state.leader_gone_until > -inf:
+            return self.deadline
+        return self.deadline + max(state.long_entries.busy_s(self._reset_at), state.leader_allowance_s())
 
     def reset(self) -> None:
         """Wait a fresh random election timeout, and drop a candidacy that is under way."""
@@ -53,6 +65,7 @@ class Election:
             shortest = max(timing.heartbeat_s, 2 * self._trip_s)
             longest = 2 * shortest
         self.deadline = state.now + state.rng.uniform(shortest, longest)
+        self._reset_at = state.now
         self._stage = "none"
         self._voters.clear()
 
@@ -69,7 +82,7 @@ class Election:
     def tick(self) -> bool:
         """Begin a pre-vote when the timer is due; returns whether it is won at once, for want of other voters."""
         state = self._state
-        if state.now < self.deadline or state.engine.is_leader:
+        if state.now < self.due_at or state.engine.is_leader:
             return False
         # The answers to an earlier question count for this one.
         if self._stage != "pre" or state.now - self._asked_at > state.timing.election_max_s:

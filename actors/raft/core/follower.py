@@ -105,6 +105,7 @@ class Follower:
             return
         self.hear_commit(heartbeat.commit)
         state.freshness.heard(state.now, heartbeat.commit + heartbeat.ahead)
+        state.leader_applied = heartbeat.commit - heartbeat.unapplied
         if heartbeat.wants_reply:
             self._answer_round(
                 leader, heartbeat.round, self._clocks.answer(heartbeat.clock) if heartbeat.clock else None
@@ -114,8 +115,10 @@ class Follower:
         state = self._state
         wants = state.now < state.news_wanted_until, state.now < state.commits_wanted_until
         self._said_loading = state.loads_until > 0
+        verified = state.verified_index
+        unapplied = max(0, verified - state.freshness.applied_index)
         reply = HeartbeatReply(
-            state.engine.term, round_, state.verified_index, state.known_level, *wants, clock, self._said_loading
+            state.engine.term, round_, verified, state.known_level, *wants, clock, self._said_loading, unapplied
         )
         state.outbox.send(leader, reply)
 

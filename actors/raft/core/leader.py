@@ -10,6 +10,7 @@ from attrs import define, field
 from actors.raft.core.clocks import Clocks
 from actors.raft.core.follower_commit import Announcements
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.long_entries import LARGE_BYTES
 from actors.raft.core.messages import Append, AppendReply, ClockQuestion, Heartbeat, HeartbeatReply, LevelAppend
 from actors.raft.core.state import RaftState
 from storage.disk.log_table import Entry
@@ -123,6 +124,8 @@ class Progress:
     helped_at: float = -inf
     """When it last acknowledged what was not committed yet."""
     acked_round: int = 0
+    applied: int = 0
+    """How far it had applied the log when it last answered a heartbeat."""
     in_flight: deque[tuple[int, int]] = field(factory=deque)
     in_flight_bytes: int = 0
     has_snapshot_pending: bool = False
@@ -182,6 +185,7 @@ class Leader:
     10. A peer that serves local reads is told of a commit before the client is, by an append or else a heartbeat. The
         client's next command would otherwise read there what its last one has replaced, and lose. It is also told of
         the leader's syncs, so that it can commit by itself (follower_commit.py).
+    11. Every peer is sent a large entry, and is told of its commit, before the leader applies it (long_entries.py).
     """
 
     is_established = False
@@ -226,6 +230,17 @@ class Leader:
         self.spread.observe()
         if self.told_commits:
             self.is_replication_due = True
+        for data, _, _ in state.journal.entries(before + 1, state.engine.commit):
+            if len(data) >= LARGE_BYTES:
+                self._tell_everybody()
+                break
+
+    def _tell_everybody(self) -> None:
+        """Have all peers apply what is committed while this server does (rule 11)."""
+        beat = self._beat(wants_reply=False)
+        for peer in self.progress:
+            self.hurry(peer)
+            self._state.outbox.send(peer, beat)
 
     def reconfigured(self) -> None:
         """Peers came or went."""
@@ -411,7 +426,8 @@ class Leader:
     def _beat(self, *, wants_reply: bool, clock: ClockQuestion | None = None) -> Heartbeat:
         engine = self._state.engine
         ahead = self.announcements.floor() - engine.commit
-        return Heartbeat(engine.term, self.round, engine.commit, wants_reply, clock, ahead)
+        unapplied = max(0, engine.commit - self._state.freshness.applied_index)
+        return Heartbeat(engine.term, self.round, engine.commit, wants_reply, clock, ahead, unapplied)
 
     def _bare_majority(self, rank: Callable[[Progress], float]) -> list[str]:
         """As many other voters as make a majority with this server: those that rank highest."""
@@ -430,6 +446,7 @@ class Leader:
         if progress is not None and reply.round <= self.round:
             progress.last_ack = self._state.now
             progress.acked_round = max(progress.acked_round, reply.round)
+            progress.applied = reply.verified - reply.unapplied
             progress.wants_news, progress.is_loading = reply.wants_news, reply.is_loading
             if not reply.wants_commits:
                 self.told_commits.pop(peer, None)
@@ -462,13 +479,27 @@ class Leader:
 
     def hears_quorum(self) -> bool:
         """Whether a majority has answered within the largest election timeout (row 10)."""
-        since = self._state.now - self._state.timing.election_max_s
-        return self._state.is_quorum(peer for peer, p in self.progress.items() if p.last_ack >= since)
+        return self._state.is_quorum(peer for peer, p in self.progress.items() if self._is_heard(p))
+
+    def _is_heard(self, progress: Progress) -> bool:
+        """Whether a peer has answered within the largest election timeout, which long entries extend."""
+        state = self._state
+        overdue_s = state.now - state.timing.election_max_s - progress.last_ack
+        return (
+            overdue_s <= 0
+            or overdue_s <= state.long_entries.busy_s(progress.last_ack)
+            or overdue_s <= state.long_entries.allowance_s(progress.applied)
+        )
+
+    def silent_s(self, progress: Progress) -> float:
+        """How long a peer has not answered, without the time that this server has spent on long entries."""
+        state = self._state
+        return max(0.0, state.now - progress.last_ack - state.long_entries.busy_s(progress.last_ack))
 
     def working_peers(self) -> list[str]:
         """The peers that have answered within the largest election timeout, and are not stalled."""
-        since = self._state.now - self._state.timing.election_max_s
-        return [peer for peer, p in self.progress.items() if p.last_ack >= since and not p.lag.is_stalled]
+        timeout_s = self._state.timing.election_max_s
+        return [peer for peer, p in self.progress.items() if self.silent_s(p) <= timeout_s and not p.lag.is_stalled]
 
     @property
     def knows_who_answers(self) -> bool:

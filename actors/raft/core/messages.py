@@ -125,6 +125,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
 
     wants_reply: whether the leader has a use for an answer.
     ahead: how many entries after ``commit`` a follower may have committed. Only the age of stale reads uses it.
+    unapplied: how many entries up to ``commit`` the leader has yet to apply; releases before 0.7.0 do not say.
     """
 
     term: int
@@ -133,6 +134,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     wants_reply: bool = True
     clock: ClockQuestion | None = None
     ahead: int = 0
+    unapplied: int = 0
 
 
 @message("raft.heartbeat_reply", urgent=True)
@@ -145,6 +147,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     wants_news: whether clients there watch, or have read lately; earlier releases do not say.
     wants_commits: whether clients there have made local reads lately; releases before 0.4.0 serve none.
     is_loading: whether it still loads its state; releases before 0.6.0 do not say.
+    unapplied: how many entries up to ``verified`` it has yet to apply; releases before 0.7.0 do not say.
     """
 
     term: int
@@ -155,6 +158,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     wants_commits: bool = False
     clock: ClockAnswer | None = None
     is_loading: bool = False
+    unapplied: int = 0
 
 
 # --- between servers: reads and snapshots ---------------------------------------------------------------------------
@@ -464,7 +468,12 @@ class Tick(Struct, frozen=True):
 
 @message("raft.continue")
 class Continue(Struct, frozen=True):
-    """The raft actor's note to itself: there is more to do than one turn may take."""
+    """The raft actor's note to itself: there is more to do than one turn may take.
+
+    ends_break: the event loop has served its sockets, so the actor may apply entries again.
+    """
+
+    ends_break: bool = False
 
 
 @message("raft.retry_disk")

@@ -12,6 +12,7 @@ from actors.raft.core.configuration import Configuration, ConfigurationLog, Disp
 from actors.raft.core.engine import Engine
 from actors.raft.core.journal import Journal
 from actors.raft.core.lineage import Lineage
+from actors.raft.core.long_entries import LongEntries
 from storage.disk.raft_messages import SnapshotSave
 
 
@@ -204,6 +205,8 @@ class RaftState:
     leader_heard_at: float = -inf
     leader_gone_until: float = -inf
     """Until then the leader's process is taken for dead, because its port refused a connection."""
+    leader_applied: int = 0
+    """How far the leader had applied the log when it sent its last heartbeat."""
     news_wanted_until: float = -inf
     """Clients of this server watch, or have read lately (actors/raft/turn.py)."""
     commits_wanted_until: float = -inf
@@ -216,6 +219,7 @@ class RaftState:
     freshness: Freshness = field(factory=Freshness)
     quarantine: Quarantine = field(factory=Quarantine)
     lineage: Lineage = field(factory=Lineage)
+    long_entries: LongEntries = field(factory=LongEntries)
     heard_dispute: Dispute | None = None
     """The dispute in the last verdict. The configuration has it later, and below level 4 never."""
     may_serve: Callable[[], bool] | None = None
@@ -274,7 +278,11 @@ class RaftState:
             return True
         if self.leader is None or self.now < self.leader_gone_until:
             return False
-        return self.now - self.leader_heard_at < self.timing.election_min_s
+        return self.now - self.leader_heard_at < self.timing.election_min_s + self.leader_allowance_s()
+
+    def leader_allowance_s(self) -> float:
+        """How much longer than usual the leader may be silent, because it may still be applying a long entry."""
+        return 0.0 if self.leader_gone_until > -inf else self.long_entries.allowance_s(self.leader_applied)
 
     def reconfigured(self) -> None:
         """The configuration in force has changed: tell the engine who its peers are and which of them vote."""

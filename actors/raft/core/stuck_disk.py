@@ -10,6 +10,7 @@ Its event loop goes on. So a leader's heartbeats would keep the others from elec
    leader that is stuck at one waits ``UNPROVEN`` times as long, and then hands over if a majority answers.
 4. A follower with a stuck write fails linearizable reads, so that clients ask another server: it falls behind. Its
    leader counts it as failed (stalled_peers.py).
+5. The time that this server spends on long entries does not count, because it cannot hear its disk meanwhile.
 """
 
 from math import inf
@@ -47,7 +48,10 @@ class StuckDisk:
     @property
     def waited_s(self) -> float:
         """How long the write under way has taken so far."""
-        return self._state.now - self.moved_at
+        return self._since_s(self.moved_at)
+
+    def _since_s(self, moment: float) -> float:
+        return self._state.now - moment - self._state.long_entries.busy_s(moment)
 
     def must_hand_over(self) -> bool:
         """Whether the others would do better without this leader. To be called at each of its ticks."""
@@ -60,7 +64,8 @@ class StuckDisk:
         heard = [peer for peer in self._leader.working_peers() if not self._leader.progress[peer].is_in_quarantine]
         if state.configuration.is_quorum(peer for peer in heard if state.engine.match_index[peer] >= index):
             self._others_at = min(self._others_at, state.now)
-            return state.now - self._others_at > max(self._stuck_s, SLOWER * (self._others_at - self._watched_from))
+            others_took_s = self._others_at - self._watched_from
+            return self._since_s(self._others_at) > max(self._stuck_s, SLOWER * others_took_s)
         is_unsent = state.configurations.latest_index >= index
-        is_overdue = state.now - self._watched_from > UNPROVEN * self._stuck_s
+        is_overdue = self._since_s(self._watched_from) > UNPROVEN * self._stuck_s
         return is_unsent and is_overdue and state.configuration.is_quorum(heard)

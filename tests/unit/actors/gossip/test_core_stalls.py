@@ -57,6 +57,21 @@ def test_the_whole_machine_stands_still(config: GossipConfig, size: int) -> None
         assert not blamed(hosts), seed
 
 
+@pytest.mark.parametrize("config", [LAN, LOCAL], ids=["lan", "local"])
+def test_servers_take_different_times_for_a_long_entry(config: GossipConfig) -> None:
+    """All stop at once. Two of them continue after 1 s, and the third after 3 s."""
+    for seed in SEEDS:
+        net = Net(seed, config)
+        hosts = net.cluster(3)
+        for host in hosts:
+            host.is_paused = True
+        for host, pause_s in zip(hosts, (1.0, 0.0, 2.0), strict=True):
+            net.run(pause_s)
+            host.resume()
+        net.run(WHOLE_MAX_S)
+        assert not blamed(hosts), seed
+
+
 def test_no_time_runs_out_while_a_server_stands_still() -> None:
     """A suspect has as long to object as if nothing had been, and the next round of gossip keeps its distance."""
     lone = Lone("a", "b", "c")

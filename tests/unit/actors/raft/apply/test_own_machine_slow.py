@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from actors.raft.actor import APPLY_TURN_S
+from actors.raft.core.messages import Continue
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.raft.actor_harness import House, house
 from tests.unit.actors.runtime.virtual_time import story
@@ -41,6 +42,35 @@ async def test_slow_commands_let_others_in(
         built.propose(ENTRIES)
         await built.pass_time(1.0)
         assert "the state machine took 300 ms for one entry" in caplog.text
+
+
+@story
+async def test_the_event_loop_comes_round_between_slow_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every message brings a turn, as those of many ready sockets do, but only one of these turns applies an entry."""
+    async with house(tmp_path) as built:
+        for key in range(ENTRIES):
+            built.propose(key)
+            await built.pass_time(0.1)
+        loop, apply, system = built.stage.loop, KeyValueStore.apply, built.stage.system
+        events: list[str] = []
+
+        def socket_is_ready() -> None:
+            system.scheduler.is_awake = True
+            built.stage.tell("raft", Continue())
+            system.scheduler.run()
+
+        def apply_slowly(store: KeyValueStore, command: bytes) -> bytes:
+            events.append("entry")
+            loop.call_later(0.0, events.append, "timer")
+            for _ in range(3):
+                loop.call_soon(socket_is_ready)
+            loop.advance(2 * APPLY_TURN_S)
+            return apply(store, command)
+
+        monkeypatch.setattr(KeyValueStore, "apply", apply_slowly)
+        await restarted(built)
+        await built.pass_time(1.0)
+        assert events == ["entry", "timer"] * ENTRIES
 
 
 async def restarted(built: House) -> list[float]:

@@ -160,3 +160,23 @@ def test_only_so_many_answers_wait_for_a_stuck_disk(monkeypatch: pytest.MonkeyPa
 
     stage.pass_time(1.0)
     assert stage.state("s0").engine.match_index["s1"] == stage.last_index("s0")
+
+
+def test_the_time_for_a_long_entry_is_not_held_against_the_disk() -> None:
+    """The write may have ended long ago, but the leader hears of that only after the entry."""
+    stage = Stage()
+    stage.elect("s0")
+    stage.slow_disks.add("s0")
+    stage.propose("s0")
+    stage.settle()
+    stage.tick("s0")
+    core = stage["s0"].core
+    stage.now += 5.0
+    core.took(stage.now, core.applied_index, 5.0)
+    stage.tick("s0")
+    assert stage["s0"].leads
+    assert not core.stuck_disk.is_stuck
+
+    stage.settle()
+    stage.pass_time(3.0)
+    assert not stage["s0"].leads

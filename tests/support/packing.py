@@ -1,0 +1,13 @@
+"""`python -m tests.support.packing`: the command line, for servers that pack even a small store into pages."""
+
+import sys
+
+from cli import main
+from storage.kv.state.sorted_map import Budget, SortedMap
+
+PACKING = (sys.executable, "-mtests.support.packing")
+"""For `Cluster.program`. These servers have the usual timeouts."""
+
+if __name__ == "__main__":
+    SortedMap.budget = Budget(2 << 20)
+    main()

@@ -223,6 +223,12 @@ SECTIONS: Final = {
             "the others follow at further revisions, before the answer; refused with `prev_kv`",
         ),
         Limit(
+            "values below 17 KiB that one step of a delete removes, together",
+            _size,
+            "storage.kv.etcd.etcd_commands STEP_VALUE_BYTES_MAX",
+            "the other keys follow in further steps",
+        ),
+        Limit(
             "index entries of the rows that one step of a delete, of expiry or of a lease's end removes",
             _count,
             "storage.kv.state.indexes STEP_ENTRIES_MAX",

@@ -32,11 +32,10 @@ from msgspec.structs import astuple
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
-from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT
+from storage.kv.etcd.etcd_commands import STEP_KEYS_MIN
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
 from storage.kv.messages import etcd_protocol as etcd
-from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
-from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
+from storage.kv.messages.keys import all_key_bytes, key_bytes, key_text
 from storage.kv.state.history import History, KeyChange, block_of
 from storage.kv.state.history_block import HistoryBlock
 from storage.kv.state.index_maps import Entries, FrozenMaps, IndexMaps
@@ -165,7 +164,7 @@ def _possible_steps(blocks: list[HistoryBlock], floor: int) -> list[tuple[Sweep,
 
     Such a delete begins with a full step at one revision, or before the history. It spares keys written since.
     """
-    many = min(etcd.VISITS_MAX, TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX), STEP_ENTRIES_MAX)
+    many = min(etcd.VISITS_MAX, STEP_KEYS_MIN, STEP_ENTRIES_MAX)
     began, done, bounds = floor, 0, list[bytes]()
     for block in blocks:
         removed = [*compress(zip(block.keys, block.revisions, block.before, strict=True), map(not_, block.after))]

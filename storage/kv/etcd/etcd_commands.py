@@ -15,8 +15,9 @@ from storage.kv.etcd import etcd_rules as rules
 from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
-from storage.kv.messages.keys import Span, span_of
+from storage.kv.messages.keys import KEY_BYTES_MAX, Span, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
+from storage.kv.state.indexes import ENTRY_STEPS_LEVEL
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LEASES_MAX, Lease
 from storage.kv.state.records import REVISION_MAX
@@ -26,6 +27,14 @@ SWEEPS_MAX = 1_024
 """How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""
 SWEPT_KEYS_MAX: Final = 2_048
 """The keys in each of those steps, from level 4 on.  Every entry of the log takes one, and its commands wait for it."""
+STEP_VALUE_BYTES_MAX: Final = 8 << 20
+"""From level 7 on, a step of a delete ends with the key at which its values reach this size. Each is unpacked, and the
+history keeps it that way. Values of _SHARED_BYTES or more do not count, because the store does not compress them."""
+_SHARED_BYTES: Final = 17 << 10
+STEP_KEYS_MIN: Final = min(
+    TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX), STEP_VALUE_BYTES_MAX // _SHARED_BYTES
+)
+"""A step that ends by the size of its keys or of its values has at least so many keys."""
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52
 """Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
@@ -131,11 +140,14 @@ class EtcdKv:
         """
         visited: dict[bytes, bytes] = {}
         size, most = 0, min(most, etcd.VISITS_MAX)
+        value_room = STEP_VALUE_BYTES_MAX if self.keys.level >= ENTRY_STEPS_LEVEL and not with_values else maxsize
         for key, record in self.keys.pairs(span):
             size += DELETED_KEY_WEIGHT * len(key) + (len(record) if with_values else 0)
-            if len(visited) >= most or room <= 0 or size > TXN_ANSWER_BYTES_MAX:
+            if len(visited) >= most or room <= 0 or value_room <= 0 or size > TXN_ANSWER_BYTES_MAX:
                 return visited, key
             visited[key] = record
+            if len(record) < _SHARED_BYTES:
+                value_room -= len(record)
             if self.keys.indexes.of_table:
                 room -= self.keys.indexes.step_cost(key, record)
         return visited, b""

@@ -524,3 +524,14 @@ def test_a_restarted_server_shows_no_half_deleted_table_however_few_rows_a_step_
     answer = read(restarted(store, level), encode(Fetch([], [(TABLE, TABLE[:-1] + "0", False, 999)], [], halfway)))
 
     assert (code(answer), answer.revision) == ("compacted", BEING_DELETED)
+
+
+@pytest.mark.parametrize(("level", "size", "left"), [(6, 16_000, 0), (7, 16_000, 75), (7, 20_000, 0)])
+def test_a_step_of_a_delete_counts_the_values_that_it_has_to_unpack_from_level_7_on(level, size, left):
+    store = store_with(level=level)
+    for number in range(600):
+        store.apply(kv.put(f"{TABLE}{number}", bytes(size)))
+
+    delete_table(store)
+
+    assert len(store) == left

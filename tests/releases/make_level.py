@@ -349,6 +349,15 @@ def with_prices_and_tags(run: Callable[[int, Plain], Plain]) -> None:
         run(100, ["put", "now", b""])
 
 
+def with_due_queues(run: Callable[[int, Plain], Plain]) -> None:
+    """Two queues with more due items than a step moves, and a third queue whose item falls due after them."""
+    for queue, count, delay_ms in (("a", 300, 1), ("b", 300, 2), ("c", 1, 3)):
+        items = {f"replicated/k/i/~queue/{queue}/delayed/{item:03}/": b"%d" % item for item in range(count)}
+        run(0, ["commit_timed", 0, [], [], [], [], items, [], None, dict.fromkeys(items, delay_ms)])
+    for _ in range(4):
+        run(5, ["put", "now", b""])
+
+
 def with_indexed_steps(run: Callable[[int, Plain], Plain]) -> None:
     """Rows with three indexes that go in steps: by a delete, with their lease, and at their deadline."""
     scope = "replicated/j/i/"
@@ -379,6 +388,7 @@ SCENARIOS = (
     (5, with_counts),
     (6, with_prices_and_tags),
     (7, with_indexed_steps),
+    (7, with_due_queues),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

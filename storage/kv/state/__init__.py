@@ -9,6 +9,7 @@
 - sorter.py: puts the entries of a new index in order
 - claims.py: delayed, claimed and failed items of queues
 - deadlines.py, timers.py: the kinds of deadline, and which keys are due next
+- queue_timers.py: those timers by queue, so that the queues take turns
 - overdue.py: how reads skip keys that are due and not removed yet
 - leases.py: leases and their keys
 - history.py, history_block.py: the latest changes

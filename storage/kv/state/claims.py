@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from itertools import count, islice
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
@@ -57,6 +58,7 @@ ReservedMs: TypeAlias = Callable[["Keyspace", str], int]
 """Says for how much longer a call has reserved a queue; 0 if none has."""
 
 _MARKS: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
+_APPENDED: Final = re.compile("(.*)([0-9]{19})([0-9]{5})", re.DOTALL)
 _QUEUE: Final = re.compile("replicated/([^/\ufffd]+/){3}")
 _TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
 _PLACE_BYTES_MAX: Final = 256
@@ -157,7 +159,8 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     if any(sweep.takes(key, record) for sweep in keys.sweeps):
         return
     name = _name_in(key[found.end() :])
-    name = name._replace(is_lost=name.is_lost or found[3] == b"claimed")
+    if found[3] == b"claimed":
+        name = name._replace(is_lost=True)
     queue = key_text(found[1] + found[2])
     put = _put_ready if key.startswith(_held_back_prefix(queue)) else _arrive
     put(keys, revision, queue, name, value_of(record))
@@ -182,6 +185,7 @@ def let_in(keys: Keyspace, revision: int, queue: str) -> None:
             keys.expire(revision, key)
 
 
+@lru_cache(_QUEUES_MAX)
 def _held_back_prefix(queue: str) -> bytes:
     return key_bytes(state_prefix(queue, "delayed") + "~")
 
@@ -296,9 +300,9 @@ def _name_in(end_of_key: bytes) -> Name:
 
 
 def _put_ready(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes) -> None:
-    key = queue + str(name)
+    key = queue + (text := str(name))
     if not name.place or keys.records.get(key_bytes(key)):
-        key = _last_key(keys, revision, queue, str(name._replace(place="")))
+        key = _last_key(keys, revision, queue, marks=text[len(name.place) :])
     keys.put(revision, key_bytes(key), value)
 
 
@@ -309,8 +313,8 @@ def _last_key(keys: Keyspace, revision: int, prefix: str, marks: str = "") -> st
     stem, position = prefix, 0
     if last:
         place = Name.of(key_text(last)[len(prefix) :]).place
-        if same := re.fullmatch(f"(.*){revision:019d}([0-9]{{5}})", place, re.DOTALL):
-            stem, position = prefix + same[1], int(same[2]) + 1
+        if (appended := _APPENDED.fullmatch(place)) and int(appended[2]) == revision:
+            stem, position = prefix + appended[1], int(appended[3]) + 1
         else:
             stem = stem_after(last, prefix, revision) or prefix
     if len((appended_key(stem, revision, position) + marks).encode()) > KEY_BYTES_MAX:

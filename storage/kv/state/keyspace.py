@@ -247,7 +247,7 @@ class Keyspace:
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
         first = self.records.timers.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
-            due = self.records.timers.due(wall_ms, EXPIRED_KEYS_MAX)
+            due = self.records.timers.due(wall_ms, EXPIRED_KEYS_MAX, self.level)
             self._expire_all(self.indexes.first_to_remove(self.records, due))
             self._note_overdue()
         # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.

@@ -6,15 +6,15 @@ The timers follow from the records alone, so every server expires the same keys 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 from storage.kv.state.deadlines import LOG_TIME_BASE, is_claim, is_waiting_item
+from storage.kv.state.queue_timers import DEADLINE_BYTES, END, QueueTimers
 from storage.kv.state.sorted_map import SortedMap
 
-_DEADLINE_BYTES: Final = 8
-_END: Final = b"\xff"
-"""Above every timer."""
+_TURNS_LEVEL: Final = 7
+"""From this level on, the queues that have due items share each step."""
 
 
 class Timers:
@@ -27,6 +27,8 @@ class Timers:
         """By wall time: the keys that are deleted at their deadline."""
         self._claims = SortedMap()
         """By log time: claims from level 5 on."""
+        self._queues = QueueTimers()
+        """The timers of `_waiting_items` again, by queue."""
         self.claim_count = 0
 
         # Each entry of the log asks for the next deadlines, so they are cached.
@@ -39,9 +41,15 @@ class Timers:
     def reschedule(self, key: bytes, old: int, new: int) -> None:
         """Move a key from one deadline to another; 0 stands for none."""
         if old:
-            self._set_for(key, old).delete(_timer(old, key))
+            timers, timer = self._set_for(key, old), _timer(old, key)
+            timers.delete(timer)
+            if timers is self._waiting_items:
+                self._queues.remove(timer)
         if new:
-            self._set_for(key, new).put(_timer(new, key), b"")
+            timers, timer = self._set_for(key, new), _timer(new, key)
+            timers.put(timer, b"")
+            if timers is self._waiting_items:
+                self._queues.add(timer)
 
         if old >= LOG_TIME_BASE:
             self.claim_count -= 1
@@ -72,24 +80,27 @@ class Timers:
             self._next_after_ms = after_ms
         return self._next_deadline
 
-    def due(self, wall_ms: int, most: int) -> list[bytes]:
-        """The first keys that are due. Items of queues come first, so that many expiring keys do not delay a job."""
+    def due(self, wall_ms: int, most: int, level: int = 1) -> list[bytes]:
+        """The keys that a step ends at this level. Items come first, so that many expiring keys do not delay a job."""
         end = _timer(wall_ms + 1)
-        timers = chain(self._waiting_items.pairs(b"", end), self._expiring_keys.pairs(b"", end))
-        return _keys(islice(timers, most))
+        if level >= _TURNS_LEVEL:
+            items = [timer[DEADLINE_BYTES:] for timer in islice(self._queues.in_turns(end, most), most)]
+        else:
+            items = _keys(islice(self._waiting_items.pairs(b"", end), most))
+        return items + _keys(islice(self._expiring_keys.pairs(b"", end), most - len(items)))
 
     def claims_between(self, after_ms: int, until_ms: int) -> list[bytes]:
         """The claims with a deadline in this range that are not in log time yet: those of level 4, or of a backup."""
         timers = self._waiting_items.pairs(_timer(after_ms + 1), _timer(until_ms + 1))
-        return [key for timer, _ in timers if is_claim(key := timer[_DEADLINE_BYTES:])]
+        return [key for timer, _ in timers if is_claim(key := timer[DEADLINE_BYTES:])]
 
     # --- by log time --------------------------------------------------------------------------------------------------
 
     def next_claim_end(self) -> int:
         """The log time at which the first claim ends. `claim_count` must not be 0."""
         if not self._first_claim_deadline:
-            timer, _ = next(self._claims.pairs(b"", _END))
-            self._first_claim_deadline = int.from_bytes(timer[:_DEADLINE_BYTES])
+            timer, _ = next(self._claims.pairs(b"", END))
+            self._first_claim_deadline = int.from_bytes(timer[:DEADLINE_BYTES])
         return self._first_claim_deadline - LOG_TIME_BASE
 
     def ended_claims(self, log_ms: int, most: int) -> list[bytes]:
@@ -98,7 +109,7 @@ class Timers:
 
     def claims(self) -> list[bytes]:
         """All claims in log time."""
-        return _keys(self._claims.pairs(b"", _END))
+        return _keys(self._claims.pairs(b"", END))
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -107,26 +118,28 @@ class Timers:
         return self._waiting_items, self._expiring_keys, self._claims
 
     def finish_load(self) -> None:
-        """Count the claims, after a snapshot was loaded into `sets`."""
+        """Count the claims and sort the items by queue, after a snapshot was loaded into `sets`."""
+        self._queues.load(self._waiting_items)
         self.claim_count = len(self._claims)
 
     def copy(self) -> Timers:
         """The same timers, in sets that share their blocks with these."""
         made = Timers()
         made._waiting_items, made._expiring_keys, made._claims = (one.copy() for one in self.sets())
+        made._queues = self._queues.copy()
         made.claim_count = self.claim_count
         return made
 
 
 def _timer(deadline: int, key: bytes = b"") -> bytes:
-    return deadline.to_bytes(_DEADLINE_BYTES) + key
+    return deadline.to_bytes(DEADLINE_BYTES) + key
 
 
 def _keys(timers: Iterator[tuple[bytes, bytes]]) -> list[bytes]:
-    return [timer[_DEADLINE_BYTES:] for timer, _ in timers]
+    return [timer[DEADLINE_BYTES:] for timer, _ in timers]
 
 
 def _first_deadline(timers: SortedMap, after_ms: int) -> int | None:
-    for timer, _ in timers.pairs(_timer(after_ms + 1), _END):
-        return int.from_bytes(timer[:_DEADLINE_BYTES])
+    for timer, _ in timers.pairs(_timer(after_ms + 1), END):
+        return int.from_bytes(timer[:DEADLINE_BYTES])
     return None

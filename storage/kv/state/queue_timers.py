@@ -1,0 +1,101 @@
+"""The timers of waiting items by their queue, so that the backlog of one queue does not delay the others.
+
+These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from storage.kv.messages.claim_protocol import WAITING_KEY
+from storage.kv.state.sorted_map import SortedMap
+
+DEADLINE_BYTES: Final = 8
+"""A timer is a deadline in so many big-endian bytes, followed by its key."""
+END: Final = b"\xff"
+"""Above every timer."""
+_CHANGED_MAX: Final = 256
+
+
+class QueueTimers:
+    """The timers of each queue, and the order in which the queues fall due."""
+
+    def __init__(self) -> None:
+        self._by_queue = SortedMap()
+        """Each key is a queue's prefix, an item's deadline, and the rest of the item's key."""
+        self._firsts = SortedMap()
+        """The first timer of each queue that is not in `_changed`."""
+        self._changed: set[bytes] = set()
+        """The queues that have changed lately. Their first timers are looked up once for all their changes."""
+
+    def add(self, timer: bytes) -> None:
+        """Add the timer of a waiting item."""
+        self._by_queue.put(self._begin_change(timer), b"")
+
+    def remove(self, timer: bytes) -> None:
+        """Remove the timer of a waiting item."""
+        self._by_queue.delete(self._begin_change(timer))
+
+    def _begin_change(self, timer: bytes) -> bytes:
+        """Take the timer's queue out of `_firsts`, and return the timer's key in `_by_queue`."""
+        queue = _queue_of(timer)
+        if queue not in self._changed:
+            if len(self._changed) >= _CHANGED_MAX:
+                self._put_back()
+            self._changed.add(queue)
+            for first in islice(self._timers_of(queue, END), 1):
+                self._firsts.delete(first)
+        return _entry_of(queue, timer)
+
+    def _put_back(self) -> None:
+        while self._changed:
+            for first in islice(self._timers_of(self._changed.pop(), END), 1):
+                self._firsts.put(first, b"")
+
+    def load(self, timers: SortedMap) -> None:
+        """Add all these timers. There must be none yet."""
+        queues: set[bytes] = set()
+        for timer, _ in timers.pairs(b"", END):
+            queue = _queue_of(timer)
+            self._by_queue.put(_entry_of(queue, timer), b"")
+            if queue not in queues:
+                queues.add(queue)
+                self._firsts.put(timer, b"")
+
+    def in_turns(self, end: bytes, most: int) -> Iterator[bytes]:
+        """The timers below `end`, one of each queue in turn. At most `most` queues take part: those due first."""
+        self._put_back()
+        firsts = [timer for timer, _ in islice(self._firsts.pairs(b"", end), most)]
+        yield from firsts
+        queues = deque(islice(self._timers_of(_queue_of(first), end), 1, None) for first in firsts)
+        while queues:
+            queue = queues.popleft()
+            if timer := next(queue, None):
+                yield timer
+                queues.append(queue)
+
+    def copy(self) -> QueueTimers:
+        """The same timers, in maps that share their blocks with these."""
+        made = QueueTimers()
+        made._by_queue, made._firsts = self._by_queue.copy(), self._firsts.copy()
+        made._changed = self._changed.copy()
+        return made
+
+    def _timers_of(self, queue: bytes, end: bytes) -> Iterator[bytes]:
+        rest_at = len(queue) + DEADLINE_BYTES
+        for entry, _ in self._by_queue.pairs(queue, queue + end):
+            yield entry[len(queue) : rest_at] + queue + entry[rest_at:]
+
+
+def _queue_of(timer: bytes) -> bytes:
+    """The prefix that all waiting items of the timer's queue have."""
+    found = WAITING_KEY.match(timer, DEADLINE_BYTES)
+    assert found is not None
+    return timer[DEADLINE_BYTES : found.end(2)]
+
+
+def _entry_of(queue: bytes, timer: bytes) -> bytes:
+    return queue + timer[:DEADLINE_BYTES] + timer[DEADLINE_BYTES + len(queue) :]

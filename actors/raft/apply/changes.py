@@ -25,7 +25,7 @@ LOOKED_UP_BYTES: Final = 1 << 20
 
 @message("shipper.cut_now", retry=False)
 class CutNow(Struct, frozen=True):
-    """From Raft: the store was restored."""
+    """From Raft: the store was restored, or has so many new changes that a later cut would take long."""
 
 
 @message("raft.cut", retry=False)
@@ -72,7 +72,7 @@ class Cut(Struct, frozen=True):
 
 
 class Tap:
-    """Cuts frames between two commands. hurry: called when a restore ends the history."""
+    """Cuts frames between two commands. hurry: called when a restore ends the history, or many changes wait."""
 
     def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], object]) -> None:
         self._wall_time, self._hurry = wall_time, hurry
@@ -97,7 +97,7 @@ class Tap:
         else:
             frames = [*self._frames(keys, after, asked)]
         self._tail = []
-        keys.history.hold(keys.revision, partial(self._save_tail, keys, keys.revision, asked))
+        keys.history.hold(keys.revision, partial(self._save_tail, keys, keys.revision, asked), self._hurry)
         return frames
 
     def _save_tail(self, keys: Keyspace, after: int, asked: CutRequest) -> None:

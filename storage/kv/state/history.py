@@ -10,7 +10,7 @@ a gap. A watch may reach further back if its own keys have not changed since (to
 4. Snapshots have the history, unless the store has shrunk much since: deleted data must not keep the disk. Below
    level 3 they have only the tail.
 5. Changes are dropped in whole blocks (history_block.py), and only so many at a time.
-6. Dropped blocks are held aside until the shipper has read them, which it does every second.
+6. Dropped blocks are held aside until the shipper has read them. It reads every second, and sooner after many changes.
 7. Only the latest blocks hold the records after their changes: the store packs its own, so these would be a second
    copy of all that was written. Questions that need the others take the store's present records, and look them up.
 """
@@ -52,9 +52,11 @@ SPARED_WINDOWS = 4
 """At most this many times CHANGES_MAX removals are spared."""
 CHANGE_BYTES = 100
 """About what a change takes beside its key and the record before it."""
-REMOVALS_PER_STEP = 16_384
+REMOVALS_PER_STEP = 4_096
 """This many removals become tombstones at a time: that holds the server up."""
 HELD_BYTES_MAX: Final = 64 << 20
+CHANGES_PER_CUT: Final = 8_192
+"""The shipper is hurried after this many changes, because it reads all of them in one turn of the event loop."""
 RECENT_BYTES = 16 << 20
 """The records after changes are held for about this many bytes, or a quarter of the retention's size."""
 LEFT_OUT: Final = b""
@@ -110,6 +112,9 @@ class History:
         self._held: list[HistoryBlock] = []
         self._held_after = maxsize
         self._before_end: Callable[[], None] | None = None
+        self._hurry: Callable[[], object] | None = None
+        self._unread = 0
+        """The changes in the blocks that were filled since `hold`."""
 
     def __len__(self) -> int:
         return self._full_count + len(self._keys)
@@ -202,6 +207,10 @@ class History:
             block, size = self._recent.popleft()
             block.shed()
             excess -= size
+        self._unread += len(self._keys)
+        if self._hurry is not None and self._unread >= CHANGES_PER_CUT:
+            hurry, self._hurry = self._hurry, None
+            hurry()
         self._begin_block()
         self._drop()
 
@@ -292,13 +301,18 @@ class History:
 
     # --- for shipping -------------------------------------------------------------------------------------------------
 
-    def hold(self, revision: int, before_end: Callable[[], None]) -> None:
-        """Keep the changes after the present revision for `steps`, and have `end` call a function."""
+    def hold(self, revision: int, before_end: Callable[[], None], hurry: Callable[[], object] | None = None) -> None:
+        """Keep the changes after the present revision for `steps`.
+
+        before_end: called by `end`.
+        hurry: called once, in the middle of a command, when many changes wait to be read.
+        """
         self._held, self._held_after, self._before_end = [], revision, before_end
+        self._hurry, self._unread = hurry, 0
 
     def release(self) -> None:
         """Undo `hold`."""
-        self._held, self._held_after, self._before_end = [], maxsize, None
+        self._held, self._held_after, self._before_end, self._hurry = [], maxsize, None, None
 
     def end(self) -> None:
         """Announce that the store is about to change in a way that no history tells."""
@@ -310,7 +324,7 @@ class History:
         """An empty history. Unless this one has ended, it holds what the shipper has yet to read."""
         new = History(floor, retention=self.retention)
         if self._before_end is not None:
-            new.hold(self._held_after, self._before_end)
+            new.hold(self._held_after, self._before_end, self._hurry)
             unread = [block for block in self._blocks if block.revisions[-1] > self._held_after]
             new._hold_aside([*self._held, *unread, self._frozen_block()])
         return new

@@ -6,7 +6,7 @@ import pytest
 
 from actors.raft.apply.changes import CutRequest, Tap
 from storage.kv.messages.keys import ALL_KEYS
-from storage.kv.state.history import Retention
+from storage.kv.state.history import CHANGES_PER_CUT, Retention
 from storage.kv.state.keyspace import Sweep
 from storage.kv.store import KeyValueStore
 
@@ -43,3 +43,26 @@ def test_no_frame_ends_within_a_large_delete_that_it_does_not_name():
         if revision == 6:
             keys.note_step(Sweep(b"a", b"b", 3))
     assert [frame.revision for frame in Tap(float, list).cut(keys, ASKED)] == [1, 2, 6, 7]
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_burst_asks_for_cuts_so_that_none_is_large(deletes):
+    """A cut takes one turn of the event loop, and a server makes over 100,000 changes between two regular cuts."""
+    keys, asked_for, count = KeyValueStore().keyspace, [], 5 * CHANGES_PER_CUT
+    names = [b"%06d" % number for number in range(count)]
+    keys.put_all([1] * count, names, [b""] * count)
+    tap, sizes = Tap(float, lambda: asked_for.append(True)), []
+    after = tap.cut(keys, CutRequest(None, 1 << 20, 64 << 20))[-1].revision
+    for revision, key in enumerate(names, after + 1):
+        if deletes:
+            keys.remove(revision, key)
+        else:
+            keys.put(revision, key, b"new")
+        if asked_for or key is names[-1]:
+            asked_for.clear()
+            frames = tap.cut(keys, CutRequest(after, 1 << 20, 64 << 20))
+            after = frames[-1].revision
+            sizes.append(sum(len(frame.changes) for frame in frames))
+    assert sum(sizes) == count
+    assert max(sizes) < 2 * CHANGES_PER_CUT
+    assert len(sizes) < 8

@@ -42,7 +42,7 @@ from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
 from quorate.replicated.new_keys import counter_value
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
-from storage.kv.messages.index_entries import ROW_ITEMS_MAX
+from storage.kv.messages.index_entries import ROW_ITEMS_MAX, table_of
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
 from storage.kv.state.claims import Name, state_prefix
@@ -204,9 +204,20 @@ class Importer:
         for rows in _batches(self._wanted(self._file.between(start, end))):
             if not (load and self._load(rows, load)):
                 load = None
-                self._write(rows)
+                size = max(1, _BATCH_ROWS // self._most_indexes(rows))
+                for first in range(0, len(rows), size):
+                    self._write(rows[first : first + size])
                 self._end_blocks(rows)
             yield rows
+
+    def _most_indexes(self, rows: list[ExportRow]) -> int:
+        """How many indexes the tables of these rows have at most; 1 if they have none.
+
+        The servers do nothing else while they apply a commit, and each index adds about the same time to each row.
+        """
+        folders = sorted({one.index_folder for one in key_paths_in(row.key for row in rows) if one.is_row})
+        definitions = self._store.scan(one for one in folders if not self._store.why_not("read", one))
+        return max(Counter(table_of(key + "/") for key, _ in definitions).values(), default=1)
 
     def _end_blocks(self, rows: list[ExportRow]) -> None:
         """Have running programs take their next keys above the counters among these rows."""

@@ -225,6 +225,18 @@ def test_shifted_unique_values_are_put_back_in_two_passes(server, shop, file, mo
     assert len(asked) < 3 * len(emails)
 
 
+def test_a_table_with_several_indexes_is_imported_in_smaller_commits(server, shop, file, monkeypatch):
+    set_emails(shop, emails := {n: f"u{n}" for n in range(600)})
+    shop.emails()
+    counts(server, "export", file)
+    set_emails(shop, {n: f"other{n}" for n in emails})
+    sizes, commit = [], Store.commit
+    monkeypatch.setattr(Store, "commit", lambda store, one: sizes.append(len(one.writes)) or commit(store, one))
+    assert counts(server, "import", file, "--overwrite") == {"overwritten": 600}
+    assert shop.emails() == emails
+    assert max(sizes) == 250
+
+
 def test_the_shape_tells_unique_from_plain_also_in_a_deleted_instance(server, shop, file):
     delete_instance(shop)
     for number, email, fate in [(1, b"ann", "added"), (2, b"bob", "added"), (3, b"ann", "taken")]:

@@ -247,8 +247,8 @@ containers: $(READY) ## The replicas' recipes under Docker's engine and kubelets
 
 ##@ Benchmarks, which rewrite their figures in docs/; with ROWS they only print those rows
 FIGURES := bench-calls bench-work bench-million bench-replicated bench-puts bench-etcd failover bench-backups \
-	bench-exports growth bench-large bench-bucket bench-serf
-BENCHMARKS := $(FIGURES) bench-capacity bench-stalls bench-before bench-work-before
+	bench-exports growth bench-large bench-stalls bench-bucket bench-serf
+BENCHMARKS := $(FIGURES) bench-capacity bench-before bench-work-before
 PUBLISH := --out docs/results
 .PHONY: $(BENCHMARKS)
 
@@ -287,7 +287,7 @@ bench-large: $(READY) $(WEED) ## The steps of make large-store, with a million o
 	@$(RUN) -m tests.buckets.large_store --rows 1000000 $(PUBLISH)
 
 bench-stalls: $(READY) ## The longest turn of the event loop in each large operation; ROWS="verify --rows 100000" (20 minutes)
-	@$(RUN) -m bench.stalls $(ROWS)
+	@$(RUN) -m bench.stalls $(or $(ROWS),$(PUBLISH))
 
 bench-capacity: $(READY) ## How many rows fit into 1 GiB; CGROUP is the folder of an empty cgroup with that limit (root)
 	@$(RUN) -m tests.buckets.capacity $(CGROUP)

@@ -1,6 +1,6 @@
 """The longest turn of a server's event loop during each operation whose cost grows with the data.
 
-    python -m bench.stalls [--rows 1000000] [--instances 100000] [--stacks] [OPERATION ...]
+    python -m bench.stalls [--rows 1000000] [--instances 100000] [--stacks] [--out docs/results] [OPERATION ...]
 
 The operations (workloads/large_operations.py) run on two stores: one table with three indexes, and many instances that
 have one row and three indexes each. A size of 0 leaves that store out. Each store is filled once, and each operation
@@ -22,6 +22,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from bench import pages
 from bench.harness import machine
 from bench.harness.stalls import NOTED_FROM_S, Stall
 from bench.reports.figures import Figures
@@ -36,11 +37,16 @@ Turns = dict[str, dict[str, float]]
 """The milliseconds of the longest turn, by operation and then by store."""
 
 
+def turn_ms(stall: Stall) -> float:
+    """How long a turn has computed. The garbage collector also stops the loop when another thread runs it."""
+    return max(stall.cpu_ms, stall.collector_ms)
+
+
 def measure(store: FilledStore, names: Collection[str]) -> Iterator[tuple[str, Stall]]:
     """Fill the store, and yield the longest turn of each of these operations."""
 
     def longest() -> Stall:
-        return max(store.stalls, key=lambda stall: stall.cpu_ms, default=_NO_STALL)
+        return max(store.stalls, key=turn_ms, default=_NO_STALL)
 
     with store.running():
         for name, operation in FILLING.items():
@@ -73,8 +79,8 @@ def worst(turns: Turns) -> tuple[float, str, str]:
     return max(held, default=(0.0, "", ""))
 
 
-def _shown(turn_ms: float) -> str:
-    return f"{turn_ms:,.0f} ms" if turn_ms >= 1000 * NOTED_FROM_S else f"under {1000 * NOTED_FROM_S:.0f} ms"
+def _shown(ms: float) -> str:
+    return f"{ms:,.0f} ms" if ms >= 1000 * NOTED_FROM_S else f"under {1000 * NOTED_FROM_S:.0f} ms"
 
 
 def main() -> int:
@@ -85,6 +91,7 @@ def main() -> int:
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--instances", type=int, default=100_000)
     parser.add_argument("--stacks", action="store_true")
+    parser.add_argument("--out", type=Path)
     given = parser.parse_args()
     if unknown := set(given.names) - set(known):
         parser.error(f"there is no operation {min(unknown)}; choose from {', '.join(known)}")
@@ -98,13 +105,15 @@ def main() -> int:
             with closing(store.cluster):
                 began = time.monotonic()
                 for name, stall in measure(store, given.names):
-                    turns[name][title] = stall.cpu_ms
-                    said = f"{_shown(stall.cpu_ms)}, of which {stall.collector_ms:.0f} ms are garbage collection"
+                    turns[name][title] = turn_ms(stall)
+                    said = f"{_shown(turn_ms(stall))}, of which {stall.collector_ms:.0f} ms are garbage collection"
                     print(f"{time.monotonic() - began:4.0f} s  {title}, {name}: {said}", flush=True)
                     for line in profile(stall):
                         print(line)
     table = [(f"`{name}`", *map(_shown, by_store.values())) for name, by_store in turns.items()]
-    print(f"\n{Figures(host, 'The longest turn, in processor time; one run.', ('operation', *sizes), table)}\n")
+    result = Figures(host, "The longest turn, in processor time; one run.", ("operation", *sizes), table)
+    print(f"\n{result}\n")
+    pages.publish(result, given.out, pages.STALLS)
     worst_ms, name, title = worst(turns)
     if name:
         print(f"The worst step takes {_shown(worst_ms)}: {name} with {title}. The limit is {LIMIT_MS} ms.")

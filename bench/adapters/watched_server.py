@@ -14,7 +14,7 @@ import signal
 import sys
 from pathlib import Path
 
-from actors.config import NodeConfig
+from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
 from actors.server.process import run
 from bench.harness.stalls import StallProbe
 from quorate.settings.log_setup import configure_logs
@@ -27,11 +27,18 @@ def main() -> None:
         parser.add_argument(name)
     parser.add_argument("--peer", action="append", default=[])
     parser.add_argument("--backup-to", default="")
+    parser.add_argument("--max-voters", type=int, default=VOTERS_MAX_DEFAULT)
     parser.add_argument("--stacks", action="store_true")
     given = parser.parse_args()
     gc.set_threshold(10_000, 50, 100)  # as in cli.py
     config = NodeConfig(
-        given.data_dir, given.name, given.bind, peers=tuple(given.peer), backup_to=given.backup_to, fault_hooks=True
+        given.data_dir,
+        given.name,
+        given.bind,
+        peers=tuple(given.peer),
+        backup_to=given.backup_to,
+        max_voters=given.max_voters,
+        fault_hooks=True,
     )
     configure_logs(config.log_level, config.log_format)
     probe = StallProbe(Path(given.stalls))

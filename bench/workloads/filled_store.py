@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import Final, TypeVar
 from uuid import UUID
@@ -74,13 +75,14 @@ class FilledStore:
     def __init__(self, folder: Path, rows: int, instances: int, *options: str) -> None:
         self.folder = folder / "running"
         self._kept = folder / "kept"
-        self._options = options
+        # With one voter, no stall causes an election that would make the operation fail before it is measured.
+        self._options = ("--max-voters=1", *options)
         self.random = random.Random(1)
         self.instances = [f"i{number:07}" for number in range(instances)]
         self.keys = self.new_keys(rows)
         self.stalls: list[Stall] = []
         """Those of the last `measured` block, on all servers."""
-        self.cluster = WatchedCluster(self.folder, *options, count=1)
+        self.cluster = WatchedCluster(self.folder, count=1)
         self.server = self.cluster.servers[0]
 
     def new_keys(self, count: int) -> list[str]:
@@ -126,9 +128,12 @@ class FilledStore:
         self.until("the follower has caught up", lambda: follower.status()["applied_index"] >= applied)
 
     @contextmanager
-    def measured(self) -> Iterator[None]:
-        """Collect the stalls of the block, and of the work that the servers do in the background after it."""
-        began = time.monotonic()
+    def measured(self, since: float = inf) -> Iterator[None]:
+        """Collect the stalls of the block, and of the work that the servers do in the background after it.
+
+        since: a time from which stalls count, if that is before the block begins.
+        """
+        began = min(since, time.monotonic())
         yield
         self.await_quiet()
         self.stalls = [one for index in range(len(self.cluster.servers)) for one in self.cluster.stalls(index, began)]

@@ -5,6 +5,7 @@ Each function gets a running server with the whole store, prepares what it needs
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import time
 from collections.abc import Callable
@@ -16,16 +17,18 @@ from typing import Final
 
 from msgspec import json
 
+from actors.config import HISTORY_SIZE_DEFAULT
 from bench.workloads.filled_store import CLASS, PATIENCE_S, FilledStore, Site, batches
-from quorate import Put, delete_instance, list_instances
+from quorate import Client, Put, delete_instance, list_instances
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TimedCommit, Write
-from storage.kv.messages.protocol import Changed, decode_result, encode
+from storage.kv.messages.protocol import Changed, ChangesIn, decode_result, encode
 from storage.kv.state.claims import state_prefix
+from storage.kv.state.history import ROOM_PER_CHANGE
+from storage.kv.state.leases import LEASES_MAX
 
 _PART: Final = 10
 """An operation that has to write its rows first takes one row in so many, to keep the run short."""
-_WRITES_A_SECOND: Final = 4_000
-"""A low estimate, so that all keys are written before their common deadline."""
+_HISTORY_CHANGES: Final = HISTORY_SIZE_DEFAULT // ROOM_PER_CHANGE
 
 
 def fill(store: FilledStore) -> None:
@@ -97,16 +100,15 @@ def expire(store: FilledStore) -> None:
     """Let a part of the rows expire at the same moment."""
     keys = store.keys[::_PART]
     left = store.count(CLASS) - len(keys)
-    _write_with_one_deadline(store, keys)
-    with store.measured():
+    with store.measured(since=_write_with_one_deadline(store, keys)):
         store.until("the rows have expired", lambda: store.count(CLASS) == left)
 
 
 def jobs_fall_due(store: FilledStore) -> None:
     """Let delayed items fall due at the same moment, in one queue or in the queues of many instances."""
     queues = [f"{CLASS}{key.split('/')[2]}/jobs/" for key in store.keys[::_PART]]
-    _write_with_one_deadline(store, [f"{state_prefix(one, 'delayed')}{n:032x}/" for n, one in enumerate(queues)])
-    with store.measured():
+    keys = [f"{state_prefix(queue, 'delayed')}{number:032x}/" for number, queue in enumerate(queues)]
+    with store.measured(since=_write_with_one_deadline(store, keys)):
         store.until("the items are ready", lambda: store.count(queues[-1]) == queues.count(queues[-1]))
 
 
@@ -138,7 +140,7 @@ def backup(store: FilledStore) -> None:
 
 
 def ship(store: FilledStore) -> None:
-    """Ship a base to a folder, then changes of a part of the rows, and then the deletion of all rows."""
+    """Ship a base to a folder, then new keys, and then their deletion. Keys without indexes change fastest."""
 
     def is_shipped() -> bool:
         answer = store.server.ask("backup.ship", timeout_s=PATIENCE_S)
@@ -146,9 +148,9 @@ def ship(store: FilledStore) -> None:
 
     with store.measured():
         store.until("the base is shipped", is_shipped)
-        store.put((key, store.new_row()) for key in store.keys[::_PART])
+        _write_plain_keys(store, len(store.keys) // 2)
         store.until("the changes are shipped", is_shipped)
-        store.command("kv", "delete", "--prefix", CLASS)
+        store.command("kv", "delete", "--prefix", "plain/")
         store.until("the deletion is shipped", is_shipped)
 
 
@@ -197,6 +199,37 @@ def browse(store: FilledStore) -> None:
             _get(store, path)
 
 
+def watch_from_the_past(store: FilledStore) -> None:
+    """Continue a watch of a quarter of the rows, from a revision that the history has dropped."""
+    revision = _write_plain_keys(store, _HISTORY_CHANGES + _HISTORY_CHANGES // _PART)
+    span = store.keys[0].encode(), store.keys[len(store.keys) // 4].encode()
+    with store.measured():
+        store.client.read(encode(ChangesIn(span, revision)))
+
+
+def list_in_the_past(store: FilledStore) -> None:
+    """List a prefix as it was before all its keys were written."""
+    revision = _write_plain_keys(store, min(len(store.keys) // _PART, _HISTORY_CHANGES // 2))
+    with store.measured():
+        assert not store.client.kv.list("plain/", revision=revision).items
+
+
+def save_leases(store: FilledStore) -> None:
+    """Write a snapshot and a backup while many leases hold a key each."""
+
+    async def grant_all() -> None:
+        async with Client(store.server.address, timeout_s=PATIENCE_S) as client:
+            for batch in batches(store.keys[::_PART][:LEASES_MAX]):
+                leases = await asyncio.gather(*(client.kv.grant(PATIENCE_S) for _ in batch))
+                await client.kv.txn([], [Put(f"held/{lease}", b"", lease) for lease in leases])
+
+    asyncio.run(grant_all())
+    store.await_quiet()
+    with store.measured():
+        store.command("raft", "snapshot")
+        store.command("backup", "all.backup")
+
+
 def collect_garbage(store: FilledStore) -> None:
     """Run a full garbage collection on a server that was sent its data, since a start exempts what it has loaded."""
     store.add_follower()
@@ -218,12 +251,28 @@ def _commit(store: FilledStore, commit: TimedCommit) -> None:
     assert isinstance(result, Changed), result
 
 
-def _write_with_one_deadline(store: FilledStore, keys: list[str]) -> None:
-    deadline = time.monotonic() + 1 + len(keys) / _WRITES_A_SECOND
-    for batch in batches(keys):
-        left_ms = max(1, round(1000 * (deadline - time.monotonic())))
-        writes: dict[str, Write] = {key: store.new_row() for key in batch}
-        _commit(store, TimedCommit(writes=writes, expiries=dict.fromkeys(batch, left_ms)))
+def _write_with_one_deadline(store: FilledStore, keys: list[str]) -> float:
+    """Write the keys, and return their deadline. A trial tells how far off it must be for the writes to end first."""
+
+    def write(part: list[str], deadline: float) -> None:
+        for batch in batches(part):
+            left_ms = max(1, round(1000 * (deadline - time.monotonic())))
+            writes: dict[str, Write] = {key: store.new_row() for key in batch}
+            _commit(store, TimedCommit(writes=writes, expiries=dict.fromkeys(batch, left_ms)))
+
+    began = time.monotonic()
+    write(keys[: len(keys) // _PART], began + PATIENCE_S)
+    deadline = time.monotonic() + 1 + 1.5 * _PART * (time.monotonic() - began)
+    write(keys, deadline)
+    return deadline
+
+
+def _write_plain_keys(store: FilledStore, count: int) -> int:
+    """Write so many keys under `plain/`, and return the revision before them."""
+    revision = store.client.kv.put("before", b"")
+    store.put((f"plain/{number:09}", b"") for number in range(count))
+    store.await_quiet()
+    return revision
 
 
 def _get(store: FilledStore, path: str) -> bytes:
@@ -258,6 +307,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "import": import_rows,
     "list-instances": list_all,
     "browse": browse,
+    "old-watch": watch_from_the_past,
+    "old-list": list_in_the_past,
+    "save-leases": save_leases,
     "collect-garbage": collect_garbage,
 }
 NOT_IN_STEPS: Final = frozenset({"large-command"})

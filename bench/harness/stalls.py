@@ -53,7 +53,7 @@ class StallProbe(selectors.DefaultSelector):
         self._began = time.monotonic()
         self._cpu_s = self._sampled_s = time.thread_time()
         self._queued_s = self._queued_so_far_s()
-        self._collector_s = 0.0
+        self._collector_s = self._collector_began_s = 0.0
         self._stacks: defaultdict[str, float] = defaultdict(float)
         gc.callbacks.append(self._time_collector)
 
@@ -88,7 +88,11 @@ class StallProbe(selectors.DefaultSelector):
         return int(os.pread(self._schedstat, 64, 0).split()[1]) / 1e9
 
     def _time_collector(self, phase: str, _: object) -> None:
-        self._collector_s += time.thread_time() if phase == "stop" else -time.thread_time()
+        # A collection in another thread may begin in one turn of the loop and end in the next.
+        if phase == "start":
+            self._collector_began_s = time.thread_time()
+        else:
+            self._collector_s += time.thread_time() - self._collector_began_s
 
     def _sample(self, _: int, frame: FrameType | None) -> None:
         # A handler cannot run during a call of C code, so a sample counts for all the time since the last sample.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -53,6 +54,21 @@ def test_each_turn_is_a_stall_of_its_own_with_its_stack(tmp_path: Path) -> None:
 
     stalls = read_stalls(tmp_path / "stalls")
     assert sum(any(stack.endswith("compute_in_a_handler") for stack in stall.stacks) for stall in stalls) == 3
+
+
+def test_a_collection_that_spans_two_turns_counts_only_its_own_time(tmp_path: Path) -> None:
+    """The loop can look at its sockets while another thread is in the collector's callbacks."""
+    with StallProbe(tmp_path / "stalls") as probe:
+        callback = gc.callbacks[-1]
+        compute_in_a_handler()
+        callback("start", {})
+        probe.select(0)
+        compute_in_a_handler()
+        callback("stop", {})
+        probe.select(0)
+
+    last = read_stalls(tmp_path / "stalls")[-1]
+    assert 0 < last.collector_ms <= last.cpu_ms + LONG_S * 1000 / 2
 
 
 def test_a_line_that_is_not_whole_is_left_out(tmp_path: Path) -> None:

@@ -284,6 +284,13 @@ class History:
         """A key's record as of a revision. now: its present record."""
         return _record_at(key, revision, now, self._since(revision))
 
+    def created_after(self, revision: int) -> set[bytes]:
+        """The keys that were not there at a revision, and have been written since."""
+        was_absent: dict[bytes, bool] = {}
+        for block, first in reversed([*self._since(revision)]):
+            was_absent.update(zip(block.keys[first:][::-1], map(not_, block.before[first:][::-1]), strict=True))
+        return {*compress(was_absent, was_absent.values())}
+
     def removed(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[bytes]:
         """In order, the keys of a span that were removed after a revision, and perhaps some removed before it."""
         keys = merge(*(block.removed(span, reverse=reverse) for block, _ in self._since(revision)), reverse=reverse)

@@ -41,12 +41,14 @@ from storage.kv.state.sorted_map import LargeChange
 
 LARGE_CHANGE_KEYS = 1_024
 """A change of so many keys leaves the packing of what it has written for later."""
-CHECKED_KEYS_MAX = 262_144
-"""How many keys are looked at to tell that a watch has missed nothing."""
+CHECKED_KEYS_MAX = 65_536
+"""How many keys are unpacked, in one turn, to tell that a watch has missed nothing."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
 """How far a lost epoch is taken to have gone on, if the clock cannot tell."""
+_SEARCHED_KEYS: Final = 1_024
+"""Once a read of the past has met so many later keys, it finds all such keys in one pass through the history."""
 _STEPS_NOTED: Final = 1_024
 _INSTANCES: Final = prefix_span(ROOT.encode())
 
@@ -215,9 +217,10 @@ class Keyspace:
         if self.overdue_ms:
             keys = [*compress(keys, self.visible.get_all(keys))]
         large = self.large_changes if len(keys) >= LARGE_CHANGE_KEYS else None
+        removed = {key: record for key, record in zip(keys, self.records.get_all(keys), strict=True) if record}
         with large.of(self.records) if large else nullcontext():
-            removed = {key: self.records.delete(key) for key in sorted(keys)}
-        changes = [(key, before, None) for key in keys if (before := removed[key])]
+            self.records.exchange(removed, {})
+        changes = [(key, before, None) for key, before in removed.items()]
         for key, before, _ in changes:
             self.revision = revision
             self.history.add(revision, key, before, None)
@@ -397,9 +400,18 @@ class Keyspace:
             return pairs
         gone = self.history.removed(span, revision, reverse=reverse)
         removed = ((key, None) for key in gone if self.records.get(key) is None)
-        both = merge(pairs, removed, key=itemgetter(0), reverse=reverse)
-        then = ((key, self.history.then(key, revision, record)) for key, record in both)
-        return ((key, record) for key, record in then if record is not None)
+        return self._as_of(revision, merge(pairs, removed, key=itemgetter(0), reverse=reverse))
+
+    def _as_of(self, revision: int, pairs: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
+        """Those of these keys that were there at a revision, with the records that they had."""
+        passed, created = 0, set[bytes]()
+        for key, record in pairs:
+            if key in created:
+                continue
+            if (then := self.history.then(key, revision, record)) is not None:
+                yield key, then
+            elif (passed := passed + 1) == _SEARCHED_KEYS:
+                created = self.history.created_after(revision)
 
     def _unexpired_pairs(
         self, span: Span, revision: int, cutoff_ms: int, *, reverse: bool

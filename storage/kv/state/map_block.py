@@ -126,7 +126,7 @@ class MapBlock(Struct, eq=False, gc=False):
 
     def packed(self) -> MapBlock:
         """An equal block without hot pairs and stale keys. It shares the pages that had none."""
-        if not self.pages:
+        if self.count == len(self.hot):  # No page has a pair left that is needed, so none is unpacked.
             return self.of_pages(pages_of(self.hot))
         changes: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         for key, value in self.hot.items():

@@ -26,6 +26,7 @@ from operator import attrgetter
 from sys import maxsize
 from typing import Final, Self
 
+from storage.kv.state import pages
 from storage.kv.state.map_block import DELETED_BYTES, MapBlock
 from storage.kv.state.pages import PAIR_BYTES, weight_of
 from transport.system.memory import memory_limit
@@ -38,6 +39,7 @@ OVERDRAFT_BYTES_MAX: Final = 8 << 20
 """How far maps that postpone packing may exceed the budget. It is half of the budget at most."""
 
 _BUDGET_BYTES: Final = min(HOT_BYTES_MAX, (memory_limit() or maxsize) // 16)
+_TINY_BYTES: Final = 64
 _SORTED_FROM: Final = 256
 """So many keys are read in key order, because the cache of pages would not outlast another order."""
 _COUNT: Final = attrgetter("count")
@@ -224,8 +226,7 @@ class SortedMap:
     def exchange(self, removed: Mapping[bytes, bytes], added: Mapping[bytes, bytes]) -> None:
         """Remove pairs that the map certainly has, and then add pairs whose keys it certainly does not have.
 
-        This unpacks no page, whereas `put` and `delete` have to look whether the key is there. The values must be
-        small, since they stay in their pages for longer.
+        This unpacks no page, whereas `put` and `delete` have to look whether the key is there.
         """
         if removed:
             self._remove_blindly(removed)
@@ -236,6 +237,9 @@ class SortedMap:
 
     def _remove_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
         keys, at = sorted(pairs), 0
+        # As in `delete`, but tiny values may stay in their pages for longer. A large value is freed at once.
+        longest = max(map(len, pairs.values()))
+        patience = 8 if longest <= _TINY_BYTES else int(longest < pages.LARGE_BYTES)
         while at < len(keys):
             number, end = self._own_next(keys, at)
             block, some, at = self._blocks[number], keys[at:end], end
@@ -251,7 +255,7 @@ class SortedMap:
             block.count -= len(some)
             block.deletes += deletes
             self._hot_bytes += DELETED_BYTES * deletes
-            if block.deletes * (8 + number % 8) > 8 * block.count:
+            if block.deletes * (8 + number % 8) > patience * block.count:
                 self._pack(number)
             if block.count < self._pairs_max // 4:
                 self._join_if_small(number)
@@ -378,10 +382,10 @@ class SortedMap:
         """Make room for a new key in a full block that this map owns."""
         if self._blocks[number].pages:
             self._pack(number)
-            pages = self._blocks[number].pages
-            if not (half := len(pages) // 2):
+            packed = self._blocks[number].pages
+            if not (half := len(packed) // 2):
                 return
-            border, halves = pages[half].first, [*map(MapBlock.of_pages, (pages[:half], pages[half:]))]
+            border, halves = packed[half].first, [*map(MapBlock.of_pages, (packed[:half], packed[half:]))]
         else:
             hot = self._blocks[number].hot
             keys = sorted([*hot, new])

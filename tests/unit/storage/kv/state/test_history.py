@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from random import Random
+from unittest import mock
 from unittest.mock import ANY
 
 import pytest
@@ -31,6 +32,7 @@ from storage.kv.messages.protocol import (
     watch,
 )
 from storage.kv.state import history
+from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from tests.unit.storage.kv.harness import apply, code, read
 
@@ -345,3 +347,23 @@ def test_the_collector_does_not_visit_past_changes() -> None:
         waiting += [one for one in referents if gc.is_tracked(one) and id(one) not in seen]
         seen.update(map(id, referents))
     assert len(seen) < 5_000
+
+
+def test_a_list_of_the_past_does_not_search_the_history_for_each_later_key(monkeypatch):
+    store = KeyValueStore()
+    store.at_cluster_level(7)
+    for key in ("a", "y", "z"):
+        store.apply(put(key, b"old"))
+    revision = store.revision
+    store.apply(delete("y"))
+    for number in range(5_000):
+        store.apply(put(f"later/{number}", b""))
+    for key in ("y", "z"):
+        store.apply(put(key, b"new"))
+    searches = mock.Mock(side_effect=store.keyspace.history.then)
+    monkeypatch.setattr(store.keyspace.history, "then", searches)
+
+    pairs = store.keyspace.pairs((b"a", b"zz"), revision)
+
+    assert [(key, value_of(record)) for key, record in pairs] == [(b"a", b"old"), (b"y", b"old"), (b"z", b"old")]
+    assert searches.call_count < 1_100

@@ -150,3 +150,12 @@ def test_a_large_change_overdraws_the_budget_only_so_far_and_is_packed_afterward
     assert -100_000 < lowest < -90_000
     assert hot_bytes(filled) <= budget.left
     assert [*filled.freeze()] == [*rows(20_000)]
+
+
+def test_an_exchange_frees_large_values_at_once(budget):
+    pairs = {b"%03d" % number: bytes(20_000) for number in range(200)}
+    filled = SortedMap.of_sorted(iter(pairs.items()))
+
+    filled.exchange({b"007": pairs[b"007"]}, {})
+
+    assert sum(page.count for _, block in filled.frozen_blocks() for page in block.pages) == 199

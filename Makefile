@@ -299,12 +299,12 @@ bench-bucket: $(READY) $(WEED) ## What shipping a store of MEGABYTES=200 to a bu
 bench-serf: $(READY) ## Membership of ten servers beside Serf's (4 minutes; Debian: serf)
 	@$(RUN) -m bench.serf --sizes 10 --repeats 3 --idle-seconds 20 $(PUBLISH)
 
-##@ Benchmarks that fail below 0.95 of the release before
-bench-before: $(READY) ## Puts, gets, .aio calls and gRPC; ROWS="aio gRPC" (3 minutes; Debian: nghttp2-client)
+##@ Benchmarks that fail above 1.05 times the instructions of the release before
+bench-before: $(READY) ## Calls, jobs and packed rows; ROWS="aio gRPC", or ROWS="--before COMMIT" (10 minutes; Debian: valgrind, gcc)
 	@$(RUN) -m bench.before $(ROWS)
 
-bench-work-before: $(READY) ## Jobs, lookups and changes (2 minutes)
-	@$(RUN) -m bench.work_before $(ROWS)
+bench-work-before: $(READY) ## Only its jobs and packed rows; USERS=10000 is the size of the table (7 minutes; Debian: valgrind, gcc)
+	@$(RUN) -m bench.before --work $(if $(USERS),--users $(USERS)) $(ROWS)
 
 # What the targets install.
 

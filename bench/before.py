@@ -1,103 +1,112 @@
-"""Puts, gets, `.aio` calls and gRPC of this checkout, beside those of the release before.
+"""The processor instructions of calls, jobs and work on packed rows, beside those of the release before.
 
-    python -m bench.before [--rounds 13] [--seconds 0.3] [--before COMMIT] [--least 0.95] [WORD ...]
+    python -m bench.before [--before COMMIT] [--now COMMIT] [--limit 5] [--work] [--users 10000] [WORD ...]
 
-Each side has three servers and one client of its own code. The sides alternate as in side_by_side.py, and ratios are
-taken within a round. The exit code is 1 if a load's median ratio is below `--least`. `--before .` shows the noise.
+Each side is a commit or a folder, from 0.5.0 on. It has three servers and a client of its own code, which run under
+valgrind. A count covers all four processes. It is the lowest of several rounds after a warm-up, because a heartbeat or
+gossip adds to some rounds. It leaves out the kernel and all waiting, so it cannot show an added sync or round trip.
+Use side_by_side.py to compare times.
+
+The counts repeat on a busy machine too, because the clock of the processes stands still while any of them works
+(harness/idle_clock.py). The exit code is 1 if a count has risen by more than `--limit` percent.
 """
 
 from __future__ import annotations
 
+import argparse
+import signal
+import sys
 import tempfile
-from collections.abc import Mapping, Sequence
-from math import nan
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
-from statistics import median, quantiles
 from typing import Final
 
-from bench.adapters.etcd_load import generate
-from bench.adapters.system import running
-from bench.harness.sample import SampleError
+from bench.adapters.counted_cluster import Count, CountedCluster
 from bench.needs import require
-from bench.reports.side_by_side import SideRound
-from bench.side_by_side import ROOT, CheckoutSide, arguments, checkout_of
-from bench.workloads.loads import VALUE, Kind, Load
-from tests.etcd.servers import endpoint
+from bench.side_by_side import ROOT, checkout_of
+from bench.workloads.counted_loads import CountedLoad, call_loads, work_loads
 from tests.support.releases import PREVIOUS, commit_of
 
-RATIO_MIN: Final = 0.95
-_PUT_ANSWER_BYTES_MIN: Final = 20
-LOADS: Final = {
-    f"{title}, {in_flight} in flight": f"{kind} {in_flight} 1"
-    for title, kind in {
-        "kv.get": "get",
-        "kv.put": "put",
-        "a query by .aio": "query",
-        "a command by .aio": "command",
-        "a get by gRPC": "grpc get",
-        "a put by gRPC": "grpc put",
-    }.items()
-    for in_flight in (1, 64)
-}
+LIMIT_PERCENT: Final = 5.0
+USERS_MIN: Final = 1_000
+
+Row = tuple[str, Sequence[Count], Sequence[Count]]
+"""The title of a load, and the counts of its rounds before and now."""
 
 
-class _GrpcSide(CheckoutSide):
-    """A side whose leader h2load can ask too."""
-
-    def start(self) -> None:
-        for server in self._cluster.servers:
-            server.options += "--etcd", endpoint(server)
-        super().start()
-
-    def run_line(self, line: str) -> SideRound:
-        if not line.startswith("grpc"):
-            return super().run_line(line)
-        _, kind, in_flight, _, seconds = line.split()
-        address = endpoint(self._cluster.servers[0])
-        made = generate(self._folder, address, Load(Kind(kind), int(in_flight)), float(seconds))
-        if made.body_bytes < made.calls * (len(VALUE) if kind == Kind.GET else _PUT_ANSWER_BYTES_MIN):
-            raise SampleError(f"the answers of the side {self.name!r} are too short: an error of gRPC has no body")
-        return SideRound(made.sample.rate, cpu_us=nan)
-
-
-def _rates(sides: Sequence[CheckoutSide], line: str, rounds: int) -> list[list[float]]:
-    rates: dict[CheckoutSide, list[float]] = {side: [] for side in sides}
-    for round_ in range(1 + rounds):
-        for side in reversed(sides) if round_ % 2 else sides:
-            rates[side].append(side.run_line(line).rate)
-    return [of_side[1:] for of_side in rates.values()]  # The first round warms up.
+def parse(arguments: Sequence[str]) -> tuple[argparse.Namespace, list[CountedLoad]]:
+    """The options of a command line, and the loads that it chooses."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("words", nargs="*", metavar="WORD", help="count only the loads with one of these words")
+    parser.add_argument("--before", help="a commit or a folder; default: the last release")
+    parser.add_argument("--now", default=str(ROOT), help="a commit or a folder; default: this checkout")
+    parser.add_argument("--limit", type=float, default=LIMIT_PERCENT, help="the largest rise that passes, in percent")
+    parser.add_argument("--work", action="store_true", help="count only jobs and the loads on packed rows")
+    parser.add_argument("--users", type=int, default=10_000, help="the rows of the packed table; default: %(default)s")
+    parser.add_argument("--rounds", type=int, default=3, help="default: %(default)s")
+    options = parser.parse_intermixed_args(arguments)
+    if options.rounds < 1 or options.users < USERS_MIN:
+        parser.error(f"it takes at least 1 round and {USERS_MIN} users")
+    loads = [*([] if options.work else call_loads()), *work_loads()]
+    for word in options.words:
+        if not any(word in load.title for load in loads):
+            parser.error(f"no load has the word {word!r}: {'; '.join(load.title for load in loads)}")
+    return options, [load for load in loads if any(word in load.title for word in options.words or [""])]
 
 
-def main(docstring: str, side: type[CheckoutSide], loads: Mapping[str, str], rounds: int, seconds: float) -> None:
-    """Print a row for each load. loads: the line for the side's client, by title."""
-    parser = arguments(docstring)
-    parser.add_argument("words", nargs="*", metavar="WORD", help="measure only the loads with one of these words")
-    parser.add_argument("--before", default=commit_of(PREVIOUS), help="a commit or a folder; default: the last release")
-    parser.add_argument("--least", type=float, default=RATIO_MIN, help="the lowest median ratio that passes")
-    parser.set_defaults(rounds=rounds, seconds=seconds)
-    options = parser.parse_args()
-    if options.rounds < 2 or options.seconds <= 0:
-        parser.error("it takes 2 rounds or more, of more than 0 seconds")
-    chosen = {title: load for title, load in loads.items() if any(word in title for word in options.words or [""])}
-    if not chosen:
-        parser.error(f"no load has such a word: {'; '.join(loads)}")
-    slower = []
-    with tempfile.TemporaryDirectory(prefix="quorate-sides-") as folder:
-        checkouts = {"now": ROOT, "before": checkout_of(options.before, Path(folder))}
-        sides = [side(name, checkout, Path(folder, name)) for name, checkout in checkouts.items()]
-        with running(sides):
-            print(f"| load | this checkout | {options.before} | median ratio | quartiles |\n|---|---|---|---|---|")
-            for title, load in chosen.items():
-                now, before = _rates(sides, f"{load} {options.seconds}", options.rounds)
-                low, ratio, high = quantiles((a / b for a, b in zip(now, before, strict=True)), method="inclusive")
-                rates = f"{median(now):,.0f}/s | {median(before):,.0f}/s"
-                print(f"| {title} | {rates} | **{ratio:.2f}x** | {low:.2f} to {high:.2f} |", flush=True)
-                if ratio < options.least:
-                    slower.append(title)
-    if slower:
-        raise SystemExit(f"below {options.least} of {options.before}: {'; '.join(slower)}")
+def measure(sources: Sequence[str], loads: Sequence[CountedLoad], users: int, rounds: int) -> Iterator[Row]:
+    """Count each load with the code of two commits or folders. Both sides run at the same time."""
+    with tempfile.TemporaryDirectory(prefix="quorate-before-") as folder, ExitStack() as stack:
+        sides = [
+            CountedCluster(checkout_of(source, Path(folder)), Path(folder, name), users)
+            for name, source in zip(("before", "now"), sources, strict=True)
+        ]
+        # After an error, the first stop ends the work of the threads, and the second what they have started meanwhile.
+        stack.callback(_stop, sides)
+        pool = stack.enter_context(ThreadPoolExecutor())
+        stack.callback(_stop, sides)
+        list(pool.map(CountedCluster.fill, sides))
+        list(pool.map(CountedCluster.start, sides))
+        for load in loads:
+            before, now = pool.map(CountedCluster.measure, sides, [load] * 2, [rounds] * 2)
+            yield load.title, before, now
+
+
+def _stop(sides: Sequence[CountedCluster]) -> None:
+    for side in sides:
+        side.stop()
+
+
+def judge(rows: Iterable[Row], limit_percent: float) -> None:
+    """Print each row as it arrives, and exit with 1 in the end if a count has risen by more than the limit."""
+    print("| thousand instructions | before (client + servers) | now (client + servers) | change |\n|---|---|---|---|")
+    over = []
+    for title, *sides in rows:
+        before, now = (min(rounds, key=lambda count: count.total) for rounds in sides)
+        rise = 100 * (now.total / before.total - 1)
+        print(f"| {title} | {_cell(before)} | {_cell(now)} | {rise:+.1f} % |", flush=True)
+        if rise > limit_percent:
+            over.append(title)
+    if over:
+        raise SystemExit(f"These counts have risen by more than {limit_percent:g} %: {'; '.join(over)}")
+    print(f"No count has risen by more than {limit_percent:g} %.")
+
+
+def _cell(count: Count) -> str:
+    return f"{count.total / 1000:,.0f} ({count.client / 1000:,.0f} + {count.servers / 1000:,.0f})"
+
+
+def main() -> None:
+    """Compare the two sides of the command line."""
+    options, loads = parse(sys.argv[1:])
+    require(["valgrind", "cc"])
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    sources = options.before or commit_of(PREVIOUS), options.now
+    print(f"before: {sources[0]}\nnow: {sources[1]}\n")
+    judge(measure(sources, loads, options.users, options.rounds), options.limit)
 
 
 if __name__ == "__main__":
-    require(["h2load"])
-    main(__doc__, _GrpcSide, LOADS, rounds=13, seconds=0.3)
+    main()

@@ -17,6 +17,7 @@ PACKAGES = {
     "h2load": "nghttp2-client",
     "serf": "serf",
     "spin": "spin",
+    "valgrind": "valgrind",
 }
 """Debian's package of each program."""
 
@@ -24,7 +25,7 @@ COMPARE = ("etcd", "h2load")
 """The programs that the comparison of loads needs."""
 
 _ROOT = Path(__file__).resolve().parents[1]
-_MODULES = ("actors", "commands", "quorate", "storage", "transport")
+MODULES = ("actors", "commands", "quorate", "storage", "transport")
 
 
 def require(programs: Sequence[str]) -> None:
@@ -62,7 +63,7 @@ def compile_modules() -> None:
     """
     engine = find_spec("pysyncobj")
     engine_folders = (engine.submodule_search_locations if engine else None) or ()
-    for folder in (*(_ROOT / name for name in _MODULES), *engine_folders):
+    for folder in (*(_ROOT / name for name in MODULES), *engine_folders):
         compile_dir(folder, quiet=1)
     compile_file(_ROOT / "cli.py", quiet=1)
 

@@ -64,9 +64,10 @@ def secured_server(
     *options: str,
     program: Sequence[str] = (sys.executable, "cli.py"),
     checkout: Path = ROOT,
+    port: int = 0,
 ) -> Iterator[SecuredServer]:
-    """Start a server, and kill it in the end."""
-    port = free_ports(3)
+    """Start a server, and kill it in the end. If you give the first port of an earlier server, it gets its data."""
+    port = port or free_ports(3)
     own, http, etcd = (f"{HOST}:{port + step}" for step in range(3))
     command = [*program, "start", f"--name=s{port}", f"--bind={own}", f"--http={http}", f"--etcd={etcd}", *options]
     command += [f"--data-dir={folder}/{port}", f"--key={folder}/cluster.key", f"--http-tokens={folder}/tokens.toml"]

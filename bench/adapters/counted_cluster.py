@@ -1,0 +1,168 @@
+"""Three servers and a client of one checkout under valgrind, which counts the instructions of each process."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench.adapters.port_clients import PORTS, Connection, Json, ask, report, wait_until_ready
+from bench.adapters.secured_server import SecuredServer, secured_server, write_users
+from bench.harness.idle_clock import IdleClock
+from bench.needs import MODULES
+from bench.workloads.counted_loads import LONG_REST_S, CountedLoad
+from tests.ports import HOST, free_ports
+from transport import keys
+from transport.client.one_server import OneServerClient
+
+SERVERS: Final = 3
+_HERE: Final = Path(__file__).resolve().parent
+_VALGRIND: Final = ("valgrind", "-q", "--tool=cachegrind", "--cache-sim=no", "--log-file=/dev/null")
+_START_S: Final = 1_200
+_SETTLING_S: Final = 3.0
+"""After an election, the servers compare their stores and spread gossip for a while."""
+_VALUE: Final = b"x" * 100
+
+
+class Count(NamedTuple):
+    """The instructions for one call, job or row."""
+
+    client: float
+    servers: float
+
+    @property
+    def total(self) -> float:
+        """The instructions of all processes."""
+        return self.client + self.servers
+
+
+class CountedCluster:
+    """A cluster with keys, tokens and a table of so many users. It keeps its files in `folder`."""
+
+    def __init__(self, checkout: Path, folder: Path, users: int) -> None:
+        self._checkout, self._folder, self._users = checkout.resolve(), folder, users
+        self._key_file = folder / "admin.key"
+        self._ports = [free_ports(3) for _ in range(SERVERS)]
+        self._servers: list[SecuredServer] = []
+        """Once they run under valgrind, the leader comes first."""
+        self._processes = ExitStack()
+        folder.mkdir()
+        write_users(folder)
+
+    def fill(self) -> None:
+        """Form the cluster, fill its table and stop it. This runs without valgrind, which would take minutes."""
+        subprocess.run([sys.executable, "-m", "compileall", "-q", *MODULES], cwd=self._checkout, check=True)
+        with self._processes:
+            self._start_servers(self._program())
+            self._wait_until_ready()
+            self._start_client(self._program())
+            self._call("fill", self._users)
+            for server in self._servers:
+                with closing(Json(server, "admin")) as connection:
+                    ask(connection, connection.get("any"))  # The server has applied every entry when it answers.
+                with OneServerClient(server.address, key=keys.load(self._key_file), timeout_s=_START_S) as client:
+                    client.call("raft.snapshot")
+
+    def start(self) -> None:
+        """Start the filled cluster under valgrind. The client is given the address of a follower."""
+        self._clock = clock = IdleClock(self._folder)
+        variables = [f"{name}={value}" for name, value in clock.variables.items()]
+        program = self._program(*variables, *_VALGRIND, f"--cachegrind-out-file={self._folder}/%p.out")
+        self._start_servers(program)
+        clock.pids += [server.pid for server in self._servers]
+        clock.during(self._wait_until_ready)
+        clock.during(partial(self._servers.sort, key=lambda server: report(server, "/v1/status")["role"] != "leader"))
+        self._start_client(program)
+        clock.pids.append(self._client.pid)
+        clock.during(partial(self._call, "query", 3))
+        clock.advance(_SETTLING_S)
+
+    def stop(self) -> None:
+        """Kill the processes."""
+        self._processes.close()
+
+    def measure(self, load: CountedLoad, rounds: int) -> list[Count]:
+        """Warm up with one round of a load, and return the count of each further round."""
+        with self._connection(load.port) as connection:
+            work = partial(_ask_port, connection, load) if connection else partial(self._call, load.method, load.calls)
+            self._clock.advance(LONG_REST_S)
+            if load.is_repeatable:
+                self._clock.during(work)
+                self._clock.advance(load.rest_s)
+            counts, before = [], self._instructions()
+            for _ in range(rounds if load.is_repeatable else 1):
+                self._clock.during(work)
+                self._clock.advance(load.rest_s)
+                after = self._instructions()
+                *servers, client = ((end - start) / load.calls for start, end in zip(before, after, strict=True))
+                counts.append(Count(0 if connection else client, sum(servers)))
+                before = after
+        return counts
+
+    def _program(self, *prefix: str) -> list[str]:
+        return [
+            "env",
+            "PYTHONHASHSEED=0",
+            *prefix,
+            sys.executable,
+            str(_HERE / "counted_process.py"),
+            str(self._folder),
+        ]
+
+    def _start_servers(self, program: Sequence[str]) -> None:
+        self._servers = []
+        for port in self._ports:
+            # A snapshot would be added to whichever load happens to run.
+            options = ["--monitor-port=0", "--snapshot-count=1000000000"]
+            options += [f"--peer={HOST}:{self._ports[0]}"] if self._servers else []
+            server = secured_server(
+                self._folder, *options, program=[*program, "cli.py"], checkout=self._checkout, port=port
+            )
+            self._servers.append(self._processes.enter_context(server))
+
+    def _wait_until_ready(self) -> None:
+        for server in self._servers:
+            wait_until_ready(server, SERVERS, _START_S)
+
+    def _start_client(self, program: Sequence[str]) -> None:
+        line = [*program, str(_HERE / "counted_client.py"), self._servers[1].address]
+        line += [str(self._key_file), str(self._users)]
+        client = subprocess.Popen(line, cwd=self._checkout, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self._client = self._processes.enter_context(client)
+        self._processes.callback(client.kill)
+
+    def _call(self, method: str, calls: int) -> None:
+        assert self._client.stdout is not None
+        print(method, calls, file=self._client.stdin, flush=True)
+        if not self._client.stdout.readline():
+            raise SystemExit(f"the client of {self._checkout} has exited during the load {method!r}")
+
+    @contextmanager
+    def _connection(self, port: str) -> Iterator[Connection | None]:
+        if not port:
+            yield None
+            return
+        with closing(PORTS[port](self._servers[0], "admin")) as connection:
+            self._clock.during(partial(ask, connection, connection.put("port", _VALUE)))
+            yield connection
+
+    def _instructions(self) -> list[int]:
+        """The instructions of each server and of the client so far."""
+        return [*(self._count_of(server.pid) for server in self._servers), self._count_of(self._client.pid)]
+
+    def _count_of(self, pid: int) -> int:
+        with suppress(ConnectionError, ValueError), socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(f"{self._folder}/{pid}.count")
+            return int(connection.recv(100))
+        logs = "\n".join(server.log.read_text() for server in self._servers)
+        raise SystemExit(f"a process of {self._checkout} has exited; the servers have logged:\n{logs}")
+
+
+def _ask_port(connection: Connection, load: CountedLoad) -> None:
+    for _ in range(load.calls):
+        ask(connection, connection.put("port", _VALUE) if load.method == "put" else connection.get("port"))

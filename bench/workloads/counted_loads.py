@@ -1,0 +1,66 @@
+"""The loads whose instructions bench/before.py counts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from bench.adapters.counted_client import DELETED_ROWS
+
+LONG_REST_S: Final = 0.4
+"""Two heartbeats fit into this time, so every follower has applied the last entry."""
+
+
+@dataclass(frozen=True)
+class CountedLoad:
+    """One row of the table."""
+
+    title: str
+    method: str
+    """A method of `Calls` in bench/adapters/counted_client.py, or "put" or "get" if there is a port."""
+    calls: int
+    """The calls, jobs or rows of one round. The count is divided by this number."""
+    port: str = ""
+    """A port of bench/adapters/port_clients.py. Its client is not Quorate's, so only the servers are counted."""
+    rest_s: float = 0.02
+    """How much time passes at the end of a round, so that the followers catch up. Idle timers are counted meanwhile."""
+    is_repeatable: bool = True
+    """If it is not, the load has one round and no warm-up."""
+
+
+def call_loads() -> list[CountedLoad]:
+    """Lone calls, calls in flight together, and calls at the other ports."""
+    ports = {"http": "HTTP", "json": "etcd's JSON", "grpc": "gRPC"}
+    return [
+        CountedLoad("kv.get", "get", 50),
+        CountedLoad("kv.put", "put", 40),
+        CountedLoad("a query", "query", 50),
+        CountedLoad("a command", "command", 30),
+        CountedLoad("kv.get by aio, 64 in flight", "gets_in_flight", 256),
+        CountedLoad("kv.put by aio, 64 in flight", "puts_in_flight", 256),
+        CountedLoad("a query by aio, 64 in flight", "queries_in_flight", 256),
+        CountedLoad("a command by aio, 64 in flight", "commands_in_flight", 128),
+        *(
+            CountedLoad(f"a {method} by {name}", method, 40, port)
+            for port, name in ports.items()
+            for method in ("get", "put")
+        ),
+    ]
+
+
+def work_loads() -> list[CountedLoad]:
+    """Jobs, and calls on packed tables with three indexes."""
+    return [
+        CountedLoad("jobs of a function", "function_jobs", 100),
+        CountedLoad("jobs of a function, 6 at a time", "parallel_function_jobs", 100),
+        CountedLoad("jobs of a coroutine, 6 at a time", "coroutine_jobs", 100),
+        CountedLoad("jobs of a command, 6 at a time", "command_jobs", 60),
+        CountedLoad("packed: a lookup by key", "lookup", 50),
+        CountedLoad("packed: a lookup by index", "lookup_by_index", 40),
+        CountedLoad("packed: a page of 20 rows by index", "page", 30),
+        CountedLoad("packed: a change by key", "change", 20),
+        CountedLoad("packed: random updates in one command, for each row", "update", 100, rest_s=LONG_REST_S),
+        CountedLoad(
+            "packed: a large delete, for each row", "delete", DELETED_ROWS, rest_s=LONG_REST_S, is_repeatable=False
+        ),
+    ]

@@ -51,10 +51,10 @@ def call_loads() -> list[CountedLoad]:
 def work_loads() -> list[CountedLoad]:
     """Jobs, and calls on packed tables with three indexes."""
     return [
-        CountedLoad("jobs of a function", "function_jobs", 100),
-        CountedLoad("jobs of a function, 6 at a time", "parallel_function_jobs", 100),
-        CountedLoad("jobs of a coroutine, 6 at a time", "coroutine_jobs", 100),
-        CountedLoad("jobs of a command, 6 at a time", "command_jobs", 60),
+        CountedLoad("jobs of a function", "function_jobs", 200, rest_s=LONG_REST_S),
+        CountedLoad("jobs of a function, 6 at a time", "parallel_function_jobs", 200, rest_s=LONG_REST_S),
+        CountedLoad("jobs of a coroutine, 6 at a time", "coroutine_jobs", 200, rest_s=LONG_REST_S),
+        CountedLoad("jobs of a command, 6 at a time", "command_jobs", 200, rest_s=LONG_REST_S),
         CountedLoad("packed: a lookup by key", "lookup", 50),
         CountedLoad("packed: a lookup by index", "lookup_by_index", 40),
         CountedLoad("packed: a page of 20 rows by index", "page", 30),

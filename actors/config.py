@@ -182,7 +182,7 @@ class NodeConfig:
     quota: the store takes no puts from so many bytes on.  0 is off, as for the next two.
     rate_limit: reads and writes a second for each client.
     compact_after: history that is so many seconds old is compacted.
-    memory_guard: without a `quota`, the store refuses growth before it outgrows the memory limit of its containers.
+    memory_guard: without a `quota`, the store refuses growth before it outgrows the memory of its servers.
     history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.  None is
         256 MiB, or a twelfth of the process's memory limit if that is less.
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
@@ -267,12 +267,7 @@ class NodeConfig:
     @property
     def history_bytes(self) -> int:
         """`history_size`, or the default that fits this process's memory limit."""
-        if self.history_size is not None:
-            return self.history_size
-        limit = memory_limit()
-        if limit is None:
-            return HISTORY_SIZE_DEFAULT
-        return max(HISTORY_SIZE_MIN, min(HISTORY_SIZE_DEFAULT, limit // MEMORY_PER_HISTORY))
+        return default_history_bytes(memory_limit()) if self.history_size is None else self.history_size
 
     @property
     def handlers(self) -> tuple[Handler, ...]:
@@ -490,3 +485,10 @@ class NodeConfig:
                 f"--min-voters {self.min_voters} is above --max-voters {self.max_voters}: no "
                 "dead server would ever be removed"
             )
+
+
+def default_history_bytes(limit: int | None) -> int:
+    """The size of the history that fits a memory limit."""
+    if limit is None:
+        return HISTORY_SIZE_DEFAULT
+    return max(HISTORY_SIZE_MIN, min(HISTORY_SIZE_DEFAULT, limit // MEMORY_PER_HISTORY))

@@ -1,9 +1,13 @@
-"""Estimates what a command would add to the key-value store. Only a leader asks, before the log (quota.py)."""
+"""Counts the memory of the key-value store, and estimates what a command would add to it.
+
+Only a leader asks about a command, before the log (quota.py).
+"""
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from storage.kv.messages import etcd_protocol as etcd
@@ -12,13 +16,21 @@ from storage.kv.messages.commit_protocol import Commit, appended_key
 from storage.kv.messages.index_entries import Definition, definition_in, table_of
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
 from storage.kv.state.deadlines import is_claim
-from storage.kv.state.indexes import DEFINITION_MARK, sampled_rows
+from storage.kv.state.indexes import COUNTED_BUILDS, DEFINITION_MARK, sampled_rows
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.pages import LARGE_BYTES
 from storage.kv.state.records import is_lock, value_of
 
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10
 _ENTRY_OVERHEAD_BYTES: Final = 10
+_LEASE_BYTES: Final = 500
+_LEASED_KEY_BYTES: Final = 200
+_COMPARED_BYTES: Final = 64 << 10
+"""So much of the old and of the new values is compressed, to see whether the new ones take more memory."""
+_NOISE_BYTES: Final = 32
+_NOISE_SHARE: Final = 0.1
+"""Two ordinary versions of a value compress differently by up to these two together."""
 
 
 class Growth(NamedTuple):
@@ -43,6 +55,12 @@ def size_of(keys: Keyspace) -> int:
     return keys.charged_bytes + KEY_OVERHEAD_BYTES * len(keys.records)
 
 
+def memory_of(keys: Keyspace) -> int:
+    """The memory of a store's data: its packed records, deadlines, indexes and leases."""
+    leases = _LEASE_BYTES * len(keys.leases) + _LEASED_KEY_BYTES * len(keys.leases.of_key)
+    return keys.records.memory() + keys.indexes.memory() + leases
+
+
 def growth_of(command: object, keys: Keyspace) -> Growth:
     """The growth by a decoded command. Of a transaction, the worse branch counts."""
     branches = _branches(command)
@@ -51,6 +69,8 @@ def growth_of(command: object, keys: Keyspace) -> Growth:
         return Growth(0, 0)
     added = max(sum(_added(write, keys) for write in set(writes)) for writes in branches)
     written = sum(len(write.value) for write in puts if isinstance(write.value, bytes))
+    if added <= 0:
+        added = _added_when_packed(puts, keys) or added
     return Growth(added, written, _is_of_job(command) or all(write.lease for write in puts))
 
 
@@ -66,7 +86,7 @@ def new_index_bytes(command: object, keys: Keyspace) -> int:
 
 def unbuilt_index_bytes(keys: Keyspace) -> int:
     """The memory that the builds in progress have yet to take."""
-    building = keys.indexes.building.values()
+    building = islice(keys.indexes.building.values(), COUNTED_BUILDS)
     return sum(_index_bytes(keys, one.definition, one.table, one.next_row or one.table) for one in building)
 
 
@@ -83,6 +103,22 @@ def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, start: by
         return 0
     sample_bytes = len(zlib.compress(b"".join(entries))) + _ENTRY_OVERHEAD_BYTES * len(entries)
     return sample_bytes * keys.records.count(*span) // len(rows)
+
+
+def _added_when_packed(puts: list[_Write], keys: Keyspace) -> int:
+    """How much more memory these values take than the ones that they replace, if that is clearly more; else 0."""
+    records = ((keys.record(key), value) for key, value, _ in puts)
+    pairs = [(value_of(record), value) for record, value in records if record and isinstance(value, bytes)]
+    old, new = (_packed_bytes([pair[side] for pair in pairs]) for side in (0, 1))
+    return new - old if new > old * (1 + _NOISE_SHARE) + _NOISE_BYTES else 0
+
+
+def _packed_bytes(values: list[bytes]) -> int:
+    """Pages leave large values as they are, and compress the others."""
+    small = b"".join(value for value in values if len(value) < LARGE_BYTES)
+    sample = small[:_COMPARED_BYTES]
+    packed = len(zlib.compress(sample, 1)) * len(small) // len(sample) if sample else 0
+    return packed + sum(map(len, values)) - len(small)
 
 
 def _added(write: _Write, keys: Keyspace) -> int:

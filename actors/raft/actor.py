@@ -82,6 +82,7 @@ from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expec
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from actors.verdict import OwnershipVerdict
+from storage.backup.restorable_store import RestorableStore
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
     DiskErrorReport,
@@ -260,7 +261,9 @@ class RaftActor(Actor):
         )
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
-        self._guard = MemoryGuard(self._core, self._config, self._loaded_keyspace, self._send, self.context.now)
+        self._guard = MemoryGuard(
+            self._core, self._config, self._loaded_keyspace, self._send, self.context.now, self._restored_memory
+        )
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now, self._guard)
         self._turn = Turn(
             core=self._core,
@@ -516,6 +519,10 @@ class RaftActor(Actor):
 
     def _loaded_keyspace(self) -> Keyspace | None:
         return None if self._loading or self._restorer.is_under_way else self._keyspace()
+
+    def _restored_memory(self) -> int:
+        machine = self._applier.machine
+        return machine.restored_memory() if isinstance(machine, RestorableStore) else 0
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:

@@ -1,15 +1,19 @@
-"""How much memory the store may take under a container's limit. This is a pure core; memory_guard.py feeds it.
+"""How much memory the store's data may take. This is a pure core; memory_guard.py feeds it.
 
-1. A server's budget is what the other processes leave of the limit, less a reserve and a spare for the store's peaks.
-2. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
-3. A store that is small beside the limit is never full: refusing its writes would save no server.
-4. A cluster from before the budget is exempt until it has stayed within it. It is full only near the kill.
-5. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
-   slowed while the spare runs out.
+1. The store counts the memory of its data (storage/growth.py). The count follows writes and deletes at once.
+2. A server's budget is what is left of its limit after other processes, the server itself, and the sizes of its hot
+   pairs, history and log. A part of that stays free for the store's peaks.
+3. The measured use is the last safeguard: the store is also full when the limit is nearly reached, whatever the cause.
+4. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
+5. A store that is small beside the limit is never full, because refusing its writes would save no server.
+6. A cluster from before this budget is exempt until it has stayed within it. Only rule 3 applies to it.
+7. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
+   slowed while little memory is left.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection
 from math import inf
 from typing import Final
@@ -20,28 +24,25 @@ from msgspec.structs import replace
 from storage.growth import Growth
 from transport.wire import message
 
-PEAK_FACTOR: Final = 1.6
-"""A backup, a snapshot or a return from the bucket takes up to so many times the store's memory."""
+PEAK_FACTOR: Final = 1.75
+"""A backup, a snapshot or a return from the bucket takes up to so many times the memory of the data."""
 RESERVE_BYTES: Final = 24 << 20
 RESERVE_SHARE: Final = 1 / 32
 """These two stay free for requests and for a leader's buffers."""
 EMPTY_SERVER_BYTES: Final = 48 << 20
 SMALL_SHARE: Final = 1 / 50
-MEMORY_PER_SIZE_MAX: Final = 6
-"""A store takes no more with its history and its log. The rest of the process is the program that embeds it."""
-REPORT_LASTS_S: Final = 10.0
+LASTING_S: Final = 10.0
+"""A voter's report counts for so long. The memory of other processes counts once they have had it for so long."""
 WARNING_SHARE: Final = 0.7
-CLEAR_SHARE: Final = 0.95
-"""A full store stays so down to this share of its budget, or each snapshot would end the alarm for a moment."""
+CLEAR_SHARE: Final = 0.97
+"""A full store stays full down to this share of its budget. Deleting a tenth gets there also from the overdraft."""
+OVERDRAFT_SHARE: Final = 1 / 16
+"""Jobs and keys with a lease may grow a full store by this share."""
+RESTORE_SHARE: Final = 1.1
+"""A restore may take this share of the budget, so that the backup of a full store fits."""
 _SETTLING_S: Final = 300.0
 _SETTLING_GROWTH: Final = 1.1
 """An application takes its memory after its server has started. This time, or this growth of the store, proves it."""
-OVERDRAFT_SHARE: Final = 1 / 16
-"""Jobs and keys with a lease may grow a full store by this share."""
-RESTORE_SHARE: Final = 1.25
-"""A restore may take this share of the budget, so that the backup of a full store fits."""
-_TELLING_SHARE: Final = 0.5
-"""From this share of the budget on, the store's size tells how large it may get."""
 SMALL_WRITE_BYTES: Final = 4 << 10
 TIGHT_SHARE: Final = 1 / 6
 PACE_SHARE_PER_S: Final = 0.01
@@ -50,34 +51,38 @@ _PACE_SLACK_S: Final = 0.25
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
 """Tiny rows with indexes take so much."""
-_LASTING_PER_SIZE: Final = 2
-_LASTING_SHARE_PER_S: Final = 0.01
-"""Memory that comes faster than the store's growth explains is a spike. It counts at this rate, if it stays."""
-_REUSE_FACTOR: Final = 3
-"""A process that grows again has used up what it had freed. So each new byte cancels so many freed ones."""
 
 
 class Usage(Struct, frozen=True):
     """One server's memory, in bytes. The default is that of a server without a limit."""
 
     size: int = 0
-    """Of its store, by `storage.growth.size_of`."""
+    """Of its store without compression, by `storage.growth.size_of`. It tells how far a server has applied."""
     held: float = 0
-    """The memory of that store, with its history and its log."""
+    """The memory of that store's data."""
     budget: float = inf
     margin: float = inf
-    """What the container has left above its reserve. At 0 it is near the kill."""
+    """What is left of the limit above the reserve, as measured. At 0 the server is near the kill."""
     limit: int = 0
 
     @property
+    def allowed(self) -> float:
+        """How much the data may take now, by rules 2, 3 and 5."""
+        return max(min(self.budget, self.held + self.margin), SMALL_SHARE * self.limit, 1)
+
+    @property
     def room(self) -> float:
-        """What is left of the budget."""
-        return self.budget - self.held
+        """How much more it may take."""
+        return self.allowed - self.held
 
     @property
     def share(self) -> float:
-        """How much of the budget is taken."""
-        return self.held / max(self.budget, 1)
+        """At 1 the store is full."""
+        return self.held / self.allowed
+
+    def exempt(self) -> Usage:
+        """This usage with no budget but the margin."""
+        return replace(self, budget=self.held + self.margin)
 
     def grown_to(self, other: Usage) -> Usage:
         """This usage once the server has applied what the other one has."""
@@ -94,41 +99,24 @@ class MemoryReport(Struct, frozen=True):
 
 
 class Gauge:
-    """Tells the store's memory from that of its process, which has spikes, and seldom shrinks after deletes."""
+    """Finds one server's budget. set_aside: the sizes of its hot pairs, its history and its log together."""
 
-    def __init__(self) -> None:
-        self._peak_size, self._peak_held = 0, 0.0
-        self._last = -inf, 0, 0.0
-        """The time, the size and the lasting memory at the last reading."""
+    def __init__(self, set_aside: int) -> None:
+        self._set_aside = set_aside
+        self._others: deque[tuple[float, int]] = deque()
+        """Recent readings of the other processes' memory. The lowest counts, so a short command refuses no write."""
 
-    def read(self, now: float, size: int, *, own: int, used: int, limit: int) -> Usage:
-        """own: the memory of this process. used: that of its container."""
-        reserve = RESERVE_BYTES + RESERVE_SHARE * limit
-        margin = limit - reserve - used
-        taken = max(0, own - EMPTY_SERVER_BYTES)
-        # The spare is there for spikes, so they count only as they use it up.
-        spike = min(taken - self._lasting(now, size, taken, limit), max(0, margin))
-        freed = self._freed(size, taken - spike)
-        held = min(taken - spike - freed, MEMORY_PER_SIZE_MAX * size)
-        budget = max(0, margin + spike + freed + held) / PEAK_FACTOR
-        # What is freed is an estimate, so it never stands in for the whole reserve.
-        return Usage(size, held, budget, margin + min(freed, reserve / 2), limit)
-
-    def _lasting(self, now: float, size: int, taken: int, limit: int) -> float:
-        then, size_then, lasting = self._last
-        explained = _LASTING_PER_SIZE * max(0, size - size_then) + _LASTING_SHARE_PER_S * limit * (now - then)
-        lasting = min(taken, lasting + explained)
-        self._last = now, size, lasting
-        return lasting
-
-    def _freed(self, size: int, taken: float) -> float:
-        if size < self._peak_size:
-            deleted = (self._peak_size - size) * min(self._peak_held / self._peak_size, MEMORY_PER_SIZE_MAX)
-            grown = taken - self._peak_held
-            if grown > -deleted:
-                return max(0, deleted - max(_REUSE_FACTOR * grown, -grown))
-        self._peak_size, self._peak_held = size, taken
-        return 0
+    def read(self, now: float, size: int, held: int, *, own: int, used: int, limit: int) -> Usage:
+        """own: the memory of this process. used: that of all processes under the limit."""
+        others = self._others
+        while others and others[-1][1] >= used - own:
+            others.pop()
+        others.append((now, max(0, used - own)))
+        while others[0][0] <= now - LASTING_S:
+            others.popleft()
+        usable = limit - RESERVE_BYTES - RESERVE_SHARE * limit
+        budget = (usable - others[0][1] - EMPTY_SERVER_BYTES - self._set_aside) / PEAK_FACTOR
+        return Usage(size, held, max(0, budget), usable - used, limit)
 
 
 class MemoryBudget:
@@ -145,8 +133,6 @@ class MemoryBudget:
         """When an exempt store came within its budget, and its size then."""
         self._overdraft = 0.0
         self.paused_until = -inf
-        self._restore_margin: dict[int, float] = {}
-        """For the latest upload: the margin at which it is too large."""
 
     def hear(self, now: float, server: str, usage: Usage) -> None:
         """Take a voter's report, which may be this server's own."""
@@ -154,37 +140,31 @@ class MemoryBudget:
 
     def decide(self, now: float, own: Usage, voters: Collection[str]) -> None:
         """Judge by the reports. A silent voter helps no majority."""
-        self._reports = {server: one for server, one in self._reports.items() if now - one[0] < REPORT_LASTS_S}
+        self._reports = {server: one for server, one in self._reports.items() if now - one[0] < LASTING_S}
         usages = [usage.grown_to(own) for server, (_, usage) in self._reports.items() if server in voters]
         quorum = len(voters) // 2 + 1
         if len(usages) < quorum:
             return
         margin = sorted(one.margin for one in usages)[-quorum]
         self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
-        self.is_over = self.share >= (CLEAR_SHARE if self.is_over else 1)
+        self.is_over = self.usage.share >= (CLEAR_SHARE if self.is_over else 1)
         self.is_exempt = self.is_exempt and not self._has_settled(now)
         if not self.is_full:
             self._overdraft = 0
 
     def _has_settled(self, now: float) -> bool:
         usage = self.usage
-        if self.share >= CLEAR_SHARE:
+        if usage.share >= CLEAR_SHARE:
             self._within_since = None
             return False
         since, size = self._within_since = self._within_since or (now, usage.size)
-        is_small = not usage.limit or usage.size < SMALL_SHARE * usage.limit
+        is_small = not usage.limit or usage.held < SMALL_SHARE * usage.limit
         return is_small or now - since >= _SETTLING_S or usage.size >= _SETTLING_GROWTH * size
 
     @property
     def has_limits(self) -> bool:
         """Whether any voter has reported a limit."""
         return any(usage.limit for _, usage in self._reports.values())
-
-    @property
-    def share(self) -> float:
-        """How near the store is to its budget."""
-        usage = self.usage
-        return min(usage.share, usage.size / (SMALL_SHARE * usage.limit)) if usage.limit else 0
 
     @property
     def is_full(self) -> bool:
@@ -194,8 +174,7 @@ class MemoryBudget:
     @property
     def room(self) -> float:
         """How much more memory the store may take."""
-        usage = self.usage
-        return max(usage.margin if self.is_exempt else usage.room, SMALL_SHARE * usage.limit - usage.size)
+        return (self.usage.exempt() if self.is_exempt else self.usage).room
 
     @property
     def window(self) -> float:
@@ -205,13 +184,13 @@ class MemoryBudget:
     def pace(self, now: float, size: int) -> None:
         """Count the bytes of a proposal. The next ones wait for `paused_until`."""
         limit = self.usage.limit
-        if self.usage.margin < TIGHT_SHARE * limit and self.share >= WARNING_SHARE:
+        if self.usage.margin < TIGHT_SHARE * limit and self.usage.share >= WARNING_SHARE:
             self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / (PACE_SHARE_PER_S * limit)
 
     def admits(self, growth: Growth) -> bool:
         """Whether a full store takes a command."""
         if growth.written > SMALL_WRITE_BYTES and self.usage.margin < -RESERVE_BYTES / 2:
-            return False  # A value of the same length may compress less than the one that it replaces.
+            return False  # Even a write that adds nothing takes memory for a while.
         if growth.added <= 0:
             return True
         if not growth.is_work or self._overdraft + growth.added > OVERDRAFT_SHARE * self.usage.size:
@@ -219,17 +198,8 @@ class MemoryBudget:
         self._overdraft += growth.added
         return True
 
-    def begin_restore(self, upload: int, *, replaces: bool) -> float:
-        """Note the start of an upload. Returns how many times the store's size its result may have; 0 for any."""
+    def admits_restore(self, result_bytes: int) -> bool:
+        """Whether a restore may continue whose result takes so much memory. It gathers beside the store."""
         usage = self.usage
-        if self.is_exempt or not usage.limit:
-            return 0
-        if not replaces and self.share >= _TELLING_SHARE:
-            return max(1, 1 / self.share)
-        allowed = RESTORE_SHARE * usage.budget - (0 if replaces else usage.held)
-        self._restore_margin = {upload: max(0, usage.margin - max(allowed, SMALL_SHARE * usage.limit))}
-        return 0
-
-    def admits_restore(self, upload: int) -> bool:
-        """Whether an upload may go on. It gathers beside the store, in the spare."""
-        return self.usage.margin > self._restore_margin.get(upload, 0)
+        most = inf if self.is_exempt else max(RESTORE_SHARE * usage.budget, SMALL_SHARE * usage.limit, usage.held)
+        return result_bytes <= most and (usage.margin > 0 or result_bytes < SMALL_SHARE * usage.limit)

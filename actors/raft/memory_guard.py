@@ -12,22 +12,25 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from actors.config import NodeConfig
+from actors.config import NodeConfig, default_history_bytes
 from actors.raft.core.core import RaftCore
-from actors.raft.memory_budget import CLEAR_SHARE, WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
+from actors.raft.memory_budget import SMALL_SHARE, WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
 from actors.raft.status import RaftStatus
-from storage.backup.staging import Abort, Begin, Build, UploadPart, decode_step
+from storage.backup.staging import Abort, Begin, decode_step
 from storage.envelope import RESTORE
-from storage.growth import growth_of, new_index_bytes, size_of, unbuilt_index_bytes
+from storage.growth import growth_of, memory_of, new_index_bytes, size_of, unbuilt_index_bytes
 from storage.kv.state.indexes import DEFINITION_MARK
 from storage.kv.state.keyspace import Keyspace
-from storage.quota import with_quota, without
+from storage.kv.state.sorted_map import hot_budget_bytes
+from storage.quota import without
 from transport.protocol import encode_payload
-from transport.system.memory import anonymous_bytes, memory_use, trim_heap
+from transport.system.memory import anonymous_bytes, memory_limit, memory_use, trim_heap
 from transport.telemetry.logs import logger
 from transport.util.text import amount
 
 BUDGET_FROM_LEVEL: Final = 6
+ENFORCED_FROM_LEVEL: Final = 7
+"""Servers of level 6 estimate their budget in another way, and have none outside of a container."""
 EXEMPT_FILE: Final = "budget-exempt"
 _LOOK_S: Final = 1.0
 _LOOK_WITHOUT_LIMIT_S: Final = 10.0
@@ -37,14 +40,16 @@ _BYTES_PER_S: Final = 256 << 20
 _TRIM_S: Final = 0.5
 _TRIM_PAUSE_FACTOR: Final = 50
 _REFUSAL_LOGGED_S: Final = 60.0
-_REFUSAL_SHOWN_S: Final = 600.0
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
 _log = logger("quorate.storage")
 
 
 class MemoryGuard:
-    """One server's guard. keyspace: gives the store; None while it loads, and for another state machine."""
+    """One server's guard. keyspace: gives the store; None while it loads, and for another state machine.
+
+    restored_memory: gives the memory of the result of a restore in progress.
+    """
 
     def __init__(
         self,
@@ -53,13 +58,18 @@ class MemoryGuard:
         keyspace: Callable[[], Keyspace | None],
         send: Callable[[Iterable[tuple[str, object]]], None],
         now: Callable[[], float],
+        restored_memory: Callable[[], int] = int,
     ) -> None:
+        self._restored_memory = restored_memory
         self._core, self._keyspace, self._send, self._now = core, keyspace, send, now
         self._is_on = config.memory_guard and not config.quota
         self._exempt_file = config.data_dir / EXEMPT_FILE
         self._has_file = self._exempt_file.exists()
         self._budget = MemoryBudget(is_exempt=self._has_file)
-        self._gauge = Gauge()
+        limit = memory_limit()
+        self._history_bytes = config.history_bytes
+        self._least_history_bytes = min(config.history_bytes, default_history_bytes(limit))
+        self._gauge = Gauge(hot_budget_bytes(limit) + self._least_history_bytes + config.raft_timing.snapshot_bytes)
         self._own = Usage()
         self.window = 0 if self._is_on and not core.state.is_fresh and memory_use() else inf
         """How many bytes of the log may be unapplied: none before `loaded`, and any where nothing is screened."""
@@ -68,7 +78,6 @@ class MemoryGuard:
         self._promised = self._promised_until = 0
         """The memory of indexes whose definitions are in the log, and the index of the last such entry."""
         self._logged = False, False
-        self._last_full = -inf, Usage()
         self._note_level()
 
     # --- measuring and reporting --------------------------------------------------------------------------------------
@@ -88,12 +97,14 @@ class MemoryGuard:
         if not self._note_level() or (keys := self._keyspace()) is None:
             return
         self._own, self._unmeasured = self._measure(now, keys), 0
+        self._fit_history(keys)
         budget.hear(now, state.self_id, self._own)
         self._decide(now)
         self._look_at = now + (_LOOK_S if budget.has_limits else _LOOK_WITHOUT_LIMIT_S)
         self._busy_look_at = now + max(_BUSY_LOOK_S, self._own.margin / _BYTES_PER_S)
         if budget.has_limits and state.is_voter:
-            report = MemoryReport(self._own, budget.is_exempt)
+            is_enforced = state.cluster_level >= ENFORCED_FROM_LEVEL  # A leader of level 6 knows no new exemption.
+            report = MemoryReport(self._own if is_enforced else self._own.exempt(), budget.is_exempt)
             self._send([(peer, report) for peer in state.peers])
 
     def receive(self, server: str, report: MemoryReport) -> None:
@@ -102,22 +113,30 @@ class MemoryGuard:
         self._look_at = min(self._look_at, now + _LOOK_S)
         if server == self._core.state.leader:
             self._budget.is_exempt = report.is_exempt
+            self._note_level()
         self._budget.hear(now, server, report.usage)
         if self._own.size and self._keyspace() is not None:
             self._decide(now)
 
     def _measure(self, now: float, keys: Keyspace) -> Usage:
-        if self._own.margin < self._own.limit / 2 and now >= self._trim_at:
+        is_large = self._own.held >= SMALL_SHARE * self._own.limit
+        if is_large and self._own.margin < self._own.limit / 2 and now >= self._trim_at:
             trim_heap()
             self._trim_at = now + max(_TRIM_S, _TRIM_PAUSE_FACTOR * (self._now() - now))
         if not self._is_on or (use := memory_use()) is None:
             return Usage(size_of(keys))
-        return self._gauge.read(now, size_of(keys), own=anonymous_bytes(), used=use.used, limit=use.limit)
+        size, held = size_of(keys), memory_of(keys)
+        return self._gauge.read(now, size, held, own=anonymous_bytes(), used=use.used, limit=use.limit)
+
+    def _fit_history(self, keys: Keyspace) -> None:
+        """A history above the default size may use the part of the budget that the data leaves free."""
+        size = min(self._history_bytes, self._least_history_bytes + max(0, self._own.budget - self._own.held))
+        keys.history.retention = keys.history.retention._replace(size=int(size))
 
     def _note_level(self) -> bool:
-        """Whether the cluster's level has a budget. A cluster that has served below it is exempt."""
+        """Whether the cluster's level has a budget. A cluster that has served before it was enforced is exempt."""
         state = self._core.state
-        if 0 < state.cluster_level < BUDGET_FROM_LEVEL and not state.configuration.restoring:
+        if 0 < state.cluster_level < ENFORCED_FROM_LEVEL and not state.configuration.restoring:
             self._budget.is_exempt = True
         return state.cluster_level >= BUDGET_FROM_LEVEL
 
@@ -126,9 +145,8 @@ class MemoryGuard:
             return
         budget = self._budget
         budget.decide(now, self._own, self._core.state.configuration.voters)
+        self._note_level()
         self.window = budget.window
-        if budget.is_full:
-            self._last_full = now, budget.usage
         if budget.is_exempt != self._has_file and budget.has_limits:
             with suppress(OSError):  # The next decision tries again.
                 if budget.is_exempt:
@@ -179,16 +197,12 @@ class MemoryGuard:
 
     def _screen_restore(self, envelope: bytes) -> bytes:
         """The restore by founders is never refused: they have no other state."""
-        budget, keys = self._budget, self._keyspace()
-        if keys is None or self._core.state.configuration.restoring:
+        if self._keyspace() is None or self._core.state.configuration.restoring:
             return envelope
         with suppress(ValueError):
-            match decode_step(envelope[1:]):
-                case Begin(upload=upload, plan=plan) if plan:
-                    if factor := budget.begin_restore(upload, replaces=plan.mode == "replace"):
-                        return with_quota(envelope, int(factor * keys.size))
-                case UploadPart(upload=upload) | Build(upload=upload) if not budget.admits_restore(upload):
-                    return RESTORE + encode_payload(Abort(upload))
+            step = decode_step(envelope[1:])
+            if not isinstance(step, Begin) and not self._budget.admits_restore(self._restored_memory()):
+                return RESTORE + encode_payload(Abort(step.upload))
         return envelope
 
     # --- what people see ----------------------------------------------------------------------------------------------
@@ -197,7 +211,7 @@ class MemoryGuard:
         """The status with the budget's share and alarm."""
         budget = self._budget
         if budget.usage.limit:
-            status = replace(status, store_budget_ratio=max(round(budget.share, 3), 0.001))  # 0 means no budget.
+            status = replace(status, store_budget_ratio=max(round(budget.usage.share, 3), 0.001))  # 0 means no budget.
         if not budget.is_over:
             return status
         alarm = self._alarm()
@@ -208,19 +222,15 @@ class MemoryGuard:
         budget = self._budget
         if budget.is_over:
             return []
-        full_at, full = self._last_full
-        is_unmended = budget.usage.size >= CLEAR_SHARE * full.size and budget.usage.limit == full.limit
-        if is_unmended and (ago_s := self._now() - full_at) < _REFUSAL_SHOWN_S:
-            return [f"the store was full {ago_s:.0f} s ago, and a burst of writes may fill its budget again: {_ADVICE}"]
-        if budget.share >= WARNING_SHARE:
-            return [f"the store has taken {budget.share:.0%} of its memory budget, and will refuse growth: {_ADVICE}"]
-        if self._own.share >= 1 and self._own.margin > 0:
+        if (share := budget.usage.share) >= WARNING_SHARE:
+            return [f"the store has taken {share:.0%} of its memory budget, and will refuse growth: {_ADVICE}"]
+        if self._own.share >= 1:
             return ["this server has too little memory for the store, which grows on while a majority has room"]
         return []
 
     def _alarm(self) -> str:
         usage = self._budget.usage
-        taken = f"{amount(int(usage.held))} of memory for a budget of {amount(int(usage.budget))}"
+        taken = f"{amount(int(usage.held))} of memory for a budget of {amount(int(usage.allowed))}"
         if self._budget.is_full:
             return f"the store is full, with {taken}, and refuses growth: {_ADVICE}"
         return f"the store takes {taken}, so its servers may not come back from a backup: {_ADVICE}"

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from transport.system.memory import MemoryUse, memory_use
+from transport.system.memory import MemoryUse, memory_use, resident_bytes
 from transport.system.processes import shell_that_drops_sigterm
 from transport.telemetry.logs import logger
 
@@ -16,6 +16,8 @@ _CLEAR_SHARE: Final = 0.75
 """The warning ends lower than it begins, so that memory which hovers there does not fill the log."""
 _GRAVE_SHARE: Final = 0.95
 """The log warns once more here, since its first line may be weeks old."""
+_OWN_SHARE: Final = 0.25
+"""Other programs of a machine count only once this server has such a share of it. On a laptop they are no danger."""
 
 _log = logger("quorate.node")
 
@@ -55,6 +57,8 @@ class ContainerWatch:
         """Read both anew: a script may set its trap, or call exec, after it has started the server."""
         self._note_shell(self._read_shell())
         self.memory = self._read_memory()
+        if self.memory and self.memory.is_machine and (own := resident_bytes()) < _OWN_SHARE * self.memory.limit:
+            self.memory = self.memory._replace(used=own)
         self._note_memory(self.memory)
 
     def _note_shell(self, shell: str) -> None:
@@ -72,8 +76,9 @@ class ContainerWatch:
                 _log.info("memory is down to %d of %d MiB", use.used >> 20, use.limit >> 20)
             self._of_memory, self._logged_share = "", 0.0
             return
+        whose = "machine" if use.is_machine else "container or service"
         self._of_memory = (
-            f"memory is near the limit of this container or service, at {use.used >> 20} of {use.limit >> 20} MiB, "
+            f"memory is near the limit of this {whose}, at {use.used >> 20} of {use.limit >> 20} MiB, "
             "and replicas with the same data may all be killed at once: raise the limit, or delete data"
         )
         if any(self._logged_share < step <= use.share for step in (_NEAR_SHARE, _GRAVE_SHARE)):

@@ -59,7 +59,7 @@ from transport.system import require_posix
 from transport.system.clock import boot_time
 from transport.system.forked_loop import drop_tasks, part
 from transport.system.forks import tell_forks
-from transport.system.memory import resident_bytes
+from transport.system.memory import MemoryUse, resident_bytes
 from transport.telemetry.logs import logger
 from transport.util.public import public
 
@@ -528,7 +528,7 @@ class Node:
 
     def memory_report(self) -> dict[str, int]:
         """The bytes that its container holds and may hold.  Without a limit they are those of this process, and 0."""
-        used, limit = self._container.memory or (resident_bytes(), 0)
+        used, limit, _ = self._container.memory or MemoryUse(resident_bytes(), 0)
         return {"used_bytes": used, "limit_bytes": limit}
 
     def container_warnings(self) -> list[str]:

@@ -49,6 +49,10 @@ class RestorableStore(StagingMachine):
         """The size of the parts of a restore in progress."""
         return self._draft.part_bytes if self._draft else 0
 
+    def restored_memory(self) -> int:
+        """About how much memory the result of a restore in progress takes so far; 0 without one."""
+        return self._draft.memory() if self._draft else 0
+
     def advance(self, time_ms: int) -> None:
         """Move the log's time, and keep the draft up to date."""
         super().advance(time_ms)

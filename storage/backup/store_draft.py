@@ -114,6 +114,10 @@ class Draft:
         """How many parts it has taken."""
         return len(self._parts)
 
+    def memory(self) -> int:
+        """About how much memory the store's data will take after the restore, as far as it has arrived."""
+        return self._records.memory() + self._indexes.memory()
+
     def parts(self, level: int) -> Iterator[bytes]:
         """The parts as of now, each made when it is taken."""
         pairs = self._backup.freeze()

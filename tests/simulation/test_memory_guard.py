@@ -1,6 +1,7 @@
 """The memory guard of a real server in virtual time, in a container whose use the story sets."""
 
 import asyncio
+import os
 from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest import mock
@@ -13,6 +14,7 @@ from tests.simulation.life.story import story
 from transport.system.memory import MemoryUse
 
 MIB = 1 << 20
+LIMIT = 140 * MIB
 
 
 @contextmanager
@@ -20,7 +22,8 @@ def container():
     memory = SimpleNamespace(mib=50)
     with mock.patch.multiple(
         memory_guard,
-        memory_use=lambda: MemoryUse(memory.mib * MIB, 100 * MIB),
+        memory_use=lambda: MemoryUse(memory.mib * MIB, LIMIT),
+        memory_limit=lambda: LIMIT,
         anonymous_bytes=lambda: memory.mib * MIB,
     ):
         yield memory
@@ -35,7 +38,7 @@ async def fill(world, memory):
     await world.found(1, backup_to="")
     for number in range(30):
         await world.write(str(number), bytes(100_000))
-    memory.mib = 80
+    memory.mib = 120
     assert (await status(world))["store_full"]
 
 
@@ -53,16 +56,19 @@ async def test_a_full_store_takes_no_burst_while_its_leader_replays_the_log(worl
 
 
 @story
-async def test_health_explains_a_refusal_in_a_burst_until_data_is_deleted(world):
-    with container() as memory:
-        await fill(world, memory)
-        memory.mib = 50
+async def test_a_store_is_full_by_its_data_and_deleting_a_tenth_ends_that(world):
+    """The process keeps its size throughout."""
+    with container():
+        await world.found(1, backup_to="")
+        count = 0
+        while not (await status(world))["store_full"]:
+            await world.propose(put(f"row {count}", os.urandom(100_000)))
+            count += 1
+        for number in range(count // 10):
+            await world.propose(delete(f"row {number}"))
         after = await status(world)
         assert not after["store_full"]
-        assert "was full" in "".join(after["warnings"])
-        for number in range(5):
-            await world.propose(delete(str(number)))
-        assert not (await status(world))["warnings"]
+        assert 0.88 < after["store_budget_ratio"] < 0.95
 
 
 @story

@@ -3,7 +3,8 @@
 import ctypes
 import mmap
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -17,6 +18,10 @@ with suppress(ImportError):  # A statement, so that tools which freeze a program
 
 _NO_LIMIT: Final = 1 << 62
 """Without a limit, version 1 of cgroups reports almost 2**63."""
+_LIMITS_V1: Final = ("memory.limit_in_bytes",)
+_LIMITS_V2: Final = ("memory.max", "memory.high")
+"""Above `memory.high` the kernel kills nothing, but it slows the process until it no longer answers."""
+_MEMINFO_ROW: Final = re.compile(rb"^(MemTotal|MemAvailable): *(\d+) kB", re.MULTILINE)
 _HELD_V1: Final = ("total_rss", "total_shmem")
 _HELD_V2: Final = ("anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable")
 """The rows of memory.stat that the kernel cannot drop.  It drops caches before it kills, but no files of a tmpfs."""
@@ -55,41 +60,65 @@ def _process(pid: int) -> Any:
     return psutil.Process(pid)
 
 
-def memory_limit(root: Path = Path("/")) -> int | None:
-    """The lowest limit that a container, a systemd unit or `ulimit` sets for this process; None if there is none."""
-    if IS_WINDOWS:
-        return None
-    limits: list[int] = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
-    for file in _cgroup_files(root):
-        with suppress(OSError, ValueError):  # "max" is no limit
-            limits.append(int(file.read_bytes()))
-    return min((limit for limit in limits if 0 < limit < _NO_LIMIT), default=None)
-
-
 class MemoryUse(NamedTuple):
-    """The bytes that all processes of a cgroup hold, without caches, and its limit."""
+    """A limit on memory, and the bytes that all processes under it hold, without caches."""
 
     used: int
     limit: int
+    is_machine: bool = False
+    """Whether the limit is the machine's memory, which programs share that have nothing to do with this one."""
 
     @property
     def share(self) -> float:
-        """At 1 the kernel swaps or kills."""
+        """At 1 the kernel throttles, swaps or kills."""
         return self.used / self.limit
 
 
 def memory_use(root: Path = Path("/")) -> MemoryUse | None:
-    """The use of the cgroup around this process that is nearest to its limit; None if none has a limit."""
+    """The limit that this process is nearest to; None on other systems than Linux."""
+    return max(_limits(root), key=lambda use: use.share, default=None)
+
+
+def memory_limit(root: Path = Path("/")) -> int | None:
+    """The lowest limit of this process, by which default sizes are chosen. `ulimit` counts here too."""
+    if IS_WINDOWS:
+        return None
+    limits: list[int] = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
+    limits += [use.limit for use in _limits(root)]
+    return min((limit for limit in limits if 0 < limit < _NO_LIMIT), default=None)
+
+
+def _limits(root: Path) -> list[MemoryUse]:
+    """The limits of the cgroups around this process, or else the machine's memory.
+
+    The machine does not count beside a lower limit, because a busy host says little about one container.
+    """
+    machine = _machine(root)
+    ceiling = machine.limit if machine else _NO_LIMIT
     uses = []
-    for file in _cgroup_files(root):
-        with suppress(OSError, ValueError):  # "max" is no limit
-            limit, stat = int(file.read_bytes()), _memory_stat(file.parent)
-            # Version 1 also tells the limit of a cgroup above that the container cannot see.
-            limit = min(limit, stat.get("hierarchical_memory_limit", limit))
-            if 0 < limit < _NO_LIMIT:
-                held = [stat[row] for row in (_HELD_V2 if file.name == "memory.max" else _HELD_V1) if row in stat]
+    for group, names, held_rows in _cgroups(root):
+        if limits := [*_numbers_in(group / name for name in names)]:
+            stat = _memory_stat(group)
+            # Version 1 also tells the limit of a cgroup above that the container cannot see, as on Fargate.
+            if 0 < (limit := min(*limits, stat.get("hierarchical_memory_limit", _NO_LIMIT))) < ceiling:
+                held = [stat[row] for row in held_rows if row in stat]
                 uses.append(MemoryUse(sum(held) if held else resident_bytes(), limit))
-    return max(uses, key=lambda use: use.share, default=None)
+    return uses or ([machine] if machine else [])
+
+
+def _machine(root: Path) -> MemoryUse | None:
+    try:
+        rows = dict(_MEMINFO_ROW.findall((root / "proc/meminfo").read_bytes()))
+        total, available = int(rows[b"MemTotal"]) << 10, int(rows[b"MemAvailable"]) << 10
+    except (OSError, KeyError):
+        return None
+    return MemoryUse(total - available, total, is_machine=True) if total else None
+
+
+def _numbers_in(files: Iterable[Path]) -> Iterator[int]:
+    for file in files:
+        with suppress(OSError, ValueError):  # "max" is no limit
+            yield int(file.read_bytes())
 
 
 def _memory_stat(group: Path) -> dict[str, int]:
@@ -101,8 +130,11 @@ def _memory_stat(group: Path) -> dict[str, int]:
         return {}
 
 
-def _cgroup_files(root: Path) -> Iterator[Path]:
-    """Where this process's cgroup and those above it may have a limit.  A container sees its own as the top one."""
+def _cgroups(root: Path) -> Iterator[tuple[Path, tuple[str, ...], tuple[str, ...]]]:
+    """This process's cgroup and those above it, each with its files of limits and the rows of what it holds.
+
+    A container sees its own cgroup as the top one.
+    """
     try:
         lines = os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines()
     except OSError:
@@ -110,5 +142,6 @@ def _cgroup_files(root: Path) -> Iterator[Path]:
     for line in lines:
         controllers, _, path = line.partition(":")[2].partition(":")
         if controllers in ("", "memory"):
-            group, name = Path(path.lstrip("/")), "memory.limit_in_bytes" if controllers else "memory.max"
-            yield from (root / "sys/fs/cgroup" / controllers / one / name for one in (group, *group.parents))
+            names, rows = (_LIMITS_V1, _HELD_V1) if controllers else (_LIMITS_V2, _HELD_V2)
+            own = Path(path.lstrip("/"))
+            yield from ((root / "sys/fs/cgroup" / controllers / group, names, rows) for group in (own, *own.parents))

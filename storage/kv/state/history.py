@@ -201,6 +201,8 @@ class History:
     def _end_block(self) -> None:
         self._blocks.append(self._frozen_block())
         self._full_count, self._full_bytes = len(self), self.size
+        if self._spared_bytes > self.retention.size // 2:
+            self._blocks[-1].pack()  # Else a quick delete of data that compresses well would take more than it frees.
         self._recent.append((self._blocks[-1], self._bytes + self.grown - self._grown_before))
         excess = sum(size for _, size in self._recent) - self._recent_max
         while excess > 0 and len(self._recent) > 1:
@@ -378,13 +380,14 @@ class History:
     def frozen(self, store_bytes: int) -> tuple[list[HistoryBlock], list[HistoryBlock]]:
         """All blocks as of now: those that a snapshot leaves out, and the later ones that it has."""
         blocks = [*self._blocks, self._frozen_block()] if self._keys else [*self._blocks]
-        first = len(blocks)
+        first, room = len(blocks), self.retention.size
         for block in reversed(blocks):
             # Within a block, the store was at most so much larger than it is now.
             excess = block.grown + block.size - self.grown
-            if excess > store_bytes + SHRUNK_BYTES or block.revisions[-1] < self._compacted:
+            if excess > store_bytes + SHRUNK_BYTES or block.revisions[-1] < self._compacted or room <= 0:
                 break
-            first -= 1
+            # Removals that are spared may be many times the size, and a server has to be able to load the snapshot.
+            first, room = first - 1, room - block.size
         return blocks[:first], blocks[first:]
 
     def tail(self) -> list[KeyChange]:

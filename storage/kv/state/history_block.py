@@ -11,17 +11,20 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import compress, count
+from functools import lru_cache
+from itertools import chain, compress, count
 from operator import not_
-from typing import Final
+from typing import Any, Final
 
 from attrs import define, field
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from storage.kv.messages.keys import Span, is_one_key
+from storage.kv.state import pages
 
 ELSEWHERE: Final = b"?"
 """It stands for a record after a change. The record is the one before the key's next change, or is in the store."""
+_RUN_RECORDS: Final = 32
 
 
 class KeyChange(Struct, array_like=True, frozen=True, gc=False):
@@ -31,6 +34,41 @@ class KeyChange(Struct, array_like=True, frozen=True, gc=False):
     key: bytes
     before: bytes | None
     after: bytes | None
+
+
+class PackedRecords(Sequence[bytes | None]):
+    """A column of records, compressed in short runs. A run with a large value stays as it is, as in the store."""
+
+    def __init__(self, records: Sequence[bytes | None]) -> None:
+        runs = (tuple(records[at : at + _RUN_RECORDS]) for at in range(0, len(records), _RUN_RECORDS))
+        self._runs = tuple(map(_packed, runs))
+        self._count = len(records)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[bytes | None]:
+        return chain.from_iterable(map(self._run, range(len(self._runs))))
+
+    def __getitem__(self, place: Any) -> Any:
+        if isinstance(place, slice):
+            return [*self][place]
+        return self._run(place // _RUN_RECORDS)[place % _RUN_RECORDS]
+
+    def _run(self, number: int) -> tuple[bytes | None, ...]:
+        run = self._runs[number]
+        return _unpacked(run) if isinstance(run, bytes) else run
+
+
+def _packed(run: tuple[bytes | None, ...]) -> bytes | tuple[bytes | None, ...]:
+    if any(record and len(record) >= pages.LARGE_BYTES for record in run):
+        return run
+    return bytes(memoryview(pages.this_thread.compress(msgpack.encode(run))))
+
+
+@lru_cache(4)
+def _unpacked(frame: bytes) -> tuple[bytes | None, ...]:
+    return tuple(msgpack.decode(pages.this_thread.decompress(frame)))
 
 
 @define(eq=False)
@@ -61,6 +99,10 @@ class HistoryBlock:
         """Let go of the records after the changes."""
         is_plain = all(self.after)
         self.after = (ELSEWHERE,) * len(self.keys) if is_plain else tuple(one and ELSEWHERE for one in self.after)
+
+    def pack(self) -> None:
+        """Compress the records before the changes. They were compressed in the store, too."""
+        self.before = PackedRecords(self.before)
 
     def places(self, span: Span, first: int) -> Iterable[int]:
         """The places of the changes of a span, from `first` on."""

@@ -135,6 +135,10 @@ class IndexMaps:
             self._changed.pop(key, None)
             self._recent.pop(key, None)
 
+    def memory(self) -> int:
+        """About how many bytes all entries take once they are packed."""
+        return self._closed.memory() + sum(entries.memory() for entries in self._changed.values())
+
     def frozen(self) -> FrozenMaps:
         """All indexes as of now. Only the open ones that have changed are copied."""
         changed = {key: entries.copy() for key, entries in self._changed.items()}

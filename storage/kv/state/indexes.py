@@ -53,6 +53,8 @@ Each entry may lie in a page of its own, so the entries cost much more than the 
 """
 STEP_ITEMS_MAX: Final = 4_096
 """Below that level, only the items of indexed lists count, and this is their limit."""
+COUNTED_BUILDS: Final = 64
+"""The memory of so many builds is looked at. There may be a hundred thousand after a restore."""
 DEFINITION_MARK: Final = MARK.encode()
 
 _ROW_BYTES: Final = 512
@@ -66,6 +68,8 @@ _MERGED_AT_ONCE: Final = 8_192
 _DECODED_ROWS: Final = 256
 """So many stay in the processor's cache."""
 _DECODED_BYTES: Final = 4 << 20
+_INDEX_BYTES: Final = 350
+"""The memory of an index beside its entries."""
 _SAMPLED_ROWS: Final = 64
 _ANY_DIGEST: Final = b"0" * 16
 _MANY_ROWS: Final = 8
@@ -227,6 +231,11 @@ class Indexes:
     def of_row(self, key: bytes) -> tuple[TableIndex, ...]:
         """The indexes of the table that has this key."""
         return self.of_table.get(key[: len(key) - len(key.split(b"/", 4)[-1])], ())
+
+    def memory(self) -> int:
+        """About how many bytes the indexes take. If very many are being built, only the first of them count."""
+        built = (index.entries.memory() for index in islice(self.building.values(), COUNTED_BUILDS))
+        return self._maps.memory() + sum(built) + _INDEX_BYTES * len(self._by_key)
 
     def items_in(self, key: bytes, value: bytes) -> int:
         """How many items of lists a row with this value gives to all indexes of its table."""

@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 from zlib import crc32
 
 from msgspec import Struct, msgpack
-from zstandard import ZstdCompressor, ZstdDecompressor
+from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from storage.errors import DamagedPageError
 from storage.kv.messages.index_entries import MARK
@@ -26,6 +26,10 @@ NOTED_PART: Final = MARK.encode()
 """A page notes whether one of its keys has this part, so a search for the definitions of indexes skips the others."""
 
 _CACHED_PAGES: Final = 256
+_OBJECT_BYTES: Final = 200
+"""What Python's objects add to a page."""
+_ENCODING_BYTES: Final = 4
+"""What MessagePack adds to a pair."""
 
 
 class _ThreadState(threading.local):
@@ -70,6 +74,19 @@ class CompressedPage(Struct, array_like=True, eq=False, gc=False):
         """The pairs in order, in a new dict. Raises DamagedPageError."""
         self.check()
         return {self.first: self.data} if self.is_large else msgpack.decode(this_thread.decompress(self.data))
+
+    def memory(self) -> int:
+        """About how many bytes it takes."""
+        return _OBJECT_BYTES + len(self.first) + len(self.data)
+
+    def content_bytes(self) -> int:
+        """About the size of its keys and values without compression. It is not unpacked for this."""
+        if self.is_large:
+            return len(self.first) + len(self.data)
+        try:
+            return max(1, frame_content_size(self.data) - _ENCODING_BYTES * self.count)
+        except ZstdError:
+            report_damage()
 
     def read(self) -> Mapping[bytes, bytes]:
         """The same through a cache of the latest pages."""

@@ -77,6 +77,10 @@ class QueueTimers:
                 yield timer
                 queues.append(queue)
 
+    def memory(self) -> int:
+        """About how many bytes these timers take once they are packed."""
+        return self._by_queue.memory() + self._firsts.memory()
+
     def copy(self) -> QueueTimers:
         """The same timers, in maps that share their blocks with these."""
         made = QueueTimers()

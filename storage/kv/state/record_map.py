@@ -40,6 +40,13 @@ class RecordMap(SortedMap):
         """The keys that have a deadline, sorted by it."""
         return Timers()
 
+    def memory(self) -> int:
+        """About how many bytes the records take once they are packed, with their deadlines."""
+        if not self.timed_count:
+            return super().memory()
+        timers = self.timers.memory() if self.HAS_TIMERS else 0
+        return super().memory() + _NO_DEADLINES.itemsize * self.timed_count + timers
+
     def put(self, key: bytes, value: bytes) -> bytes | None:
         """Set the record of a key; returns the one before."""
         before = super().put(key, value)

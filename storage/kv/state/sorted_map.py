@@ -28,7 +28,7 @@ from typing import Final, Self
 
 from storage.kv.state import pages
 from storage.kv.state.map_block import DELETED_BYTES, MapBlock
-from storage.kv.state.pages import PAIR_BYTES, weight_of
+from storage.kv.state.pages import PAIR_BYTES, CompressedPage, weight_of
 from transport.system.memory import memory_limit
 
 BLOCK_PAIRS_MAX = 512
@@ -38,7 +38,6 @@ HOT_BYTES_MAX: Final = 64 << 20
 OVERDRAFT_BYTES_MAX: Final = 8 << 20
 """How far maps that postpone packing may exceed the budget. It is half of the budget at most."""
 
-_BUDGET_BYTES: Final = min(HOT_BYTES_MAX, (memory_limit() or maxsize) // 16)
 _TINY_BYTES: Final = 64
 _SORTED_FROM: Final = 256
 """So many keys are read in key order, because the cache of pages would not outlast another order."""
@@ -51,6 +50,14 @@ class Budget:
 
     left: int
     overdraft: int = 0
+
+
+def hot_budget_bytes(limit: int | None) -> int:
+    """The budget for hot pairs under a memory limit."""
+    return min(HOT_BYTES_MAX, (limit or maxsize) // 16)
+
+
+_BUDGET_BYTES: Final = hot_budget_bytes(memory_limit())
 
 
 class SortedMap:
@@ -77,6 +84,8 @@ class SortedMap:
         """The lower bounds of the blocks whose changes this map pays for, the oldest first."""
         self._hot_bytes = 0
         """The weight of those blocks."""
+        self._page_bytes = self._page_content_bytes = 0
+        """The memory of all pages, and the size of what is in them, stale pairs included."""
         self._original: weakref.ref[SortedMap] | None = None
         """Of a copy: the map that pays for the shared blocks."""
 
@@ -98,9 +107,20 @@ class SortedMap:
         """The bytes of all keys and values, as they are without compression."""
         return self._size
 
+    def memory(self) -> int:
+        """About how many bytes the pairs take once they are packed, going by the pages that there are.
+
+        It does not depend on which pairs are hot or stale just now, so it falls with each delete and has no spikes.
+        """
+        packed, content = self._page_bytes, self._page_content_bytes
+        if self._size <= content:
+            return self._size * packed // max(content, 1)
+        unpacked = self._size - content
+        return packed + (unpacked * packed // content if packed < content else unpacked)
+
     def has_pages(self) -> bool:
         """Whether any pair is packed."""
-        return any(block.pages for block in self._blocks)
+        return self._page_bytes > 0
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -168,7 +188,7 @@ class SortedMap:
             block = self._own(number)
         if key in block.hot:
             return block.hot
-        if block.pages and (value := block.take_cold(key)) is not None:
+        if block.pages and (value := self._take_cold(block, key)) is not None:
             block.hot[key] = value
             self._hot_bytes += len(value)
         else:
@@ -203,7 +223,7 @@ class SortedMap:
         if block.epoch is not self._epoch:
             block = self._own(number)
         if block.hot.pop(key, None) is None:
-            block.take_cold(key)
+            self._take_cold(block, key)
         else:
             self._hot_bytes -= len(key) + len(before) + PAIR_BYTES
             if block.order is not None:
@@ -319,6 +339,7 @@ class SortedMap:
         """A map with the same pairs, which shares the blocks as a view does."""
         made = type(self)()
         made._count, made._size, made._original = self._count, self._size, weakref.ref(self)
+        made._page_bytes, made._page_content_bytes = self._page_bytes, self._page_content_bytes
         made._blocks, made._firsts = [*self._blocks], [*self._firsts]
         self._epoch = object()
         return made
@@ -362,6 +383,7 @@ class SortedMap:
         self._blocks.append(block)
         self._firsts.append(first)
         self._count += block.count
+        self._count_pages((), block.pages)
         if block.hot or block.deletes:
             self._pay_for(-1)
 
@@ -414,7 +436,21 @@ class SortedMap:
     def _pack(self, number: int) -> None:
         packed = self._blocks[number].packed()
         self._release(number)
+        self._count_pages(self._blocks[number].pages, packed.pages)
         self._blocks[number] = packed
+
+    def _take_cold(self, block: MapBlock, key: bytes) -> bytes | None:
+        pages, value = block.pages, block.take_cold(key)
+        if block.pages is not pages:
+            self._count_pages(pages, block.pages)
+        return value
+
+    def _count_pages(self, old: Iterable[CompressedPage], new: Iterable[CompressedPage]) -> None:
+        before = {*old}
+        for page in before.symmetric_difference(new):
+            sign = -1 if page in before else 1
+            self._page_bytes += sign * page.memory()
+            self._page_content_bytes += sign * page.content_bytes()
 
     # --- the budget ---------------------------------------------------------------------------------------------------
 

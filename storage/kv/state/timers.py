@@ -117,6 +117,10 @@ class Timers:
         """The sets, in the order that snapshots and digests have."""
         return self._waiting_items, self._expiring_keys, self._claims
 
+    def memory(self) -> int:
+        """About how many bytes the timers take once they are packed."""
+        return sum(one.memory() for one in self.sets()) + self._queues.memory()
+
     def finish_load(self) -> None:
         """Count the claims and sort the items by queue, after a snapshot was loaded into `sets`."""
         self._queues.load(self._waiting_items)

@@ -73,7 +73,7 @@ def for_world(world):
         "actors.server.node.LogTap": _Inert,
         "actors.server.container.ContainerWatch.start": _nothing,
         "actors.raft.memory_guard.memory_use": _nothing,
-        "transport.system.memory._cgroup_files": lambda _: (),
+        "transport.system.memory._limits": lambda _: [],
         "storage.backup.location.find_spec": bool,
         "actors.runtime.stalls.HandlerWatch.start": _nothing,
         "actors.runtime.system.zmq": SimpleNamespace(Context=_Inert),

@@ -1,19 +1,17 @@
 """When a cluster's store is full, by the memory that its voters report."""
 
-from itertools import count
-
 import pytest
 
-from actors.raft.memory_budget import REPORT_LASTS_S, WARNING_SHARE, Gauge, MemoryBudget, Usage
+from actors.raft.memory_budget import LASTING_S, OVERDRAFT_SHARE, WARNING_SHARE, Gauge, MemoryBudget, Usage
 from storage.growth import Growth
 
 MIB = 1 << 20
 
 
-def server(store, *, app=50, limit=1024, size=None, gauge=None, now=0):
-    """All in MiB. store: its memory."""
-    own, size = (48 + store) * MIB, store if size is None else size
-    return (gauge or Gauge()).read(now, size * MIB, own=own, used=own + app * MIB, limit=limit * MIB)
+def server(store, *, app=50, limit=1024, spike=0, gauge=None, now=0):
+    """All in MiB. store: the memory of its data. spike: what the process takes beside that."""
+    own, gauge = (48 + store + spike) * MIB, gauge or Gauge(limit * MIB // 6)
+    return gauge.read(now, store * MIB, store * MIB, own=own, used=own + app * MIB, limit=limit * MIB)
 
 
 def judged(*usages, budget=None, now=0.0):
@@ -28,14 +26,14 @@ def judged(*usages, budget=None, now=0.0):
 
 @pytest.mark.parametrize("limit", [180, 256, 1024, 5120])
 def test_a_growing_store_is_warned_of_and_then_full_while_its_peak_still_fits(limit):
-    warned = next(mib for mib in range(1, limit) if judged(server(mib, limit=limit)).share >= WARNING_SHARE)
+    warned = next(mib for mib in range(1, limit) if judged(server(mib, limit=limit)).usage.share >= WARNING_SHARE)
     full = next(mib for mib in range(1, limit) if judged(server(mib, limit=limit)).is_full)
     assert warned < 0.75 * full
-    assert 0.8 * limit < 48 + 50 + 1.6 * full < limit
+    assert 0.8 * limit < 48 + 50 + limit / 6 + 1.75 * full < limit
 
 
-def test_ten_million_rows_fit_into_5_gib_with_their_history():
-    assert not judged(server(250 * 10**7 // MIB + 500, app=100, limit=5120)).is_full
+def test_ten_million_rows_fit_into_5_gib():
+    assert not judged(server(210 * 10**7 // MIB, app=100, limit=5120)).is_full
 
 
 @pytest.mark.parametrize("odd", [server(300, app=670), server(300, limit=400)], ids=["leaking", "undersized"])
@@ -51,44 +49,48 @@ def test_a_dead_voter_lends_no_room():
     small, large = server(600), server(600, limit=2048)
     budget = judged(large, small, large)
     assert not budget.is_full
-    assert judged(large, small, None, budget=budget, now=REPORT_LASTS_S).is_full
+    assert judged(large, small, None, budget=budget, now=LASTING_S).is_full
 
 
 def test_followers_that_lag_hide_no_growth():
     assert judged(server(600), server(100), server(100)).is_full
 
 
-def test_a_small_store_is_not_blamed_for_its_application():
-    assert not judged(server(5, app=960)).is_over
-    assert not judged(server(900, size=5)).is_over
+@pytest.mark.parametrize("usage", [server(5, app=960), server(5, spike=900), server(200, app=15_900, limit=16_384)])
+def test_a_small_store_is_not_blamed_for_other_programs(usage):
+    assert judged(usage).usage.share < WARNING_SHARE
+    assert judged(usage).admits_restore(5 * MIB)
 
 
-@pytest.mark.parametrize(("memory", "after_s", "is_full"), [(600, 2, False), (600, 60, True), (860, 0, True)])
-def test_a_spike_counts_only_if_it_lasts_or_comes_near_the_kill(memory, after_s, is_full):
-    server(400, gauge=(gauge := Gauge()))
-    assert judged(server(memory, size=400, gauge=gauge, now=after_s)).is_full == is_full
+@pytest.mark.parametrize(("spike", "is_full"), [(450, False), (500, True)])
+def test_the_size_of_the_process_counts_only_near_the_kill(spike, is_full):
+    assert judged(server(380, spike=spike)).is_full == is_full
 
 
-def test_deletes_make_room_although_the_process_keeps_its_memory():
-    gauge, budget, times = Gauge(), MemoryBudget(), count(0, 60)
+@pytest.mark.parametrize(("after_s", "is_full"), [(LASTING_S - 1, False), (LASTING_S, True)])
+def test_another_process_counts_once_it_has_kept_its_memory(after_s, is_full):
+    server(380, gauge=(gauge := Gauge(170 * MIB)))
+    server(380, app=200, gauge=gauge, now=0.5)
+    assert judged(server(380, app=200, gauge=gauge, now=after_s)).is_full == is_full
 
-    def is_full(memory, size):
-        return judged(server(memory, size=size, gauge=gauge, now=next(times)), budget=budget).is_full
 
-    assert [is_full(550, size) for size in (1000, 990, 500, 970, 1000)] == [True, True, False, False, True]
-    # Values that compress less fill it sooner.
-    assert [is_full(550, 500), is_full(550, 600), is_full(610, 630)] == [False, False, True]
+@pytest.mark.parametrize("overdraft", [1, 1 + OVERDRAFT_SHARE])
+def test_deleting_a_tenth_makes_room_although_the_process_keeps_its_memory(overdraft):
+    budget, full = MemoryBudget(), next(mib for mib in range(1024) if judged(server(mib)).is_full)
+    sizes = [round(full * overdraft), full - 4, round(0.9 * full * overdraft), full - 4, full]
+    states = [judged(server(mib, spike=600 - mib), budget=budget).is_full for mib in sizes]
+    assert states == [True, True, False, False, True]
 
 
 def test_a_cluster_that_is_over_its_budget_at_the_upgrade_is_full_only_near_the_kill():
     budget = MemoryBudget(is_exempt=True)
-    states = [(judged(server(mib), budget=budget).is_over, budget.is_full) for mib in (700, 880, 800, 400)]
+    states = [(judged(server(mib), budget=budget).is_over, budget.is_full) for mib in (700, 880, 800, 300)]
     assert states == [(True, False), (True, True), (True, False), (False, False)]
 
 
-@pytest.mark.parametrize(("after_s", "store", "is_full"), [(20, 400, False), (600, 400, True), (20, 450, True)])
+@pytest.mark.parametrize(("after_s", "store", "is_full"), [(20, 300, False), (600, 300, True), (20, 350, True)])
 def test_an_upgraded_cluster_stays_exempt_until_its_application_has_started(after_s, store, is_full):
-    budget = judged(server(400, app=0), budget=MemoryBudget(is_exempt=True))
+    budget = judged(server(300, app=0), budget=MemoryBudget(is_exempt=True))
     judged(server(store, app=0), budget=budget, now=after_s)
     assert judged(server(store, app=400), budget=budget, now=after_s + 1).is_full == is_full
 
@@ -105,16 +107,12 @@ def test_just_before_the_kill_only_small_values_are_replaced():
     assert [budget.admits(Growth(0, written)) for written in (0, 300, MIB)] == [True, True, False]
 
 
-@pytest.mark.parametrize(("store", "fitting", "too_large"), [(0, 600, 700), (550, 300, 330)])
-def test_a_restore_has_to_fit_the_budget_and_beside_the_store(store, fitting, too_large):
-    budget = judged(server(store))
-    assert not budget.begin_restore(7, replaces=True)
-    assert judged(server(store + fitting, size=store), budget=budget).admits_restore(7)
-    assert not judged(server(store + too_large, size=store), budget=budget).admits_restore(7)
-
-
-def test_a_restore_adds_nothing_to_a_full_store():
-    assert judged(server(550)).begin_restore(7, replaces=False) == 1
+@pytest.mark.parametrize(
+    ("store", "result", "beside", "is_admitted"),
+    [(0, 420, 420, True), (0, 460, 460, False), (400, 400, 400, True), (400, 400, 480, False), (600, 600, 0, True)],
+)
+def test_a_restore_has_to_fit_the_budget_and_beside_the_store(store, result, beside, is_admitted):
+    assert judged(server(store, spike=beside)).admits_restore(result * MIB) == is_admitted
 
 
 @pytest.mark.parametrize(("store", "mib", "waits"), [(550, 20, False), (800, 1, False), (800, 20, True)])

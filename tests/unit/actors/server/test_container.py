@@ -1,5 +1,7 @@
 """The warnings of a container last as long as their cause, and do not fill the log."""
 
+import pytest
+
 from actors.server.container import ContainerWatch
 from transport.system.memory import MemoryUse
 
@@ -24,3 +26,13 @@ def test_a_shell_is_logged_once_and_its_late_trap_ends_the_warning(caplog):
         watch.look()
         assert len(watch.warnings()) == count
     assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize(("own_mib", "warnings"), [(60, 0), (400, 1)])
+def test_a_full_machine_is_a_warning_only_if_this_server_has_much_of_it(monkeypatch, own_mib, warnings):
+    monkeypatch.setattr("actors.server.container.resident_bytes", lambda: own_mib << 20)
+    watch = ContainerWatch(lambda: "", lambda: MemoryUse(950 << 20, 1000 << 20, is_machine=True))
+
+    watch.look()
+
+    assert len(watch.warnings()) == warnings

@@ -5,7 +5,7 @@ import resource
 import pytest
 
 from transport.system import memory
-from transport.system.memory import memory_limit
+from transport.system.memory import MemoryUse, memory_limit
 
 UNIT = "system.slice/quorate.service"
 
@@ -18,6 +18,14 @@ UNIT = "system.slice/quorate.service"
         pytest.param(f"0::/{UNIT}", {f"{UNIT}/memory.max": "900", "system.slice/memory.max": "800"}, 800, id="slice"),
         pytest.param("3:cpu:/a\n2:memory:/docker/a", {"memory/memory.limit_in_bytes": "700"}, 700, id="version 1"),
         pytest.param("2:memory:/", {"memory/memory.limit_in_bytes": "9223372036854771712"}, None, id="unlimited 1"),
+        pytest.param("0::/", {"memory.max": "max", "memory.high": "600"}, 600, id="MemoryHigh"),
+        pytest.param("0::/", {"memory.max": "500", "memory.high": "600"}, 500, id="both"),
+        pytest.param(
+            "2:memory:/",
+            {"memory/memory.limit_in_bytes": str(2**63), "memory/memory.stat": "hierarchical_memory_limit 512"},
+            512,
+            id="Fargate",
+        ),
         pytest.param(None, {}, None, id="no cgroups"),
     ],
 )
@@ -62,4 +70,23 @@ def test_the_use_is_what_the_fullest_cgroup_cannot_drop(tmp_path, monkeypatch, f
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
 
-    assert memory.memory_use(tmp_path) == use
+    assert memory.memory_use(tmp_path) == (use and MemoryUse(*use))
+
+
+@pytest.mark.parametrize(
+    ("container", "use"),
+    [
+        ("max", MemoryUse(7 << 20, 8 << 20, True)),
+        (9 << 20, MemoryUse(7 << 20, 8 << 20, True)),
+        (900, MemoryUse(1, 900)),
+    ],
+)
+def test_the_machine_is_the_limit_unless_a_cgroup_has_a_lower_one(tmp_path, monkeypatch, container, use):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
+    tree = {f"sys/fs/cgroup/{name}": text for name, text in version_2(container, "anon 1").items()}
+    meminfo = "MemTotal:    8192 kB\nMemFree:      512 kB\nMemAvailable:    1024 kB"
+    for name, text in (tree | {"proc/self/cgroup": "0::/", "proc/meminfo": meminfo}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+
+    assert (memory.memory_use(tmp_path), memory_limit(tmp_path)) == (use, use.limit)

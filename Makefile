@@ -169,7 +169,7 @@ workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (microm
 
 ##@ Longer suites
 LONG_SUITES := long long-extras live simulate mutate linearizable chaos platform jobs large-store neighbours scale \
-	gossip-scale soak fuzz beat patroni deployments containers
+	gossip-scale soak fuzz beat patroni deployments containers kernel
 .PHONY: $(LONG_SUITES)
 
 long: $(RECIPES_READY) ## The tests that take too long for CI (an hour)
@@ -244,6 +244,9 @@ deployments: $(READY) $(COMPOSE) $(WEED) ## The unit under systemd, the image, c
 containers: LAB ?= build/container-lab
 containers: $(READY) ## The replicas' recipes under Docker's engine and kubelets; RECIPES="compose kubernetes", STEPS="drain zero" (root; micromamba; Debian: mmdebstrap, iproute2)
 	@$(RUN) -m tests.containers --folder "$(LAB)" $(addprefix --recipe=,$(RECIPES)) $(addprefix --step=,$(STEPS))
+
+kernel: $(READY) ## A full store on a real kernel with cgroups v2; LIMITS="memory.max memory.high none" (Debian: user-mode-linux, e2fsprogs, iproute2)
+	@$(RUN) -m tests.kernel $(LIMITS)
 
 ##@ Benchmarks, which rewrite their figures in docs/; with ROWS they only print those rows
 FIGURES := bench-calls bench-work bench-million bench-replicated bench-puts bench-etcd failover bench-backups \

@@ -527,7 +527,7 @@ class Node:
         return boot_time() - self._started_at
 
     def memory_report(self) -> dict[str, int]:
-        """The bytes that its container holds and may hold.  Without a limit they are those of this process, and 0."""
+        """The bytes in use under its memory limit, and that limit; without a limit, this process's bytes and 0."""
         used, limit, _ = self._container.memory or MemoryUse(resident_bytes(), 0)
         return {"used_bytes": used, "limit_bytes": limit}
 

@@ -120,7 +120,7 @@ class Server(Protocol):
         """Seconds since the start of this process."""
 
     def memory_report(self) -> dict[str, int]:
-        """The bytes that its container holds and may hold.  Without a limit they are those of this process, and 0."""
+        """The bytes in use under its memory limit, and that limit; without a limit, this process's bytes and 0."""
 
     def container_warnings(self) -> list[str]:
         """What may make its container kill this server."""

@@ -91,7 +91,7 @@ export function aboutMemory(status) {
   const { used_bytes: used, limit_bytes: limit } = status.memory ?? {};
   const { store_bytes: stored, store_quota_bytes: quota } = status;
   let ofServer = "This server does not report its memory.";
-  if (limit) ofServer = `This server's container holds ${size(used)} of ${size(limit)}.`;
+  if (limit) ofServer = `This server uses ${size(used)} of its memory limit of ${size(limit)}.`;
   else if (used) ofServer = `This server takes ${size(used)}, with no container limit.`;
   const ofStore = stored !== undefined && `The data takes ${size(stored)}${quota ? ` of its quota of ${size(quota)}` : ", with no --quota"}.`;
 

@@ -67,6 +67,9 @@ NEW_AT: Final = {
         "a memory budget",
         "indexes of floats, Decimals and lists, and indexes that ignore case",
     ),
-    7: ("a memory budget on every machine", "shorter steps when indexed rows are deleted, expire or are restored",),
+    7: (
+        "a memory budget on every machine",
+        "shorter steps when indexed rows are deleted, expire or are restored",
+    ),
 }
 """What users gain with each level, as `status` says it."""

@@ -5,6 +5,7 @@
 - map_snapshot.py: the bytes of such a map in a snapshot
 - records.py: the binary format of a key's value, revisions and lease
 - indexes.py: builds the indexes of tables, and keeps them current
+- table_index.py: one such index
 - index_maps.py: holds the entries of ready indexes, and closes small indexes that are not in use
 - sorter.py: puts the entries of a new index in order
 - claims.py: delayed, claimed and failed items of queues

@@ -13,17 +13,13 @@ from contextlib import nullcontext
 from functools import lru_cache
 from itertools import islice
 from math import ceil
-from operator import add
 from sys import maxsize
 from typing import Final, NamedTuple, TypeAlias
-
-from msgspec import Struct
 
 from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.index_entries import (
     MARK,
     NEWEST_KIND_LEVEL,
-    ROW_ITEMS_MAX,
     Definition,
     definition_in,
     table_of,
@@ -32,9 +28,10 @@ from storage.kv.messages.index_entries import (
 from storage.kv.messages.keys import Span, prefix_span
 from storage.kv.state.index_maps import LASTING, Entries, FrozenMaps, IndexMaps, stub_of
 from storage.kv.state.pages import even_parts
-from storage.kv.state.records import IS_TIMED, value_of
+from storage.kv.state.records import value_of
 from storage.kv.state.sorted_map import LargeChange, SortedMap
 from storage.kv.state.sorter import Sorter
+from storage.kv.state.table_index import INDEX_WORK, ROW_BYTES, DecodedRows, TableIndex
 
 INDEXES_MAX: Final = 16
 """Of one table. A further definition waits until one of them is deleted."""
@@ -57,13 +54,9 @@ COUNTED_BUILDS: Final = 64
 """The memory of so many builds is looked at. There may be a hundred thousand after a restore."""
 DEFINITION_MARK: Final = MARK.encode()
 
-_ROW_BYTES: Final = 512
-"""A step counts a large row as one more for each so many bytes."""
 _READ_WORK: Final = 3
 """The work of reading a row for one index. That of merging an entry is 1."""
 _ROW_WORK: Final = _READ_WORK + 1
-_INDEX_WORK: Final = 32
-"""The work of an index without rows."""
 _MERGED_AT_ONCE: Final = 8_192
 _DECODED_ROWS: Final = 256
 """So many stay in the processor's cache."""
@@ -92,116 +85,6 @@ class SavedIndexes(NamedTuple):
 
 _definition_in = lru_cache(maxsize=256)(definition_in)
 """The instances of a class share their definitions."""
-
-
-class _Rows(NamedTuple):
-    """Rows of one table, decoded once for all its indexes."""
-
-    names: list[bytes]
-    trees: list[object]
-    stubs: dict[bytes, bytes]
-    """By name, for the rows that have a deadline."""
-
-    @classmethod
-    def of(cls, table: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> _Rows:
-        start = len(table)
-        names, trees = [key[start:] for key, _ in pairs], [tree_of(value_of(record)) for _, record in pairs]
-        return cls(names, trees, {key[start:]: stub_of(record) for key, record in pairs if record[0] == IS_TIMED})
-
-
-class TableIndex(Struct, eq=False, gc=False):
-    """One definition on one table. The garbage collector does not visit it, since there may be very many."""
-
-    key: bytes
-    table: bytes
-    definition: Definition
-    maps: IndexMaps
-    """They have its entries once it is ready."""
-    built: Entries | None = None
-    """Its entries until then."""
-    next_row: bytes | None = None
-    """The cursor; None once the index is ready."""
-    unread: bytes | None = None
-    """The rows from this key on have yet to get to the sorter; None if there are none."""
-    sorter: Sorter | None = None
-    """None once the entries are whole."""
-    owed_rows: int = 0
-    """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
-    size: int = 0
-
-    @property
-    def entries(self) -> Entries:
-        """The entries, to be read only."""
-        return self.maps.to_read(self.key) if self.built is None else self.built
-
-    def entries_to_change(self) -> Entries:
-        """The entries, for a caller that sets `size` after its change."""
-        return self.maps.to_change(self.key) if self.built is None else self.built
-
-    def sort_keys_of(self, key: bytes, tree: object) -> list[bytes]:
-        """Where a decoded row is in the entries, in order."""
-        name = key[len(self.table) :]
-        if self.definition.has_list:
-            return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
-        return [only.encode() + name] if (only := self.definition.entry_of_tree(tree)) else []
-
-    def sort_keys(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
-        """Each sort key of these rows, with the row's record."""
-        for key, record in rows:
-            if record:
-                for sort_key in self.sort_keys_of(key, tree_of(value_of(record))):
-                    yield sort_key, record
-
-    def items_in(self, value: bytes) -> int:
-        """How many items of a list it has to index for a row's JSON."""
-        return min(self.definition.list_length(tree_of(value)), ROW_ITEMS_MAX) if self.definition.has_list else 0
-
-    def weight(self, record: bytes | None) -> int:
-        """As how many small rows a build counts a record."""
-        items = self.items_in(value_of(record)) if record and self.definition.has_list else 0
-        return (items or 1) + len(record or b"") // _ROW_BYTES
-
-    def row_key(self, sort_key: bytes) -> bytes:
-        """The key of the row at a sort key."""
-        return self.table + sort_key.split(b"#", len(self.definition.parts))[-1]
-
-    def stubs_of(self, rows: _Rows) -> tuple[list[bytes], dict[bytes, bytes]]:
-        """The sort keys of many rows, and the stubs of those sort keys whose rows have a deadline."""
-        entries, names = self.definition.entries_of_trees(rows.trees, rows.names)
-        sort_keys = [*map(add, map(str.encode, entries), names)]
-        named = zip(sort_keys, names, strict=True) if rows.stubs else ()
-        return sort_keys, {sort_key: rows.stubs[name] for sort_key, name in named if name in rows.stubs}
-
-    def entries_of(self, rows: _Rows) -> dict[bytes, bytes]:
-        """The stub at each sort key of many rows."""
-        sort_keys, stubs = self.stubs_of(rows)
-        return dict.fromkeys(sort_keys, LASTING) | stubs
-
-    def exchange(self, old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
-        """Replace the entries that some rows had by those that they have now."""
-        if not old.keys().isdisjoint(new):
-            kept = {sort_key for sort_key, _ in old.items() & new.items()}
-            old, new = ({key: stub for key, stub in some.items() if key not in kept} for some in (old, new))
-        if self.sorter:
-            for sort_key in [key for key in old | new if key >= self.sorter.next_key]:
-                old.pop(sort_key, None)
-                self.sorter.change(sort_key, new.pop(sort_key, None))
-        if old or new:
-            entries = self.entries_to_change()
-            entries.exchange(old, new)
-            self.size = entries.charged_bytes
-
-    def merge(self, count: int) -> int:
-        """Move about so many entries out of the sorter; returns the work done."""
-        assert self.sorter, "a whole index has nothing to merge"
-        sort_keys, stubs = self.sorter.take(count)
-        if sort_keys:
-            self.entries.update(sort_keys, stubs)
-            self.size = self.entries.charged_bytes
-        if not self.sorter.is_done:
-            return count
-        self.sorter = None
-        return len(sort_keys) + _INDEX_WORK
 
 
 class Indexes:
@@ -332,8 +215,8 @@ class Indexes:
         if len(one_by_one) == len(indexes):
             return
         for some in _in_parts(rows):
-            old = _Rows.of(indexes[0].table, [(key, before) for key, before, _ in some if before])
-            new = _Rows.of(indexes[0].table, [(key, after) for key, _, after in some if after])
+            old = DecodedRows.of(indexes[0].table, [(key, before) for key, before, _ in some if before])
+            new = DecodedRows.of(indexes[0].table, [(key, after) for key, _, after in some if after])
             for index in indexes:
                 if not index.sorter:
                     self.size -= index.size
@@ -439,7 +322,7 @@ class Indexes:
             peers = [index] if index.definition.has_list else [one for one in peers if not one.definition.has_list]
             most = min(_DECODED_ROWS, 1 + work // (_READ_WORK * len(peers)))
             pairs, counted, unread = _next_rows(records, index, index.unread, most)
-            rows = _Rows.of(index.table, pairs)
+            rows = DecodedRows.of(index.table, pairs)
             for one in peers:
                 assert one.sorter, "an index with unread rows has a sorter"
                 one.sorter.add(*one.stubs_of(rows))
@@ -556,7 +439,7 @@ def highest_step_cost(key: bytes, record: bytes) -> int:
     if not key.startswith(_INSTANCES):
         return 1
     items = 1 + record.count(b",") if b"[" in record else 1
-    return INDEXES_MAX * (items + len(record) // _ROW_BYTES)
+    return INDEXES_MAX * (items + len(record) // ROW_BYTES)
 
 
 def work_ahead(records: SortedMap, keys: Iterable[bytes]) -> tuple[int, int]:
@@ -565,17 +448,17 @@ def work_ahead(records: SortedMap, keys: Iterable[bytes]) -> tuple[int, int]:
     new.begin_all(records, keys)
     rows = sum(len(its) * records.count(*prefix_span(table)) for table, its in new.of_table.items())
     rows += sum(_estimated_items(records, one) for one in new.building.values() if one.definition.has_list)
-    return rows, _ROW_WORK * rows + _INDEX_WORK * len(new.building)
+    return rows, _ROW_WORK * rows + INDEX_WORK * len(new.building)
 
 
 def steps_for(work: int, size: int = 0) -> int:
     """How often `step_ahead` is needed for so much work, and for reading records of this size in bytes."""
-    return ceil((work + _READ_WORK * size // _ROW_BYTES) / (_ROW_WORK * STEP_ROWS_MAX))
+    return ceil((work + _READ_WORK * size // ROW_BYTES) / (_ROW_WORK * STEP_ROWS_MAX))
 
 
 def _in_parts(rows: list[RecordChange]) -> Iterator[list[RecordChange]]:
     """Parts whose decoded rows take little memory."""
-    sizes = [_ROW_BYTES + len(before or b"") + len(after or b"") for _, before, after in rows]
+    sizes = [ROW_BYTES + len(before or b"") + len(after or b"") for _, before, after in rows]
     return map(rows.__getitem__, even_parts(sizes, _DECODED_BYTES))
 
 
@@ -612,5 +495,5 @@ def _next_rows(
         if counted >= most:
             return pairs, counted, pair[0]
         pairs.append(pair)
-        counted += index.weight(pair[1]) if has_list else 1 + len(pair[1]) // _ROW_BYTES  # saves a call for each row
+        counted += index.weight(pair[1]) if has_list else 1 + len(pair[1]) // ROW_BYTES  # saves a call for each row
     return pairs, counted, None

@@ -16,10 +16,11 @@ from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, F
 from storage.kv.messages.index_entries import has_none, index_of, tree_of
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
-from storage.kv.state.indexes import COMMAND_ITEMS_MAX, TableIndex
+from storage.kv.state.indexes import COMMAND_ITEMS_MAX
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import View, unless_overdue, view_of
 from storage.kv.state.records import revision_of, text_rows, value_of
+from storage.kv.state.table_index import TableIndex
 
 UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""

@@ -1,0 +1,134 @@
+"""One index of one table: the entries that a row has in it, and how they change. indexes.py keeps all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from operator import add
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from storage.kv.messages.index_entries import (
+    ROW_ITEMS_MAX,
+    Definition,
+    tree_of,
+)
+from storage.kv.state.index_maps import LASTING, Entries, IndexMaps, stub_of
+from storage.kv.state.records import IS_TIMED, value_of
+from storage.kv.state.sorter import Sorter
+
+ROW_BYTES: Final = 512
+"""A step counts a large row as one more for each so many bytes."""
+INDEX_WORK: Final = 32
+"""The work of building an index without rows (indexes.py)."""
+
+
+class DecodedRows(NamedTuple):
+    """Rows of one table, decoded once for all its indexes."""
+
+    names: list[bytes]
+    trees: list[object]
+    stubs: dict[bytes, bytes]
+    """By name, for the rows that have a deadline."""
+
+    @classmethod
+    def of(cls, table: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> DecodedRows:
+        """Decode these keys and records."""
+        start = len(table)
+        names, trees = [key[start:] for key, _ in pairs], [tree_of(value_of(record)) for _, record in pairs]
+        return cls(names, trees, {key[start:]: stub_of(record) for key, record in pairs if record[0] == IS_TIMED})
+
+
+class TableIndex(Struct, eq=False, gc=False):
+    """One definition on one table. The garbage collector does not visit it, since there may be very many."""
+
+    key: bytes
+    table: bytes
+    definition: Definition
+    maps: IndexMaps
+    """They have its entries once it is ready."""
+    built: Entries | None = None
+    """Its entries until then."""
+    next_row: bytes | None = None
+    """The cursor; None once the index is ready."""
+    unread: bytes | None = None
+    """The rows from this key on have yet to get to the sorter; None if there are none."""
+    sorter: Sorter | None = None
+    """None once the entries are whole."""
+    owed_rows: int = 0
+    """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
+    size: int = 0
+
+    @property
+    def entries(self) -> Entries:
+        """The entries, to be read only."""
+        return self.maps.to_read(self.key) if self.built is None else self.built
+
+    def entries_to_change(self) -> Entries:
+        """The entries, for a caller that sets `size` after its change."""
+        return self.maps.to_change(self.key) if self.built is None else self.built
+
+    def sort_keys_of(self, key: bytes, tree: object) -> list[bytes]:
+        """Where a decoded row is in the entries, in order."""
+        name = key[len(self.table) :]
+        if self.definition.has_list:
+            return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
+        return [only.encode() + name] if (only := self.definition.entry_of_tree(tree)) else []
+
+    def sort_keys(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
+        """Each sort key of these rows, with the row's record."""
+        for key, record in rows:
+            if record:
+                for sort_key in self.sort_keys_of(key, tree_of(value_of(record))):
+                    yield sort_key, record
+
+    def items_in(self, value: bytes) -> int:
+        """How many items of a list it has to index for a row's JSON."""
+        return min(self.definition.list_length(tree_of(value)), ROW_ITEMS_MAX) if self.definition.has_list else 0
+
+    def weight(self, record: bytes | None) -> int:
+        """As how many small rows a build counts a record."""
+        items = self.items_in(value_of(record)) if record and self.definition.has_list else 0
+        return (items or 1) + len(record or b"") // ROW_BYTES
+
+    def row_key(self, sort_key: bytes) -> bytes:
+        """The key of the row at a sort key."""
+        return self.table + sort_key.split(b"#", len(self.definition.parts))[-1]
+
+    def stubs_of(self, rows: DecodedRows) -> tuple[list[bytes], dict[bytes, bytes]]:
+        """The sort keys of many rows, and the stubs of those sort keys whose rows have a deadline."""
+        entries, names = self.definition.entries_of_trees(rows.trees, rows.names)
+        sort_keys = [*map(add, map(str.encode, entries), names)]
+        named = zip(sort_keys, names, strict=True) if rows.stubs else ()
+        return sort_keys, {sort_key: rows.stubs[name] for sort_key, name in named if name in rows.stubs}
+
+    def entries_of(self, rows: DecodedRows) -> dict[bytes, bytes]:
+        """The stub at each sort key of many rows."""
+        sort_keys, stubs = self.stubs_of(rows)
+        return dict.fromkeys(sort_keys, LASTING) | stubs
+
+    def exchange(self, old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
+        """Replace the entries that some rows had by those that they have now."""
+        if not old.keys().isdisjoint(new):
+            kept = {sort_key for sort_key, _ in old.items() & new.items()}
+            old, new = ({key: stub for key, stub in some.items() if key not in kept} for some in (old, new))
+        if self.sorter:
+            for sort_key in [key for key in old | new if key >= self.sorter.next_key]:
+                old.pop(sort_key, None)
+                self.sorter.change(sort_key, new.pop(sort_key, None))
+        if old or new:
+            entries = self.entries_to_change()
+            entries.exchange(old, new)
+            self.size = entries.charged_bytes
+
+    def merge(self, count: int) -> int:
+        """Move about so many entries out of the sorter; returns the work done."""
+        assert self.sorter, "a whole index has nothing to merge"
+        sort_keys, stubs = self.sorter.take(count)
+        if sort_keys:
+            self.entries.update(sort_keys, stubs)
+            self.size = self.entries.charged_bytes
+        if not self.sorter.is_done:
+            return count
+        self.sorter = None
+        return len(sort_keys) + INDEX_WORK

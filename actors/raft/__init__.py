@@ -4,6 +4,7 @@
 - wall_clock.py: real time in the log, by which keys expire
 - proposals.py: what clients propose
 - memory_guard.py: refusing growth before memory runs out; memory_budget.py: its rules
+- headroom.py: how near this server is to its memory limit; snapshot_fit.py: refusing a snapshot that does not fit
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns
 - recovery.py: when a majority is lost for good

@@ -29,6 +29,7 @@ from actors.raft.apply.replays import Replays, StateLostError
 from actors.raft.backup_source import BackupSource
 from actors.raft.bootstrap import adopt_cluster, bootstrap, bootstrap_alone
 from actors.raft.core.core import RaftCore
+from actors.raft.core.intake import must_pause
 from actors.raft.core.messages import (
     Append,
     AppendReply,
@@ -72,6 +73,7 @@ from actors.raft.core.messages import (
     WhoLeads,
 )
 from actors.raft.disk import RETRY_S, Disk
+from actors.raft.headroom import Headroom
 from actors.raft.memory_budget import MemoryReport
 from actors.raft.memory_guard import MemoryGuard
 from actors.raft.proposals import Proposals, Repeats
@@ -143,6 +145,7 @@ class RaftActor(Actor):
     _wall_clock: WallClock
     _log_clock: LogClock
     _guard: MemoryGuard
+    _headroom: Headroom
     _proposals: Proposals
     _loading: Loading | None
     _restoring: Restoring
@@ -178,7 +181,7 @@ class RaftActor(Actor):
         self._retention = Retention(round(config.history_age * 1000), config.history_bytes)
         self._set_retention()
         self._preloader, self._packer = Preloader(context, self._go_on), Packer(context)
-        self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
+        self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on, is_guarded=config.memory_guard)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
         self._gateway = context.ref("gateway")
         self._evidence: list[str] = []
@@ -232,7 +235,10 @@ class RaftActor(Actor):
         self._core.changes.wall_us = lambda: time.time_ns() // 1000
         if self._has_target:
             self._core.state.may_serve = self._may_serve
-        self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing, self._keyspace)
+        self._headroom = Headroom(is_on=self._config.memory_guard)
+        self._snapshots = SnapshotMaker(
+            self.context, self._core, self._applier, self._timing, self._keyspace, self._headroom
+        )
         self._chunks = ChunkSender(self.context, self._core, self._send)
         self._evidence = loaded.evidence
         self._damaged_pages = this_thread.damaged_pages
@@ -299,6 +305,8 @@ class RaftActor(Actor):
             self._check_disk()
         self._turn.take()
         state = core.state
+        if state.now >= self._headroom.look_at:
+            self._check_memory()
         self._identity.level = state.cluster_level
         leadership = state.engine.term, state.leader, core.leader.is_established
         if self._awaiting:
@@ -579,6 +587,17 @@ class RaftActor(Actor):
         if self._core.state.quarantine.is_evidence_due:
             self.context.ref("persistence").tell(QuarantineStore(self._core.state.quarantine.why))
 
+    def _check_memory(self) -> None:
+        """Decide what this server has the memory to take. Heartbeats bring further turns while it waits."""
+        core, headroom = self._core, self._headroom
+        loading_bytes = self._restorer.bytes_left if self._restorer.is_under_way else 0
+        journal = core.state.journal
+        headroom.look(self.context.now(), loading_bytes, journal.bytes_after(self._applier.applied))
+        core.follower.is_paused = headroom.is_short and must_pause(
+            core.state, headroom.allowance_bytes, self._snapshots.in_progress
+        )
+        self._proposals.holds_large = headroom.margin <= 0 and self._snapshots.in_progress is not None
+
     def _check_disk(self) -> None:
         """Have the core stop while the disk refuses writes: a server that cannot keep entries must not lead."""
         core = self._core
@@ -681,6 +700,8 @@ class RaftActor(Actor):
         self._packer.begin_if_due(self._keyspace())
 
     def _begin_restore(self) -> None:
+        if self._snapshots.in_progress is not None:
+            return  # That snapshot holds the old store, and is given up after its next write.
         restore = self._core.take_restore()
         if restore is None:
             return

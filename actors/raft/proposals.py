@@ -14,6 +14,7 @@ from msgspec import Struct
 from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
+from actors.raft.memory_budget import SMALL_WRITE_BYTES
 from actors.raft.memory_guard import MemoryGuard
 from actors.raft.turn import LogClock
 from transport.protocol import Numbers
@@ -174,6 +175,8 @@ class Proposals:
     ) -> None:
         self.awaits_apply = False
         """Whether the guard's window is full, so that proposals need a turn after the next entry is applied."""
+        self.holds_large = False
+        """Set while a leader without memory finishes a snapshot. Small proposals continue, so that no lease expires."""
         self.waiting: list[Proposal] = []
         """What no turn has taken yet."""
         self._core = core
@@ -203,7 +206,19 @@ class Proposals:
             return  # they could not be committed sooner, and one entry costs all servers less than many
         if self._log_clock.awaits_clocks():
             return  # the answer to a heartbeat brings the next turn
+        if self.holds_large:
+            self._append_small()
+        else:
+            self._append_write()
+
+    def _append_small(self) -> None:
+        passing = _passing(self.waiting)
+        small = {key for key, command in self.waiting if key in passing and len(command) <= SMALL_WRITE_BYTES}
+        held = [one for one in self.waiting if one[0] not in small]
+        self.waiting = [one for one in self.waiting if one[0] in small]
         self._append_write()
+        self.waiting += held
+        self._wait_for_window()
 
     def _append_write(self) -> None:
         """Append what one write takes, as far as the guard's window allows."""

@@ -1,6 +1,7 @@
 """The raft actor's work that takes longer than a turn: restoring, making and sending a snapshot, and packing pages."""
 
 import asyncio
+import gc
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from math import inf
@@ -13,12 +14,14 @@ from msgspec.structs import replace
 from actors.config import RaftTiming
 from actors.raft.apply.applier import Applier
 from actors.raft.core.core import RaftCore
+from actors.raft.core.journal import ENTRY_OVERHEAD_BYTES
 from actors.raft.core.lineage import label
 from actors.raft.core.messages import (
     SnapshotChunk,
     Tick,
 )
-from actors.raft.core.snapshots import ENTRY_OVERHEAD_BYTES
+from actors.raft.headroom import Headroom
+from actors.raft.snapshot_fit import SnapshotTooLargeError, while_they_fit
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
 from storage.backup.restorable_store import RestorableStore
@@ -35,7 +38,7 @@ from storage.kv.state.sorted_map import LargeChange
 from storage.kv.store import unlink
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.system.freeing import free_in_steps
-from transport.system.memory import memory_limit
+from transport.system.memory import memory_limit, trim_heap
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -45,6 +48,9 @@ CHUNK_TIMEOUT_S = 10.0
 
 SPEED_FACTOR = 2
 """A snapshot is written at least this many times as fast as the log grows: only its end frees the log's memory."""
+TIGHT_SPEED_FACTOR = 4
+"""The same while the margin is less than a snapshot. The log that comes meanwhile takes twice its size, because the
+snapshot keeps the pages that the log replaces."""
 STEP_CHUNKS_MAX = 64
 """The most chunks in one write."""
 CHUNKING_S = 0.005
@@ -77,7 +83,7 @@ class SnapshotRestorer:
 
     The thread has the state machine to itself and shares nothing else: the event loop fetches every chunk for it.
     ``done(machine, index)`` is called when all is restored; ``replaced()`` when a newer snapshot has arrived meanwhile,
-    which is to be restored instead.
+    which is to be restored instead. is_guarded: whether a snapshot that does not fit into memory is refused.
     """
 
     def __init__(
@@ -86,7 +92,10 @@ class SnapshotRestorer:
         machine: Callable[[], StateMachine],
         done: Callable[[StateMachine, int], None],
         replaced: Callable[[], None],
+        *,
+        is_guarded: bool = False,
     ) -> None:
+        self._is_guarded = is_guarded
         self._context = context
         self._machine = machine
         self._done = done
@@ -94,6 +103,8 @@ class SnapshotRestorer:
         self._has_ended = False
         self._dropped: list[object] = []
         self.is_under_way = False
+        self.bytes_left = 0
+        """How much of the snapshot has yet to be read."""
 
     def drop_store(self, applier: Applier) -> None:
         """Take the applier's store away, to be freed before the next restore: there may be no memory for two."""
@@ -106,7 +117,7 @@ class SnapshotRestorer:
 
     def begin(self, snapshot: SnapshotSave) -> None:
         """Start. A failure ends the actor, and its successor loads what is on disk then."""
-        self.is_under_way = True
+        self.is_under_way, self.bytes_left = True, snapshot.size
         self._context.spawn(self._restore(snapshot), name="restore")
 
     async def _restore(self, snapshot: SnapshotSave) -> None:
@@ -117,7 +128,7 @@ class SnapshotRestorer:
         began = self._context.now()
         try:
             if snapshot.total:
-                await loop.run_in_executor(None, machine.restore, self._chunks(snapshot, loop))
+                await loop.run_in_executor(None, self._load, machine, snapshot, loop)
         except _Replaced:
             self.is_under_way = False
             _log.info("a newer snapshot came while that at index %d was restored", snapshot.index)
@@ -131,6 +142,19 @@ class SnapshotRestorer:
         _log.info("restored the snapshot at index %d in %.2f s", snapshot.index, self._context.now() - began)
         self._done(machine, snapshot.index)
 
+    def _load(self, machine: StateMachine, snapshot: SnapshotSave, loop: asyncio.AbstractEventLoop) -> None:
+        chunks = self._chunks(snapshot, loop)
+        try:
+            machine.restore(while_they_fit(chunks, snapshot.size) if self._is_guarded else chunks)
+        except SnapshotTooLargeError as error:
+            refusal = str(error)
+        else:
+            return
+        # The frames of the first error hold all that was loaded, and the server needs some memory to stop.
+        gc.collect()
+        trim_heap()
+        raise SnapshotTooLargeError(refusal)
+
     def _chunks(self, snapshot: SnapshotSave, loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:
         """The chunks for the thread, each fetched when it is wanted."""
         for number in range(snapshot.total):
@@ -143,6 +167,7 @@ class SnapshotRestorer:
 
     async def _read(self, wanted: SnapshotRead) -> bytes | None:
         piece: SnapshotPiece = await self._context.ref("persistence").ask(wanted, timeout_s=READ_TIMEOUT_S)
+        self.bytes_left -= len(piece.data or b"")
         return piece.data
 
 
@@ -209,12 +234,15 @@ class SnapshotMaker:
         applier: Applier,
         timing: RaftTiming,
         keyspace: Callable[[], Keyspace | None] = lambda: None,
+        headroom: Headroom | None = None,
     ) -> None:
         self._context = context
         self._core = core
         self._applier = applier
         self._timing = timing
-        self._is_under_way = False
+        self._headroom = headroom or Headroom(is_on=False)
+        self.in_progress: int | None = None
+        """The index of the snapshot that is being made."""
         self._not_before = -inf
         self._old_at = context.now() + DAY_S
         """When the last snapshot is too old. One from before this start counts as made at the start."""
@@ -238,11 +266,14 @@ class SnapshotMaker:
         Enough is relative to the size of the state: a large one is not written anew for a few entries. A server that
         still applies the log it has read at its start makes none: it is waited for, and the next one is due soon. A day
         after the last one any entry is enough: the state may have shrunk, and the old snapshot keeps its room on disk.
+
+        A server that is short of memory makes its snapshots sooner. If it pauses, it first applies what it has, because
+        the snapshot would keep the pages that those entries replace.
         """
         if self._requests:
             self._serve()
-        last, timing = self._core.state.snapshot, self._timing
-        if self._core.state.engine.commit - self._applier.applied > timing.snapshot_entries:
+        last, timing, headroom = self._core.state.snapshot, self._timing, self._headroom
+        if self._is_replaying():
             return
         entries = self._applier.applied - (last.index if last else 0)
         size = self._applier.bytes_since_snapshot
@@ -250,11 +281,19 @@ class SnapshotMaker:
         if now < self._old_at:
             if entries < timing.snapshot_entries and size < timing.snapshot_bytes:
                 return
-            if size + entries * ENTRY_OVERHEAD_BYTES < self._log_bytes_due(last.size if last else 0):
+            log_bytes, due = size + entries * ENTRY_OVERHEAD_BYTES, self._log_bytes_due(last.size if last else 0)
+            if log_bytes < (min(due, headroom.log_bytes) if headroom.is_short else due):
                 return
-            if self._is_mostly_staged(size + entries * ENTRY_OVERHEAD_BYTES):
+            if self._is_mostly_staged(log_bytes):
                 return
         self.make()
+
+    def _is_replaying(self) -> bool:
+        state = self._core.state
+        unapplied = state.engine.commit - self._applier.applied
+        if unapplied > 0 and (state.loads_until or self._core.follower.is_paused):
+            return True
+        return unapplied > self._timing.snapshot_entries and not self._headroom.is_short
 
     def _log_bytes_due(self, snapshot_bytes: int) -> int:
         """Half of the state. A large store takes about as much memory as its snapshot, and allows a quarter of that."""
@@ -277,8 +316,7 @@ class SnapshotMaker:
             self._old_at = self._look_at = now  # Else each start and each join would do the restore again.
         if now >= self._look_at:
             self._look_at = now + LOOK_PERIOD_S
-            is_replaying = self._core.state.engine.commit - self._applier.applied > self._timing.snapshot_entries
-            if not is_replaying and (now >= self._old_at or self._would_free_much()):
+            if not self._is_replaying() and (now >= self._old_at or self._would_free_much()):
                 self.make()
 
     def restored(self) -> None:
@@ -303,8 +341,9 @@ class SnapshotMaker:
         self._serve()
 
     def give_up(self, index: int, reason: str, *, is_overtaken: bool = False) -> None:
-        """Say that the snapshot has failed, and wait a while before the next."""
-        self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
+        """Say that the snapshot has failed, and wait a while before the next, unless a newer one has overtaken it."""
+        if not is_overtaken:
+            self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
         self._is_failing = not is_overtaken
         _log.warning("gave up a snapshot at %d: %s", index, reason)
         self._refuse(index, reason)
@@ -337,7 +376,7 @@ class SnapshotMaker:
             self._begin()
 
     def _begin(self) -> None:
-        if self._is_under_way or self._core.state.quarantine.why:
+        if self.in_progress is not None or self._core.state.quarantine.why:
             return
         last = self._core.state.snapshot
         if last is not None and self._applier.applied <= last.index:
@@ -347,9 +386,9 @@ class SnapshotMaker:
         except Exception as error:
             self.give_up(self._applier.applied, _log_machine_error(error))
             return
-        self._is_under_way = True
         self._old_at = self._context.now() + DAY_S
         state, index = self._core.state, self._applier.applied
+        self.in_progress = index
         configuration = label(state.configurations.at(index), state.lineage)
         self._context.spawn(self._make(index, configuration, view, self._store_bytes()), name="snapshot")
 
@@ -358,7 +397,8 @@ class SnapshotMaker:
         term = self._core.state.journal.term_at(index)
         persistence = self._context.ref("persistence")
         count = size = 0
-        while True:
+        error = ""
+        while not self._is_overtaken(index):
             chunks, error = await self._next_step(view, size)
             if error or not chunks:
                 break
@@ -369,34 +409,51 @@ class SnapshotMaker:
                 break
             count += len(chunks)
             size += sum(map(len, chunks))
-        self._is_under_way = False
-        newer = self._core.state.snapshot
-        if error or term is None or (newer is not None and newer.index >= index):
+        self.in_progress = None
+        if self._is_overtaken(index):
+            error = ""  # The disk refuses further chunks once the newer snapshot is in force.
+        if error or term is None or self._is_overtaken(index):
             self._applier.bytes_since_snapshot += covered
             self.give_up(index, error or _OVERTAKEN, is_overtaken=not error)
+            self._context.me.tell(Tick())  # A leader's snapshot may wait to be loaded.
             return
         self._saved_bytes = store_bytes
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
+
+    def _is_overtaken(self, index: int) -> bool:
+        newer = self._core.state.snapshot
+        return newer is not None and newer.index >= index
 
     async def _next_step(self, view: Iterator[bytes], size: int) -> tuple[list[bytes], str]:
         """The chunks of the next write, and an error, if any. It is one chunk, or more to keep ahead of the log."""
         chunks: list[bytes] = []
         pause_at = self._context.now() + CHUNKING_S
+        full_at = size + self._headroom.step_bytes
         while True:
             chunk, error = _next_chunk(view)
             if chunk is None:
                 return chunks, error
             chunks.append(chunk)
             size += len(chunk)
-            if size >= SPEED_FACTOR * self._applier.bytes_since_snapshot or len(chunks) == STEP_CHUNKS_MAX:
+            if size >= min(full_at, self._bytes_wanted()) or len(chunks) == STEP_CHUNKS_MAX:
                 return chunks, ""
             if self._context.now() >= pause_at:
                 await asyncio.sleep(0)
                 pause_at = self._context.now() + CHUNKING_S
 
+    def _bytes_wanted(self) -> float:
+        """How much of the snapshot in progress should be written by now."""
+        headroom, last = self._headroom, self._core.state.snapshot
+        if headroom.is_short:
+            return inf
+        is_tight = last is not None and headroom.margin < last.size
+        return (TIGHT_SPEED_FACTOR if is_tight else SPEED_FACTOR) * self._applier.bytes_since_snapshot
+
     def _save(self, made: SnapshotSave) -> None:
-        journal = self._core.state.journal
-        keep_from = self._core.sender.keep_from(made.index, made.size, self._timing.tail_entries)
+        journal, headroom = self._core.state.journal, self._headroom
+        # Half of this size is kept for slow peers. Sending them another snapshot is better than being killed.
+        size = made.size if headroom.margin > 0 else min(made.size, 2 * headroom.log_bytes)
+        keep_from = self._core.sender.keep_from(made.index, size, self._timing.tail_entries)
         keep_from_term = journal.term_at(keep_from)
         if keep_from_term is None:
             raise AssertionError(f"the log has lost entry {keep_from}, which is applied and not compacted")

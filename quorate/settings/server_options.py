@@ -243,7 +243,8 @@ _OPTIONS: Final[list[click.Parameter]] = [
         ["--memory-guard/--no-memory-guard"],
         envvar=environment("--memory-guard"),
         default=True,
-        help="Refuse writes that add data before the store outgrows the memory of its servers.  [default: on]",
+        help="Refuse writes that add data before the store outgrows the memory of its servers, and refuse "
+        "to load a snapshot that does not fit.  [default: on]",
     ),
     _option(
         "--rate-limit",

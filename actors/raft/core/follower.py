@@ -15,6 +15,7 @@ and only what is new or in conflict goes into the journal. Rules:
 5. Nothing more is taken of a leader that would replace what is committed here (state.py).
 6. Nothing is taken of a log whose level is not known here: it would be applied otherwise than elsewhere
    (storage/levels.py).
+7. The log does not grow while this server pauses for lack of memory (intake.py).
 """
 
 from actors.raft.core.clocks import Clocks
@@ -32,6 +33,8 @@ class Follower:
     def __init__(self, state: RaftState, clocks: Clocks) -> None:
         self._state = state
         self._clocks = clocks
+        self.is_paused = False
+        """Set by the driver, by the rules of intake.py."""
         self._foreign_level = 0
         self._said_loading = False
         self._heard_commit = 0, 0
@@ -86,6 +89,8 @@ class Follower:
             _log.warning("dropped an append of %s whose entries are not a run of indexes", leader)
             return
         end = append.prev_index + len(append.entries)
+        if self.is_paused and end > state.journal.last_index:
+            return  # A refusal would make the leader send the entries again at once.
         if not state.journal.agrees(append.prev_index, append.prev_term, append.prev_crc):
             self._refuse(leader, append)
             return
@@ -113,12 +118,19 @@ class Follower:
 
     def _answer_round(self, leader: str, round_: int, clock: ClockAnswer | None = None) -> None:
         state = self._state
-        wants = state.now < state.news_wanted_until, state.now < state.commits_wanted_until
         self._said_loading = state.loads_until > 0
         verified = state.verified_index
-        unapplied = max(0, verified - state.freshness.applied_index)
         reply = HeartbeatReply(
-            state.engine.term, round_, verified, state.known_level, *wants, clock, self._said_loading, unapplied
+            state.engine.term,
+            round_,
+            verified,
+            state.known_level,
+            wants_news=state.now < state.news_wanted_until,
+            wants_commits=state.now < state.commits_wanted_until,
+            clock=clock,
+            is_loading=self._said_loading,
+            unapplied=max(0, verified - state.freshness.applied_index),
+            is_paused=self.is_paused,
         )
         state.outbox.send(leader, reply)
 

@@ -12,6 +12,7 @@ has put into raft.db, and keeps account of how far the log is durable (row 22). 
 
 import zlib
 from collections import deque
+from operator import itemgetter
 from typing import Any, overload
 
 from msgspec import Struct, field
@@ -23,6 +24,8 @@ from storage.disk.raft_messages import Chunk, HardState, RaftLoaded, RaftWrite, 
 from storage.disk.snapshot_table import SnapshotSource
 
 FRESH_ANCHOR_INDEX = 1
+ENTRY_OVERHEAD_BYTES = 200
+"""What an entry of the log costs in memory beside its bytes, about."""
 
 
 class _Unsaved(Struct):
@@ -126,6 +129,11 @@ class Journal(EngineJournal):
             bytes_max -= len(self._log[end][0])
             end += 1
         return self._log[begin:end]
+
+    def bytes_after(self, index: int) -> int:
+        """About how much memory the entries after ``index`` take."""
+        entries = self.entries(index + 1, self.last_index)
+        return sum(map(len, map(itemgetter(0), entries))) + ENTRY_OVERHEAD_BYTES * len(entries)
 
     def before_tail(self, index: int, entries_max: int, bytes_max: int) -> int:
         """The index before the longest tail up to ``index`` within ``entries_max`` and ``bytes_max``."""

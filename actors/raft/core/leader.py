@@ -135,6 +135,8 @@ class Progress:
     """Clients of this peer watch, or have read lately."""
     is_in_quarantine: bool = False
     is_loading: bool = False
+    is_paused: bool = False
+    """It takes no entries for lack of memory (intake.py)."""
     must_compare: bool = False
     """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
     lag: Lag = field(factory=Lag)
@@ -448,6 +450,9 @@ class Leader:
             progress.acked_round = max(progress.acked_round, reply.round)
             progress.applied = reply.verified - reply.unapplied
             progress.wants_news, progress.is_loading = reply.wants_news, reply.is_loading
+            if progress.is_paused and not reply.is_paused:
+                progress.lag.idle_s = 0.0  # It has yet to be sent what it has dropped.
+            progress.is_paused = reply.is_paused
             if not reply.wants_commits:
                 self.told_commits.pop(peer, None)
             elif peer not in self.told_commits:

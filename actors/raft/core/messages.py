@@ -148,6 +148,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     wants_commits: whether clients there have made local reads lately; releases before 0.4.0 serve none.
     is_loading: whether it still loads its state; releases before 0.6.0 do not say.
     unapplied: how many entries up to ``verified`` it has yet to apply; releases before 0.7.0 do not say.
+    is_paused: whether it takes no entries for lack of memory (intake.py); releases before 0.7.0 never pause.
     """
 
     term: int
@@ -159,6 +160,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     clock: ClockAnswer | None = None
     is_loading: bool = False
     unapplied: int = 0
+    is_paused: bool = False
 
 
 # --- between servers: reads and snapshots ---------------------------------------------------------------------------

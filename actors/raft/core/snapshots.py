@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from actors.raft.core.configuration import Configuration
-from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.journal import ENTRY_OVERHEAD_BYTES, FRESH_ANCHOR_INDEX
 from actors.raft.core.leader import Leader
 from actors.raft.core.lineage import label, received_lineage
 from actors.raft.core.messages import LevelChunk, SnapshotChunk, SnapshotReply
@@ -47,8 +47,6 @@ RESEND_AFTER_S = 2.0
 RESEND_AFTER_MAX_S = 16.0
 """The cap of the resend backoff.  Resending a 1 MB window more often would saturate a 0.5 Mbit/s link."""
 ABANDON_AFTER_S = 30.0
-ENTRY_OVERHEAD_BYTES = 200
-"""What an entry of the log costs in memory beside its bytes, about."""
 
 
 class TransferProgress(Struct, frozen=True):

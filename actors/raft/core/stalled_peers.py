@@ -10,6 +10,7 @@ release sends. Rules:
 4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. The first chunk gets no extra time if the
    log has merely moved on while the peer stored nothing.
 5. A peer stays stalled until it keeps up again. One acknowledgement now and then does not make it sound.
+6. A pause for lack of memory (intake.py) may take ``CHUNK_S`` too.
 """
 
 from math import inf
@@ -105,7 +106,8 @@ class StalledPeers:
 
     def _is_overdue(self, progress: Progress) -> bool:
         lag = progress.lag
-        patience_s = CHUNK_S if progress.has_snapshot_pending and lag.may_need_snapshot else self._stuck_s
+        is_excused = progress.is_paused or (progress.has_snapshot_pending and lag.may_need_snapshot)
+        patience_s = CHUNK_S if is_excused else self._stuck_s
         return lag.idle_s > patience_s or lag.behind_s > BEHIND_S
 
     def _stall(self, peer: str, lag: Lag) -> None:

@@ -10,7 +10,7 @@ import random
 import sqlite3
 import sys
 from collections import deque
-from contextlib import nullcontext
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -199,9 +199,14 @@ class _MemoryFile:
             connection.execute(statement)
         fill(connection)
 
+    @contextmanager
     def preparation(self):
         self.connection.execute("BEGIN")
-        return nullcontext()
+        try:
+            yield
+        except BaseException:
+            self.connection.rollback()
+            raise
 
     def transaction(self):
         self.connection.execute("BEGIN")

@@ -90,7 +90,7 @@ async def test_a_snapshot_is_saved_before_the_next_is_staged(tmp_path: Path) -> 
         await built.pass_time(0.01)
         built.propose(2)
         await built.pass_time(0.01)
-        while raft._snapshots._is_under_way:
+        while raft._snapshots.in_progress is not None:
             thread.end_call()
             built.propose(3)
             await built.pass_time(0.01)

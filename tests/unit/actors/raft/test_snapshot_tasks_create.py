@@ -147,7 +147,7 @@ def test_a_state_that_may_have_shrunk_is_written_anew_once_a_day() -> None:
     maker.make_if_due()
     assert context.spawned == 1
 
-    maker._is_under_way = False
+    maker.in_progress = None
     applier.applied = 3
     maker.make_if_due()
     assert context.spawned == 1
@@ -202,7 +202,7 @@ def test_a_snapshot_that_found_no_room_is_not_tried_at_every_entry() -> None:
 
 def finish(maker: SnapshotMaker, index: int) -> None:
     """The snapshot in the making reaches the disk."""
-    maker._is_under_way = False
+    maker.in_progress = None
     maker._core.state.snapshot = replace(maker._core.state.snapshot, index=index)
     maker.written()
 

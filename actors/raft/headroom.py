@@ -1,0 +1,72 @@
+"""Measures how near this server is to its memory limit, and says what its log and its snapshots may take then.
+
+The budget (memory_budget.py) goes by a majority, so it slows nothing for one server. That server has to help itself:
+it makes its snapshots sooner and faster (snapshot_tasks.py). As a follower it pauses (core/intake.py), and as a leader
+it holds large writes back as a last resort (proposals.py).
+"""
+
+from math import inf
+from typing import Final
+
+from actors.config import MEMORY_PER_LOG
+from actors.raft.memory_budget import RESERVE_BYTES, RESERVE_SHARE
+from transport.system.memory import memory_use, trim_heap
+
+SHORT_SHARE: Final = 1 / 32
+"""A server is short of memory with a margin below this share of its limit."""
+_ALLOWANCE_SHARE: Final = 1 / 128
+_MARGIN_PER_STEP: Final = 16
+"""A write of a snapshot is copied about four times on its way to the disk, and may take a quarter of the margin."""
+_MEMORY_PER_APPLIED_BYTE: Final = 2
+"""An overwrite adds its value, while a snapshot in progress keeps the old page and the history the old value."""
+_LOOK_MIN_S: Final = 0.02
+_LOOK_MAX_S: Final = 1.0
+_BYTES_PER_S: Final = 256 << 20
+"""No server grows faster."""
+_TRIM_S: Final = 1.0
+
+
+class Headroom:
+    """One server's distance from its limit. Without a limit, or if it is not on, the server is never short."""
+
+    def __init__(self, *, is_on: bool) -> None:
+        self.margin = inf
+        """What is left of the limit above the reserve, as in `Usage.margin`, less what is about to be taken."""
+        self.is_short = False
+        self.look_at = -inf if is_on else inf
+        self._limit = 0
+        self._trim_at = -inf
+
+    def look(self, now: float, loading_bytes: int, unapplied_bytes: int) -> None:
+        """Measure. What has yet to be loaded of a snapshot, or applied of the log, counts as taken."""
+        promised = loading_bytes + _MEMORY_PER_APPLIED_BYTE * unapplied_bytes
+        self._measure(promised)
+        if self.is_short and now >= self._trim_at:
+            self._trim_at = now + _TRIM_S
+            trim_heap()
+            self._measure(promised)
+        spare = self.margin - SHORT_SHARE * self._limit
+        self.look_at = now + min(max(_LOOK_MIN_S, spare / _BYTES_PER_S), _LOOK_MAX_S)
+
+    def _measure(self, promised: int) -> None:
+        if (use := memory_use()) is None:
+            self.margin = inf
+        else:
+            self._limit = use.limit
+            self.margin = (1 - RESERVE_SHARE) * use.limit - RESERVE_BYTES - use.used - promised
+        self.is_short = self.margin < SHORT_SHARE * self._limit
+
+    @property
+    def allowance_bytes(self) -> int:
+        """How much of the log a follower takes before it pauses."""
+        return int(_ALLOWANCE_SHARE * self._limit)
+
+    @property
+    def log_bytes(self) -> int:
+        """How much of the log is worth a snapshot to a server that is short of memory."""
+        return self._limit // MEMORY_PER_LOG
+
+    @property
+    def step_bytes(self) -> float:
+        """The most that one write of a snapshot may hold."""
+        return max(self.allowance_bytes, self.margin / _MARGIN_PER_STEP) if self._limit else inf

@@ -49,7 +49,7 @@ def write(server, mib):
 
 
 def test_a_small_follower_catches_up_with_more_writes_than_its_memory_holds(cluster):
-    small = limited(cluster.add(), 160)
+    small = limited(cluster.add(), 200)
     for _ in range(2):
         cluster.add("--history-size", "8MiB")
     small.start()
@@ -58,10 +58,11 @@ def test_a_small_follower_catches_up_with_more_writes_than_its_memory_holds(clus
     cluster.agree()
     small.stop()
     leader = cluster.leader()
-    for _ in range(2):
-        write(leader, 30)
+    write(leader, 45)
     small.start()
-    write(leader, 30)
+    for _ in range(2):
+        write(leader, 45)
+    small.check_running()
     cluster.agree()
     assert small.get("row/29/0") == leader.get("row/29/0")
 

@@ -36,7 +36,7 @@ class SmallServer:
     def __init__(self, world, free, *, leads):
         self.world, self.free, self.peak = world, free, 0
         self.host = next(one.host for one in world.servers if (one is world.leader) == leads)
-        self.held_two_stores = False
+        self.held_two_stores = self.was_sent_a_snapshot = False
         self._numbers = count()
         world.patch("actors.raft.headroom.memory_use", self._use)
         world.patch("actors.raft.headroom.RESERVE_BYTES", 0)
@@ -71,6 +71,7 @@ class SmallServer:
 
         async def slow(restorer, snapshot):
             self.held_two_stores |= raft_of(self.host.process)._snapshots.in_progress is not None
+            self.was_sent_a_snapshot |= snapshot.received
             chunks = []
             for number in range(snapshot.total):
                 await asyncio.sleep(chunk_s)
@@ -128,7 +129,7 @@ async def test_a_follower_takes_little_while_it_loads_a_snapshot(world):
     small.load_slowly(0.5)
     small.host.start()
     await small.overwrite(120)
-    assert small.host.process.raft.state.snapshot.received
+    assert small.was_sent_a_snapshot
     assert small.peak < 40 * ROW_BYTES
     await small.catch_up()
 
@@ -146,7 +147,7 @@ async def test_its_own_snapshot_is_given_up_before_the_leaders_is_loaded(world):
     await small.overwrite(60)
     small.host.island = 0
     await small.catch_up()
-    assert raft._core.state.snapshot.received
+    assert small.was_sent_a_snapshot
     assert not small.held_two_stores
     async with asyncio.timeout(PAUSE_AFTER_FAILURE_S / 2):
         while raft._snapshots.in_progress is None:

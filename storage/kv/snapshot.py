@@ -85,7 +85,8 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
         ready, building = keys.indexes.frozen()
         cutoffs = keys.cutoffs.after(past.floor) if with_history else []
         if keys.saves_pages and with_history and (ready or keys.records.has_pages()):
-            magic, body = _PAGED_MAGIC, _maps(keys.records.copy(), ready)
+            magic = _PAGED_MAGIC
+            body: Iterator[bytes] = chain(map_pieces(keys.records), _sizes(ready), ready.pieces())
         else:
             is_timed = keys.records.timed_count or cutoffs or ready or building
             magic, body = _TIMED_MAGIC if is_timed else _THIRD_MAGIC, _pairs(records)
@@ -212,12 +213,6 @@ def _collection_head(count: int, *, is_map: bool) -> bytes:
 
 def _pairs(records: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
     return (_LENGTHS.pack(len(key), len(record)) + key + record for key, record in records)
-
-
-def _maps(records: RecordMap, ready: FrozenMaps) -> Iterator[bytes]:
-    yield from map_pieces(records)
-    yield from _sizes(ready)
-    yield from ready.pieces()
 
 
 def _derived(records: RecordMap, ready: FrozenMaps) -> Iterator[bytes]:

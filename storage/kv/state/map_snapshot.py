@@ -12,8 +12,9 @@ MessagePack. The layout:
 from __future__ import annotations
 
 from array import array
+from collections import deque
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta, Struct, msgpack
@@ -55,14 +56,13 @@ _decode_is_timed: Decode[bool] = decoder(bool)
 _decode_deadlines: Decode[list[int]] = decoder(list[Annotated[int, Meta(ge=0)]])
 
 
-def map_pieces(frozen: RecordMap) -> Iterator[bytes]:
-    """The bytes of a map that does not change meanwhile. Raises DamagedPageError, so no damage reaches a disk."""
-    yield from _block_pieces(frozen)
-    yield frame_of(bool(frozen.timed_count))
-    if frozen.timed_count:
-        yield from (frame_of(one.tolist()) for one in frozen.block_deadlines())
-        for timers in frozen.timers.sets():
-            yield from _block_pieces(timers)
+def map_pieces(records: RecordMap) -> Iterator[bytes]:
+    """The bytes of a map as of now. Taking them raises DamagedPageError, so no damage reaches a disk."""
+    parts = [_block_pieces(records), iter([frame_of(bool(records.timed_count))])]
+    if records.timed_count:
+        parts.append(frame_of(one.tolist()) for one in records.block_deadlines())
+        parts += map(_block_pieces, records.timers.sets())
+    return chain(*parts)
 
 
 def read_map(stream: ChunkStream, kind: type[M]) -> M:
@@ -105,10 +105,14 @@ def read_frame(stream: ChunkStream, decode: Decode[T]) -> T:
         raise BadSnapshotError(f"a block of the snapshot does not decode: {error}") from error
 
 
-def _block_pieces(frozen: SortedMap) -> Iterator[bytes]:
-    blocks = [*frozen.frozen_blocks()]
-    yield frame_of(_Map(len(blocks), frozen.size()))
-    for first, block in blocks:
+def _block_pieces(pairs: SortedMap) -> Iterator[bytes]:
+    return _frozen_pieces(deque(pairs.frozen_blocks()), pairs.size())
+
+
+def _frozen_pieces(blocks: deque[tuple[bytes, MapBlock]], size: int) -> Iterator[bytes]:
+    yield frame_of(_Map(len(blocks), size))
+    while blocks:  # A block is released once it is written, because the store may have replaced it meanwhile.
+        first, block = blocks.popleft()
         hot = _in_parts(block.hot)
         runs = [block.pages[part] for part in even_parts([len(page.data) for page in block.pages], _FRAME_BYTES)]
         yield frame_of(_SavedBlock(first, block.stale, block.deletes, len(hot), len(runs)))

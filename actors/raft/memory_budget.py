@@ -86,7 +86,7 @@ class Usage(Struct, frozen=True):
 
     def grown_to(self, other: Usage) -> Usage:
         """This usage once the server has applied what the other one has."""
-        more = max(0, other.size - self.size) * (other.held / other.size if other.held else 1)
+        more = max(0, other.size - self.size) * (other.held / other.size if other.held and other.size else 1)
         return replace(self, size=other.size, held=self.held + more, margin=self.margin - more)
 
 

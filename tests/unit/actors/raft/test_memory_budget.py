@@ -52,6 +52,10 @@ def test_a_dead_voter_lends_no_room():
     assert judged(large, small, None, budget=budget, now=LASTING_S).is_full
 
 
+def test_a_store_may_have_leases_and_no_keys():
+    assert not judged(Usage(size=0, held=500, budget=MIB, margin=MIB, limit=2 * MIB)).is_over
+
+
 def test_followers_that_lag_hide_no_growth():
     assert judged(server(600), server(100), server(100)).is_full
 

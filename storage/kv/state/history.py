@@ -52,7 +52,7 @@ SPARED_WINDOWS = 4
 """At most this many times CHANGES_MAX removals are spared."""
 CHANGE_BYTES = 100
 """About what a change takes beside its key and the record before it."""
-REMOVALS_PER_STEP = 16_384
+REMOVALS_PER_STEP = 4_096
 """This many removals become tombstones at a time: that holds the server up."""
 HELD_BYTES_MAX: Final = 64 << 20
 CHANGES_PER_CUT: Final = 8_192

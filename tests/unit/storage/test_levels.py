@@ -14,6 +14,7 @@ import pytest
 
 from storage.envelope import RAW
 from storage.kv.messages.protocol import COMMANDS, Put, commands_at, encode
+from storage.kv.state import history
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
@@ -32,11 +33,13 @@ def kept(level: int) -> tuple[list[tuple[int, bytes, bytes]], bytes]:
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_a_command_does_what_it_did(level: int) -> None:
+def test_a_command_does_what_it_did(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has the same result, and all of them leave the same state, byte by byte.
 
     Where this fails, servers of two releases would come apart: what is to be new takes a new command, and a new level.
     """
+    # How a server drops its history is its own choice, but the bytes of a snapshot show it.
+    monkeypatch.setattr(history, "REMOVALS_PER_STEP", 16_384)
     machine = SessionMachine(KeyValueStore())
     machine.at_cluster_level(level)
     steps, snapshot = kept(level)

@@ -201,5 +201,5 @@ class MemoryBudget:
     def admits_restore(self, result_bytes: int) -> bool:
         """Whether a restore may continue whose result takes so much memory. It gathers beside the store."""
         usage = self.usage
-        most = inf if self.is_exempt else max(RESTORE_SHARE * usage.budget, SMALL_SHARE * usage.limit, usage.held)
+        most = inf if self.is_exempt else RESTORE_SHARE * max(usage.budget, usage.held, SMALL_SHARE * usage.limit)
         return result_bytes <= most and (usage.margin > 0 or result_bytes < SMALL_SHARE * usage.limit)

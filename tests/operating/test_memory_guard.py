@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from bench.harness.usage import peak_rss_mb
 from quorate import Client, Queue, Replicated, StoreFull, SyncClient, Table, command, consume, query
 from tests.support.other_ports import etcdctl, http
 from tests.support.releases import LEVEL_5, program_of
@@ -139,12 +140,31 @@ def test_a_majority_decides_and_a_full_store_goes_on_with_all_but_growth(cluster
     cluster.same_state([follower, other])
 
 
+def test_values_that_compress_worse_than_those_they_replace_are_refused_before_the_kill(cluster, limit):
+    server = limit(cluster.add(), 160)
+    server.start()
+    cluster.agree()
+    batches = [[f"row/{number}/{key}" for key in range(128)] for number in range(120)]
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+
+        def overwrite(value):
+            for keys in batches:
+                client.kv.put_many({key: value(8_000) for key in keys})
+
+        overwrite(bytes)
+        with pytest.raises(StoreFull):
+            overwrite(os.urandom)
+        client.kv.put(batches[0][0], os.urandom(8_000))
+    assert server.status()["store_budget_ratio"] < 1.1
+    assert peak_rss_mb(server.pid) < 160
+
+
 def test_an_index_an_import_and_a_restore_are_refused_if_they_do_not_fit(cluster, limit, tmp_path):
     server, backup, rows = limit(cluster.add(), 200), str(tmp_path / "backup"), str(tmp_path / "rows.jsonl")
     server.start()
     cluster.agree()
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
-        for first in range(0, 9_000, 1_000):
+        for first in range(0, 20_000, 1_000):
             Desk.on(client).note(first, 1_000)
         assert server.cli("backup", backup).code == server.cli("export", rows).code == 0
         limit(server, 200, used=172)
@@ -156,11 +176,11 @@ def test_an_index_an_import_and_a_restore_are_refused_if_they_do_not_fit(cluster
         refused = server.cli("import", rows)
         assert refused.code == 6
         assert "memory limit; the rows so far stay" in refused.err
-        assert Desk.on(client).count() == 8_999
+        assert Desk.on(client).count() == 19_999
 
         limit(server, 200, used=169)
         wait_until("a full store is replaced", lambda: server.cli("restore", backup, "--replace").code == 0)
-        assert Desk.on(client).count() == 9_000
+        assert Desk.on(client).count() == 20_000
 
 
 def test_an_upgraded_cluster_over_its_budget_takes_writes_until_near_the_kill(cluster, limit, tmp_path):

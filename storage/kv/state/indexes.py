@@ -43,7 +43,7 @@ STEP_ROWS_MAX: Final = 2_048
 COMMAND_ITEMS_MAX: Final = 20_000
 """Of the indexed lists in the rows that one commit writes or deletes. Other commands wait while it is applied."""
 ENTRY_STEPS_LEVEL: Final = 7
-STEP_ENTRIES_MAX: Final = 1_024
+STEP_ENTRIES_MAX: Final = 512
 """From that level on, a step that removes rows ends with the row at which their index entries reach this number.
 
 Each entry may lie in a page of its own, so the entries cost much more than the rows, which are neighbours.

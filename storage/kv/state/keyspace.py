@@ -205,17 +205,21 @@ class Keyspace:
 
     def remove_all(self, revision: int, keys: Iterable[bytes]) -> None:
         """As `remove` for each of some different keys, but quicker."""
+        if self.overdue_ms:
+            keys = [*keys]
+            keys = compress(keys, self.visible.get_all(keys))
+        self._remove_all(revision, keys)
+
+    def _remove_all(self, revision: int, keys: Iterable[bytes]) -> None:
         for is_definition, group in groupby(keys, lambda key: DEFINITION_MARK in key):
             some = [*group]
             if is_definition or len(some) == 1:  # A waiting index may begin, and it reads the rows that are left.
                 for key in some:
-                    self.remove(revision, key)
+                    self._remove(revision, key)
             else:
                 self._remove_rows(revision, some)
 
     def _remove_rows(self, revision: int, keys: list[bytes]) -> None:
-        if self.overdue_ms:
-            keys = [*compress(keys, self.visible.get_all(keys))]
         large = self.large_changes if len(keys) >= LARGE_CHANGE_KEYS else None
         removed = {key: record for key, record in zip(keys, self.records.get_all(keys), strict=True) if record}
         with large.of(self.records) if large else nullcontext():
@@ -294,8 +298,12 @@ class Keyspace:
         revision = self.revision + 1
         if self.overdue_ms and not any(map(is_waiting_item, keys)):
             self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
-        for key in keys:
-            self.expire(revision, key)
+        for are_items, some in groupby(keys, is_waiting_item):
+            if are_items:
+                for key in some:
+                    self.expire(revision, key)
+            else:
+                self._remove_all(revision, some)
 
     def expire(self, revision: int, key: bytes) -> None:
         """End a key that is due. A delayed or claimed item returns to its queue."""

@@ -234,10 +234,7 @@ class SortedMap:
         if key in block.stale:
             block.deletes += 1
             self._hot_bytes += DELETED_BYTES
-            # Deletes must free memory even if the budget has room. The share differs from block to block, because
-            # random deletes would otherwise bring all blocks to it at the same time.
-            if block.deletes * (8 + number % 8) > block.count:
-                self._pack(number)
+            self._pack_if_wasteful(number, len(before))
         if block.count < self._pairs_max // 4:
             self._join_if_small(number)
         self.grew(0)
@@ -257,9 +254,7 @@ class SortedMap:
 
     def _remove_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
         keys, at = sorted(pairs), 0
-        # As in `delete`, but tiny values may stay in their pages for longer. A large value is freed at once.
         longest = max(map(len, pairs.values()))
-        patience = 8 if longest <= _TINY_BYTES else int(longest < pages.LARGE_BYTES)
         while at < len(keys):
             number, end = self._own_next(keys, at)
             block, some, at = self._blocks[number], keys[at:end], end
@@ -275,8 +270,7 @@ class SortedMap:
             block.count -= len(some)
             block.deletes += deletes
             self._hot_bytes += DELETED_BYTES * deletes
-            if block.deletes * (8 + number % 8) > patience * block.count:
-                self._pack(number)
+            self._pack_if_wasteful(number, longest)
             if block.count < self._pairs_max // 4:
                 self._join_if_small(number)
         self._size -= sum(map(len, keys)) + sum(map(len, pairs.values()))
@@ -438,6 +432,17 @@ class SortedMap:
         self._release(number)
         self._count_pages(self._blocks[number].pages, packed.pages)
         self._blocks[number] = packed
+
+    def _pack_if_wasteful(self, number: int, deleted_bytes: int) -> None:
+        """Free the memory of deleted pairs, even if the budget has room. deleted_bytes: the size of the last value.
+
+        Tiny values may stay until about half of a block is deleted, and others until about a tenth is. The share
+        differs from block to block, because random deletes would otherwise bring all blocks to it at the same time.
+        """
+        block = self._blocks[number]
+        patience = 8 if deleted_bytes <= _TINY_BYTES else int(deleted_bytes < pages.LARGE_BYTES)
+        if block.deletes * (8 + number % 8) > patience * block.count:
+            self._pack(number)
 
     def _take_cold(self, block: MapBlock, key: bytes) -> bytes | None:
         pages, value = block.pages, block.take_cold(key)

@@ -26,7 +26,7 @@ from storage.kv.messages.commit_protocol import (
 )
 from storage.kv.messages.index_entries import Definition, IndexPart, row_key
 from storage.kv.messages.protocol import Changed, KvResult, encode
-from storage.kv.state import indexes, keyspace, sorter
+from storage.kv.state import index_maps, indexes, keyspace, sorter
 from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
 from storage.kv.state.records import first_head
 from storage.kv.store import KeyValueStore
@@ -472,10 +472,11 @@ def delete_table(store):
 
 
 @pytest.mark.parametrize("packed", [False, True])
-@pytest.mark.parametrize(("level", "steps"), [(6, [800]), (7, [342, 342, 116])])
+@pytest.mark.parametrize(("level", "steps"), [(6, [800]), (7, [171, 171, 171, 171, 116])])
 def test_a_step_of_a_delete_counts_index_entries_from_level_7_on(level, steps, packed, monkeypatch):
     if packed:
         use_tiny_pages(monkeypatch)
+        monkeypatch.setattr(index_maps, "OPEN_MAX", 3)
     store = table_with_three_indexes(800, level)
     sizes = [len(store)]
 
@@ -488,7 +489,7 @@ def test_a_step_of_a_delete_counts_index_entries_from_level_7_on(level, steps, p
     assert store.keyspace.indexes.size == 0
 
 
-@pytest.mark.parametrize(("level", "removed"), [(6, 800), (7, 316)])
+@pytest.mark.parametrize(("level", "removed"), [(6, 800), (7, 164)])
 def test_a_step_at_the_end_of_a_lease_counts_index_entries_from_level_7_on(level, removed):
     store = table_with_three_indexes(800, level, lease=True)
     before = len(store)
@@ -498,7 +499,7 @@ def test_a_step_at_the_end_of_a_lease_counts_index_entries_from_level_7_on(level
     assert before - len(store) == removed
 
 
-@pytest.mark.parametrize(("level", "removed"), [(6, 256), (7, 64)])
+@pytest.mark.parametrize(("level", "removed"), [(6, 256), (7, 32)])
 def test_a_step_of_expiry_counts_index_entries_from_level_7_on(level, removed):
     store = table_with_three_indexes(300, level, expiry_ms=50)
     for number in range(INDEXES_MAX - 3):

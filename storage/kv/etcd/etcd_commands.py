@@ -111,7 +111,7 @@ class EtcdKv:
             # Before the first step: the answers of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
-        keys.remove_all(keys.revision + 1, doomed)
+        keys.remove_records(keys.revision + 1, doomed)
         deleted = len(doomed)
         if keys.may_have_items_due(span) and len(keys.sweeps) < SWEEPS_MAX:
             following = start
@@ -127,7 +127,7 @@ class EtcdKv:
         if keys.has_items_due:
             return
         visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
-        keys.remove_all(keys.revision + 1, [key for key, record in visited.items() if sweep.takes(key, record)])
+        keys.remove_records(keys.revision + 1, {key: old for key, old in visited.items() if sweep.takes(key, old)})
         keys.note_step(sweep._replace(end=following or sweep.end))
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
 

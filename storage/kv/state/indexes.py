@@ -136,7 +136,10 @@ class Indexes:
         """How much the removal of a key counts towards `step_limit`. A definition counts, as it drops its index."""
         if self.level < ENTRY_STEPS_LEVEL:
             return self.items_in(key, value_of(record)) if self.list_count else 0
-        return sum([index.weight(record) for index in self.of_row(key)]) + (key in self._by_key)
+        cost = int(key in self._by_key)
+        for index in self.of_row(key):
+            cost += index.weight(record)
+        return cost
 
     def stored_step_cost(self, records: SortedMap, key: bytes) -> int:
         """The `step_cost` of a key whose record the caller has not read. Most keys need no reading."""
@@ -179,19 +182,16 @@ class Indexes:
 
     def _by_table(self, changes: Iterable[RecordChange]) -> dict[tuple[TableIndex, ...], list[RecordChange]]:
         """The indexes of each table, with one change for each of its rows."""
-        joined: dict[bytes, RecordChange] = {}
+        tables: dict[tuple[TableIndex, ...], dict[bytes, RecordChange]] = {}
+        prefix, rows = b"", dict[bytes, RecordChange]()
         for change in changes:
             key = change[0]
-            joined[key] = (key, joined[key][1], change[2]) if key in joined else change
-        tables: dict[tuple[TableIndex, ...], list[RecordChange]] = {}
-        prefix, rows = b"", list[RecordChange]()
-        for key, change in joined.items():
-            if prefix and key.startswith(prefix):
-                rows.append(change)
-            elif indexes := self.of_row(key):
-                prefix, rows = indexes[0].table, tables.setdefault(indexes, [])
-                rows.append(change)
-        return tables
+            if not (prefix and key.startswith(prefix)):
+                if not (indexes := self.of_row(key)):
+                    continue
+                prefix, rows = indexes[0].table, tables.setdefault(indexes, {})
+            rows[key] = (key, rows[key][1], change[2]) if key in rows else change
+        return {indexes: [*rows.values()] for indexes, rows in tables.items()}
 
     def _follow(self, indexes: Iterable[TableIndex], key: bytes, before: bytes | None, after: bytes | None) -> None:
         old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from heapq import merge
-from itertools import chain, compress, groupby, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -203,34 +203,30 @@ class Keyspace:
             self.records.put(keys[at], news[at])
         return olds, news
 
-    def remove_all(self, revision: int, keys: Iterable[bytes]) -> None:
+    def remove_all(self, revision: int, keys: Collection[bytes]) -> None:
         """As `remove` for each of some different keys, but quicker."""
-        if self.overdue_ms:
-            keys = [*keys]
-            keys = compress(keys, self.visible.get_all(keys))
-        self._remove_all(revision, keys)
+        self.remove_records(revision, _present(keys, self.visible))
 
-    def _remove_all(self, revision: int, keys: Iterable[bytes]) -> None:
-        for is_definition, group in groupby(keys, lambda key: DEFINITION_MARK in key):
-            some = [*group]
+    def remove_records(self, revision: int, records: Mapping[bytes, bytes]) -> None:
+        """Remove keys whose present records the caller has just read."""
+        for is_definition, group in groupby(records.items(), lambda pair: DEFINITION_MARK in pair[0]):
+            some = dict(group)
             if is_definition or len(some) == 1:  # A waiting index may begin, and it reads the rows that are left.
                 for key in some:
                     self._remove(revision, key)
             else:
                 self._remove_rows(revision, some)
 
-    def _remove_rows(self, revision: int, keys: list[bytes]) -> None:
-        large = self.large_changes if len(keys) >= LARGE_CHANGE_KEYS else None
-        removed = {key: record for key, record in zip(keys, self.records.get_all(keys), strict=True) if record}
+    def _remove_rows(self, revision: int, removed: dict[bytes, bytes]) -> None:
+        large = self.large_changes if len(removed) >= LARGE_CHANGE_KEYS else None
         with large.of(self.records) if large else nullcontext():
             self.records.exchange(removed, {})
-        changes = [(key, before, None) for key, before in removed.items()]
-        for key, before, _ in changes:
-            self.revision = revision
+        self.revision = revision
+        for key, before in removed.items():
             self.history.add(revision, key, before, None)
-        self.leases.detach_all(keys)
+        self.leases.detach_all(removed)
         if self.indexes.of_table:
-            self.indexes.note_all(self.records, changes, large)
+            self.indexes.note_all(self.records, [(key, before, None) for key, before in removed.items()], large)
 
     def remove(self, revision: int, key: bytes) -> bool:
         """Remove a key, at the store's revision or the next; False if it is not there, or overdue."""
@@ -303,7 +299,7 @@ class Keyspace:
                 for key in some:
                     self.expire(revision, key)
             else:
-                self._remove_all(revision, some)
+                self.remove_records(revision, _present([*some], self.records))
 
     def expire(self, revision: int, key: bytes) -> None:
         """End a key that is due. A delayed or claimed item returns to its queue."""
@@ -507,3 +503,8 @@ class Keyspace:
             is_present = shown.mod_revision <= self.revision and record == self.records.get(key)
             shown.lease = self.leases.of_key[key].id if is_present else 0
         return shown
+
+
+def _present(keys: Collection[bytes], records: View) -> dict[bytes, bytes]:
+    """Those of these keys that have a record, with it."""
+    return {key: record for key, record in zip(keys, records.get_all(keys), strict=True) if record}

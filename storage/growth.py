@@ -16,7 +16,7 @@ from storage.kv.messages.commit_protocol import Commit, appended_key
 from storage.kv.messages.index_entries import Definition, definition_in, table_of
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
 from storage.kv.state.deadlines import is_claim
-from storage.kv.state.indexes import COUNTED_BUILDS, DEFINITION_MARK, sampled_rows
+from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, DEFINITION_MARK, sampled_rows
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.pages import LARGE_BYTES
 from storage.kv.state.records import is_lock, value_of
@@ -75,11 +75,12 @@ def growth_of(command: object, keys: Keyspace) -> Growth:
 
 
 def new_index_bytes(command: object, keys: Keyspace) -> int:
-    """The memory of the indexes that a decoded command defines."""
+    """The memory of the indexes that a decoded command defines. Those of small tables are not worth an estimate."""
     total = 0
     for key, value, _ in {write for writes in _branches(command) for write in writes if DEFINITION_MARK in write.key}:
         table = key_bytes(table_of(key_text(key) + "/"))
-        if table and isinstance(value, bytes) and not keys.indexes.get(key) and (definition := definition_in(value)):
+        is_new = table and not keys.indexes.get(key) and keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS
+        if is_new and isinstance(value, bytes) and (definition := definition_in(value)):
             total += _index_bytes(keys, definition, table, table)
     return total
 

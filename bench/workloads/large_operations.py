@@ -24,6 +24,7 @@ from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TimedCommit, W
 from storage.kv.messages.protocol import Changed, ChangesIn, decode_result, encode
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.history import ROOM_PER_CHANGE
+from storage.kv.state.keyspace import CHECKED_KEYS_MAX
 from storage.kv.state.leases import LEASES_MAX
 
 _PART: Final = 10
@@ -200,9 +201,10 @@ def browse(store: FilledStore) -> None:
 
 
 def watch_from_the_past(store: FilledStore) -> None:
-    """Continue a watch of a quarter of the rows, from a revision that the history has dropped."""
+    """Continue a watch of as many keys as a server checks, from a revision that the history has dropped."""
     revision = _write_plain_keys(store, _HISTORY_CHANGES + _HISTORY_CHANGES // _PART)
-    span = store.keys[0].encode(), store.keys[len(store.keys) // 4].encode()
+    keys_per_row = store.count(CLASS) // len(store.keys)
+    span = store.keys[0].encode(), store.keys[min(len(store.keys) - 1, CHECKED_KEYS_MAX // keys_per_row - 1)].encode()
     with store.measured():
         store.client.read(encode(ChangesIn(span, revision)))
 

@@ -54,6 +54,8 @@ COUNTED_BUILDS: Final = 64
 """The memory of so many builds is looked at. There may be a hundred thousand after a restore."""
 DEFINITION_MARK: Final = MARK.encode()
 
+_OPENING_COST: Final = 2
+"""In a step of expiry, each index of a further table counts as so many entries, because it may have to be opened."""
 _READ_WORK: Final = 3
 """The work of reading a row for one index. That of merging an entry is 1."""
 _ROW_WORK: Final = _READ_WORK + 1
@@ -148,8 +150,11 @@ class Indexes:
 
     def first_to_remove(self, records: SortedMap, keys: list[bytes]) -> list[bytes]:
         """As many of these keys as one step removes."""
-        room = self.step_limit()
+        room, seen = self.step_limit(), set[TableIndex]()
         for count, key in enumerate(keys if self.of_table else (), 1):
+            if self.level >= ENTRY_STEPS_LEVEL and (indexes := self.of_row(key)) and indexes[0] not in seen:
+                room -= _OPENING_COST * len(indexes) if seen else 0
+                seen.add(indexes[0])
             if (room := room - self.stored_step_cost(records, key)) <= 0:
                 return keys[:count]
         return keys

@@ -14,6 +14,7 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from functools import cache
 from itertools import chain, islice
 from typing import Annotated, Final, TypeVar
 
@@ -25,6 +26,7 @@ from storage.kv.state.map_block import MapBlock
 from storage.kv.state.pages import CompressedPage, even_parts, weight_of
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.timers import Timers
 from transport.util.decoding import Decode, decoder
 
 _FRAME_BYTES: Final = 1 << 20
@@ -61,7 +63,7 @@ def map_pieces(records: RecordMap) -> Iterator[bytes]:
     parts = [_block_pieces(records), iter([frame_of(bool(records.timed_count))])]
     if records.timed_count:
         parts.append(frame_of(one.tolist()) for one in records.block_deadlines())
-        parts += map(_block_pieces, records.timers.sets())
+        parts += map(_block_pieces, records.timers.sets()) if records.HAS_TIMERS else [iter([_no_timers()])]
     return chain(*parts)
 
 
@@ -72,8 +74,11 @@ def read_map(stream: ChunkStream, kind: type[M]) -> M:
     deadlines = []
     if read_frame(stream, _decode_is_timed):
         deadlines = [array("Q", read_frame(stream, _decode_deadlines)) for _ in range(blocks)]
-        for timers in made.timers.sets():
-            _load(stream, timers)
+        if made.HAS_TIMERS:
+            for timers in made.timers.sets():
+                _load(stream, timers)
+        elif stream.take(len(_no_timers())) != _no_timers():
+            raise BadSnapshotError("an index of the snapshot has timers")
     made.finish_load(deadlines)
     return made
 
@@ -103,6 +108,12 @@ def read_frame(stream: ChunkStream, decode: Decode[T]) -> T:
         return decode(stream.take(int.from_bytes(stream.take(_LENGTH_BYTES))))
     except ValueError as error:
         raise BadSnapshotError(f"a block of the snapshot does not decode: {error}") from error
+
+
+@cache
+def _no_timers() -> bytes:
+    """The empty timers of an index. To make and read them as maps would triple the cost of a small index."""
+    return b"".join(piece for timers in Timers().sets() for piece in _block_pieces(timers))
 
 
 def _block_pieces(pairs: SortedMap) -> Iterator[bytes]:

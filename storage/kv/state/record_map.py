@@ -80,7 +80,7 @@ class RecordMap(SortedMap):
         made = super().copy()
         made.timed_count = self.timed_count
         made._deadlines = [*self._deadlines]
-        if self.timed_count:
+        if self.timed_count and self.HAS_TIMERS:
             made.timers = self.timers.copy()
         return made
 
@@ -119,8 +119,8 @@ class RecordMap(SortedMap):
     def finish_load(self, deadlines: Sequence[array[int]]) -> None:
         """Take a snapshot's `block_deadlines`, after the map and its timers were loaded."""
         self._deadlines = [one or _NO_DEADLINES for one in deadlines] or [_NO_DEADLINES] * len(self._blocks)
-        if deadlines:
-            self.timed_count = sum(map(len, deadlines))
+        self.timed_count = sum(map(len, deadlines))
+        if deadlines and self.HAS_TIMERS:
             self.timers.finish_load()
 
     def _change_deadline(self, key: bytes, old: int, new: int) -> None:

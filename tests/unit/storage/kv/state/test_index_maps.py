@@ -9,7 +9,7 @@ import pytest
 from storage.errors import DamagedPageError
 from storage.kv import snapshot
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import IndexFetch
+from storage.kv.messages.commit_protocol import IndexFetch, TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.state import index_maps
 from storage.kv.state.sorted_map import SortedMap
@@ -18,6 +18,7 @@ from tests.unit.storage.kv.harness import read
 
 PLAN = Definition([IndexPart("plan")])
 OPEN = 10
+WALL_MS = 1_800_000_000_000
 
 
 @pytest.fixture(autouse=True)
@@ -109,3 +110,18 @@ def test_frames_that_come_in_pieces_begin_as_messagepack_has_it(count):
     """Servers of 0.6.0 encode them whole, and replicas compare the bytes."""
     assert msgspec.msgpack.encode([None] * count).startswith(snapshot._collection_head(count, is_map=False))
     assert msgspec.msgpack.encode(dict.fromkeys(range(count))).startswith(snapshot._collection_head(count, is_map=True))
+
+
+@pytest.mark.parametrize(("level", "removed"), [(6, 256), (7, 172)])
+def test_a_step_of_expiry_counts_each_further_table_from_level_7_on(level, removed):
+    store = KeyValueStore()
+    store.at_cluster_level(level)
+    store.advance_wall(WALL_MS)
+    for number in range(300):
+        writes = {PLAN.key(table(number)): PLAN.value, f"{table(number)}0": b'{"plan":"trial"}'}
+        store.apply(kv.encode(TimedCommit(writes=writes, expiries={f"{table(number)}0": 5})))
+
+    store.advance_wall(WALL_MS + 5)
+
+    assert 600 - len(store) == removed
+    assert plans(store, 99) == []

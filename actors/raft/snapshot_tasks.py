@@ -55,6 +55,10 @@ STEP_CHUNKS_MAX = 64
 """The most chunks in one write."""
 CHUNKING_S = 0.005
 """How long chunks are made without a pause. The log grows in each pause, and the write has to grow with it."""
+PACKING_DELAY_S = 0.05
+"""Packing begins this long after a large change, so that the requests which have waited for the change go first."""
+PACKING_PAUSE_S = 0.001
+"""Without a pause, a request would wait for one block at each actor that it passes."""
 DAY_S = 24 * 3600.0
 """How old the last snapshot may get."""
 PAUSE_AFTER_FAILURE_S = 30.0
@@ -207,9 +211,10 @@ class Packer:
             self._context.spawn(self._pack(keys.large_changes), name="pack")
 
     async def _pack(self, changes: LargeChange) -> None:
+        await asyncio.sleep(PACKING_DELAY_S)
         while changes.has_work:
             changes.pack_some()
-            await asyncio.sleep(0)
+            await asyncio.sleep(PACKING_PAUSE_S)
         self._is_under_way = False
 
 

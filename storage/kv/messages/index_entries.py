@@ -282,6 +282,14 @@ def tree_of(row: bytes) -> Any:
             return _ABSENT
 
 
+def trees_of(rows: list[bytes]) -> list[Any]:
+    """`tree_of` of each row, but quicker."""
+    if max(map(len, rows), default=0) <= ROW_DEPTH_MAX:
+        with suppress(ValueError):
+            return [*map(_decode_quickly, rows)]
+    return [*map(tree_of, rows)]
+
+
 def _is_too_deep(row: bytes) -> bool:
     if row.count(b"[") + row.count(b"{") <= ROW_DEPTH_MAX:
         return False

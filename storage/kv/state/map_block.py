@@ -67,10 +67,12 @@ class MapBlock(Struct, eq=False, gc=False):
 
     def take_cold(self, key: bytes) -> bytes | None:
         """Take a key that is not hot out of the pages; returns its value. `count` stays as it is."""
-        value = self.get(key)
+        if not self.pages or key in self.stale:
+            return None
+        page = self.pages[number := self._number_of(key)]
+        value = None if page.is_large and key != page.first else page.read().get(key)
         if value is not None:
-            number = self._number_of(key)
-            if self.pages[number].count == 1:
+            if page.count == 1:
                 self.pages = self.pages[:number] + self.pages[number + 1 :]
             else:
                 self.stale[key] = None

@@ -12,6 +12,7 @@ from storage.kv.messages.index_entries import (
     ROW_ITEMS_MAX,
     Definition,
     tree_of,
+    trees_of,
 )
 from storage.kv.state.index_maps import LASTING, Entries, IndexMaps, stub_of
 from storage.kv.state.records import IS_TIMED, value_of
@@ -35,7 +36,7 @@ class DecodedRows(NamedTuple):
     def of(cls, table: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> DecodedRows:
         """Decode these keys and records."""
         start = len(table)
-        names, trees = [key[start:] for key, _ in pairs], [tree_of(value_of(record)) for _, record in pairs]
+        names, trees = [key[start:] for key, _ in pairs], trees_of([value_of(record) for _, record in pairs])
         return cls(names, trees, {key[start:]: stub_of(record) for key, record in pairs if record[0] == IS_TIMED})
 
 

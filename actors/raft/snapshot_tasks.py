@@ -34,7 +34,6 @@ from storage.disk.raft_messages import (
     SnapshotStaged,
 )
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.sorted_map import LargeChange
 from storage.kv.store import unlink
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.system.freeing import free_in_steps
@@ -198,7 +197,7 @@ class Preloader:
 
 
 class Packer:
-    """Packs what a large change has left unpacked (storage/kv/state/sorted_map.py), while the server continues."""
+    """Updates the indexes and packs the pages that a large change has left for later, while the server continues."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -206,14 +205,14 @@ class Packer:
 
     def begin_if_due(self, keys: Keyspace | None) -> None:
         """Call this after entries were applied."""
-        if keys is not None and keys.large_changes.has_work and not self._is_under_way:
+        if keys is not None and keys.has_postponed_work and not self._is_under_way:
             self._is_under_way = True
-            self._context.spawn(self._pack(keys.large_changes), name="pack")
+            self._context.spawn(self._pack(keys), name="pack")
 
-    async def _pack(self, changes: LargeChange) -> None:
+    async def _pack(self, keys: Keyspace) -> None:
         await asyncio.sleep(PACKING_DELAY_S)
-        while changes.has_work:
-            changes.pack_some()
+        while keys.has_postponed_work:
+            keys.do_postponed_work()
             await asyncio.sleep(PACKING_PAUSE_S)
         self._is_under_way = False
 

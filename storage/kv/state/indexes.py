@@ -55,7 +55,7 @@ COUNTED_BUILDS: Final = 64
 DEFINITION_MARK: Final = MARK.encode()
 
 _OPENING_COST: Final = 2
-"""In a step of expiry, each index of a further table counts as so many entries, because it may have to be opened."""
+"""In a step, each index of a further table counts as so many entries, because it may have to be opened."""
 _READ_WORK: Final = 3
 """The work of reading a row for one index. That of merging an entry is 1."""
 _ROW_WORK: Final = _READ_WORK + 1
@@ -106,12 +106,20 @@ class Indexes:
         """How many indexes have a list."""
         self._by_key: dict[bytes, TableIndex] = {}
         self._maps = IndexMaps()
+        self.postponed: dict[bytes, tuple[list[RecordChange], LargeChange]] = {}
+        """By table, the rows of the last large change that its ready indexes have yet to follow.
+
+        The server does that in the turns after the change. Whatever needs such an index sooner has it catch up first.
+        """
         self._waiting = SortedMap()
         """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
 
     def get(self, key: bytes) -> TableIndex | None:
         """The index of the definition with this key, ready or not."""
-        return self._by_key.get(key)
+        index = self._by_key.get(key)
+        if self.postponed and index:
+            self._catch_up(index.table)
+        return index
 
     def of_row(self, key: bytes) -> tuple[TableIndex, ...]:
         """The indexes of the table that has this key."""
@@ -170,20 +178,50 @@ class Indexes:
     def note_row(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Follow a change in the indexes that there are. They must not have this change already."""
         if indexes := self.of_row(key):
+            if self.postponed:
+                self._catch_up(indexes[0].table)
             self._follow(indexes, key, before, after)
 
     def note_all(self, records: SortedMap, changes: Sequence[RecordChange], large: LargeChange | None = None) -> None:
-        """Follow changes that the records already have. large: postpones the packing of the indexes."""
+        """Follow changes that the records already have. large: the work may be left for later."""
         if len(changes) < _MANY_ROWS:
             for change in changes:
                 self.note_row(*change)
         elif self.of_table:
+            if large:
+                self.catch_up()
             for indexes, rows in self._by_table(changes).items():
-                self._follow_all(indexes, rows, large)
+                self._catch_up(indexes[0].table)
+                if large and all(index.built is None for index in indexes):
+                    self.postponed[indexes[0].table] = rows, large
+                else:
+                    self._follow_all(indexes, rows, large)
         # Definitions come last, because a new index reads the present rows and must not get their changes again.
         for key, _, _ in changes if self.is_on else ():
             if DEFINITION_MARK in key and (table := _table_of(key)):
                 self._define(records, key, table)
+
+    def catch_up(self) -> None:
+        """Follow all postponed changes."""
+        for table in [*self.postponed]:
+            self._catch_up(table)
+
+    def catch_up_some(self) -> None:
+        """Follow about as many postponed changes as a step has. Each row has one change, so their order is free."""
+        room = STEP_ENTRIES_MAX
+        while room > 0 and self.postponed:
+            table, (rows, large) = next(iter(self.postponed.items()))
+            indexes = self.of_table[table]
+            some = rows[-(1 + room // len(indexes)) :]
+            del rows[-len(some) :]
+            if not rows:
+                del self.postponed[table]
+            self._follow_all(indexes, some, large)
+            room -= (len(some) + _OPENING_COST) * len(indexes)
+
+    def _catch_up(self, table: bytes) -> None:
+        if table in self.postponed:
+            self._follow_all(self.of_table[table], *self.postponed.pop(table))
 
     def _by_table(self, changes: Iterable[RecordChange]) -> dict[tuple[TableIndex, ...], list[RecordChange]]:
         """The indexes of each table, with one change for each of its rows."""
@@ -231,6 +269,7 @@ class Indexes:
 
     def _define(self, records: SortedMap, key: bytes, table: bytes) -> None:
         """Begin or drop the index of a key that has changed."""
+        self._catch_up(table)
         self._waiting.delete(key)
         if (index := self._by_key.get(key)) is None:
             index = self._begin(records, key, table)
@@ -387,6 +426,7 @@ class Indexes:
 
     def at_level(self, records: SortedMap, level: int) -> Indexes:
         """These indexes at a level. It is a lower one after the restore of a newer cluster's backup."""
+        self.catch_up()
         if level < 4 or not self.is_on:
             return self.found_in(records, level)
         if level < min(self.level, NEWEST_KIND_LEVEL):
@@ -404,6 +444,7 @@ class Indexes:
 
     def frozen(self) -> tuple[FrozenMaps, list[IndexRow]]:
         """For a snapshot: the ready indexes as of now, and how far the others are."""
+        self.catch_up()
         return self._maps.frozen(), [(key, index.next_row) for key, index in self.building.items()]
 
     @classmethod

@@ -40,7 +40,7 @@ from storage.kv.state.records import (
 from storage.kv.state.sorted_map import LargeChange
 
 LARGE_CHANGE_KEYS = 1_024
-"""A change of so many keys leaves the packing of what it has written for later."""
+"""A change of so many keys leaves its indexes and the packing of what it has written for later."""
 CHECKED_KEYS_MAX = 65_536
 """How many keys are unpacked, in one turn, to tell that a watch has missed nothing."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
@@ -202,6 +202,18 @@ class Keyspace:
             news[at] = with_deadline(news[at], deadline)
             self.records.put(keys[at], news[at])
         return olds, news
+
+    @property
+    def has_postponed_work(self) -> bool:
+        """Whether a large change has left work for `do_postponed_work`. No result depends on when that is done."""
+        return bool(self.indexes.postponed) or self.large_changes.has_work
+
+    def do_postponed_work(self) -> None:
+        """Update the indexes for some rows, or else pack one block."""
+        if self.indexes.postponed:
+            self.indexes.catch_up_some()
+        elif self.large_changes.has_work:
+            self.large_changes.pack_some()
 
     def remove_all(self, revision: int, keys: Collection[bytes]) -> None:
         """As `remove` for each of some different keys, but quicker."""

@@ -536,3 +536,28 @@ def test_a_step_of_a_delete_counts_the_values_that_it_has_to_unpack_from_level_7
     delete_table(store)
 
     assert len(store) == left
+
+
+@pytest.mark.parametrize("first", ["lookup", "write", "snapshot", "definition", "later turn"])
+def test_a_large_change_leaves_its_indexes_for_later_and_nobody_can_tell(first, monkeypatch):
+    eager, store = store_with(20, PLAN, level=7), store_with(20, PLAN, level=7)
+    change = encode(TimedCommit(writes={f"{TABLE}{number:05}": row("new") for number in range(10)}))
+    eager.apply(change)
+    monkeypatch.setattr(keyspace, "LARGE_CHANGE_KEYS", 10)
+    store.apply(change)
+    assert store.keyspace.has_postponed_work
+
+    for one in (eager, store):
+        if first == "write":
+            one.apply(kv.put(TABLE + "00003", row("newer")))
+        elif first == "definition":
+            one.apply(kv.put(BOTH.key(TABLE), BOTH.value))
+        elif first == "later turn":
+            one.keyspace.do_postponed_work()
+        elif first == "lookup":
+            assert len(found(one, PLAN, "new")) == 10
+        else:
+            assert len(found(restarted(one, 7), PLAN, "new")) == 10
+
+    assert not store.keyspace.indexes.postponed
+    assert b"".join(store.compared_state()) == b"".join(eager.compared_state())

@@ -83,8 +83,8 @@ MUTANTS = {
     "another instance is not validated": Mutant(
         "instances",
         commits._changed,
-        "in commit.present if",
-        "in commit.present if key.startswith(commit.ticket.key[:-6]) and",
+        "in present if",
+        "in present if key.startswith(commit.ticket.key[:-6]) and",
     ),
     "another instance is not written": Mutant(
         "instances",

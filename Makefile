@@ -289,7 +289,7 @@ growth: $(READY) ## Memory and disk over millions of puts (2 minutes)
 bench-large: $(READY) $(WEED) ## The steps of make large-store, with a million orders (3 minutes; micromamba)
 	@$(RUN) -m tests.buckets.large_store --rows 1000000 $(PUBLISH)
 
-bench-stalls: $(READY) ## The longest turn of the event loop in each large operation; ROWS="verify --rows 100000" (20 minutes)
+bench-stalls: $(READY) ## The longest turn of the event loop in each large operation; ROWS="verify --rows 100000" (an hour)
 	@$(RUN) -m bench.stalls $(or $(ROWS),$(PUBLISH))
 
 bench-capacity: $(READY) ## How many rows fit into 1 GiB; CGROUP is the folder of an empty cgroup with that limit (root)

@@ -223,14 +223,14 @@ class MemoryGuard:
         if budget.is_over:
             return []
         if (share := budget.usage.share) >= WARNING_SHARE:
-            return [f"the store has taken {share:.0%} of its memory budget, and will refuse growth: {_ADVICE}"]
+            return [f"the store has taken {share:.0%} of its memory budget, and refuses growth at 100%: {_ADVICE}"]
         if self._own.share >= 1:
             return ["this server has too little memory for the store, which grows on while a majority has room"]
         return []
 
     def _alarm(self) -> str:
         usage = self._budget.usage
-        taken = f"{amount(int(usage.held))} of memory for a budget of {amount(int(usage.allowed))}"
+        taken = f"its data takes {amount(int(usage.held))} of memory, and its budget is {amount(int(usage.allowed))}"
         if self._budget.is_full:
-            return f"the store is full, with {taken}, and refuses growth: {_ADVICE}"
-        return f"the store takes {taken}, so its servers may not come back from a backup: {_ADVICE}"
+            return f"the store is full and refuses growth, because {taken}: {_ADVICE}"
+        return f"the store may not come back from a backup, because {taken}: {_ADVICE}"

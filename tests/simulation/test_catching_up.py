@@ -6,6 +6,7 @@ from itertools import count
 
 from attrs import evolve
 
+from actors import config
 from actors.raft.headroom import SHORT_SHARE
 from actors.raft.memory_budget import RESERVE_SHARE
 from actors.raft.snapshot_tasks import PAUSE_AFTER_FAILURE_S, SnapshotMaker, SnapshotRestorer, _Replaced
@@ -101,7 +102,7 @@ class SmallServer:
 
 
 async def small_server(world, free, *, leads=False):
-    world.patch("actors.config.RAFT_TIMING", {"local": evolve(RAFT, snapshot_entries=20, tail_entries=2)})
+    config.RAFT_TIMING["local"] = evolve(RAFT, snapshot_entries=20, tail_entries=2)  # This dict is the world's own.
     await world.found(backup_to="")
     await asyncio.sleep(3)
     small = SmallServer(world, SHORT_AT, leads=leads)

@@ -486,6 +486,7 @@ def test_a_step_of_a_delete_counts_index_entries_from_level_7_on(level, steps, p
         store.advance(store.time_ms + 1)
 
     assert [before - after for before, after in pairwise([*sizes, len(store)])] == steps
+    store.keyspace.indexes.catch_up()
     assert store.keyspace.indexes.size == 0
 
 

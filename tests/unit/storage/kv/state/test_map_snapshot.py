@@ -59,6 +59,7 @@ def compared(store):
 def test_a_start_rebuilds_nothing(monkeypatch):
     use_tiny_pages(monkeypatch)
     store = filled()
+    store.keyspace.indexes.catch_up()
     with (
         mock.patch.object(Definition, "entries_of_trees", side_effect=AssertionError),
         mock.patch.object(CompressedPage, "read", autospec=True, side_effect=CompressedPage.read) as reads,

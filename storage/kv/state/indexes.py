@@ -52,6 +52,9 @@ STEP_ITEMS_MAX: Final = 4_096
 """Below that level, only the items of indexed lists count, and this is their limit."""
 COUNTED_BUILDS: Final = 64
 """The memory of so many builds is looked at. There may be a hundred thousand after a restore."""
+POSTPONED_ENTRIES: Final = 16_384
+"""A large change leaves at most so many entries for later, because a lookup or a snapshot may need them all in one
+turn. Raft allows a server a long silence only while it applies an entry."""
 DEFINITION_MARK: Final = MARK.encode()
 
 _OPENING_COST: Final = 2
@@ -190,9 +193,11 @@ class Indexes:
         elif self.of_table:
             if large:
                 self.catch_up()
+            room = POSTPONED_ENTRIES if large else 0
             for indexes, rows in self._by_table(changes).items():
                 self._catch_up(indexes[0].table)
-                if large and all(index.built is None for index in indexes):
+                room -= (len(rows) + _OPENING_COST) * len(indexes)
+                if large and room >= 0 and all(one.built is None and not one.definition.has_list for one in indexes):
                     self.postponed[indexes[0].table] = rows, large
                 else:
                     self._follow_all(indexes, rows, large)

@@ -562,3 +562,14 @@ def test_a_large_change_leaves_its_indexes_for_later_and_nobody_can_tell(first, 
 
     assert not store.keyspace.indexes.postponed
     assert b"".join(store.compared_state()) == b"".join(eager.compared_state())
+
+
+def test_a_change_with_too_many_entries_updates_its_indexes_in_its_own_entry(monkeypatch):
+    """Otherwise a lookup would do that work, in a turn for which the other servers make no allowance."""
+    monkeypatch.setattr(keyspace, "LARGE_CHANGE_KEYS", 10)
+    monkeypatch.setattr(indexes, "POSTPONED_ENTRIES", 19)
+    store = store_with(0, PLAN, BOTH, level=7)
+
+    store.apply(encode(TimedCommit(writes={f"{TABLE}{number}": row("new") for number in range(10)})))
+
+    assert not store.keyspace.indexes.postponed

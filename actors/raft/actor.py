@@ -305,7 +305,7 @@ class RaftActor(Actor):
             self._check_disk()
         self._turn.take()
         state = core.state
-        if state.now >= self._headroom.look_at:
+        if state.now >= self._headroom.look_at or core.follower.room_bytes < 0:
             self._check_memory()
         self._identity.level = state.cluster_level
         leadership = state.engine.term, state.leader, core.leader.is_established
@@ -596,6 +596,7 @@ class RaftActor(Actor):
         core.follower.is_paused = headroom.is_short and must_pause(
             core.state, headroom.allowance_bytes, self._snapshots.in_progress
         )
+        core.follower.room_bytes = headroom.intake_bytes
         self._proposals.holds_large = headroom.margin <= 0 and self._snapshots.in_progress is not None
 
     def _check_disk(self) -> None:

@@ -9,16 +9,19 @@ from math import inf
 from typing import Final
 
 from actors.config import MEMORY_PER_LOG
-from actors.raft.memory_budget import RESERVE_BYTES, RESERVE_SHARE
+from actors.raft.memory_budget import usable_bytes
 from transport.system.memory import memory_use, trim_heap
 
 SHORT_SHARE: Final = 1 / 32
-"""A server is short of memory with a margin below this share of its limit."""
+"""A server is short of memory with a margin below this share of its limit. It stays short up to twice that margin,
+because its use dips for a moment after each trim, and a follower that continued then would get a whole window."""
 _ALLOWANCE_SHARE: Final = 1 / 128
 _MARGIN_PER_STEP: Final = 16
 """A write of a snapshot is copied about four times on its way to the disk, and may take a quarter of the margin."""
 _MEMORY_PER_APPLIED_BYTE: Final = 2
 """An overwrite adds its value, while a snapshot in progress keeps the old page and the history the old value."""
+_MEMORY_PER_RECEIVED_BYTE: Final = 5
+"""An entry is copied so often on its way from the network to the disk."""
 _LOOK_MIN_S: Final = 0.02
 _LOOK_MAX_S: Final = 1.0
 _BYTES_PER_S: Final = 256 << 20
@@ -45,16 +48,24 @@ class Headroom:
             self._trim_at = now + _TRIM_S
             trim_heap()
             self._measure(promised)
-        spare = self.margin - SHORT_SHARE * self._limit
-        self.look_at = now + min(max(_LOOK_MIN_S, spare / _BYTES_PER_S), _LOOK_MAX_S)
+        self.look_at = now + min(max(_LOOK_MIN_S, self._spare_bytes / _BYTES_PER_S), _LOOK_MAX_S)
 
     def _measure(self, promised: int) -> None:
         if (use := memory_use()) is None:
             self.margin = inf
         else:
             self._limit = use.limit
-            self.margin = (1 - RESERVE_SHARE) * use.limit - RESERVE_BYTES - use.used - promised
-        self.is_short = self.margin < SHORT_SHARE * self._limit
+            self.margin = usable_bytes(use.limit) - use.used - promised
+        self.is_short = self._spare_bytes < (SHORT_SHARE * self._limit if self.is_short else 0)
+
+    @property
+    def _spare_bytes(self) -> float:
+        return self.margin - SHORT_SHARE * self._limit
+
+    @property
+    def intake_bytes(self) -> float:
+        """How much of the log a follower takes before it measures again."""
+        return max(self.allowance_bytes, self._spare_bytes / _MEMORY_PER_RECEIVED_BYTE)
 
     @property
     def allowance_bytes(self) -> int:

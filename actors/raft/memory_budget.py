@@ -53,6 +53,11 @@ _MEMORY_PER_COMMAND_BYTE: Final = 32
 """Tiny rows with indexes take so much."""
 
 
+def usable_bytes(limit: int) -> float:
+    """What is left of a limit above the reserve."""
+    return (1 - RESERVE_SHARE) * limit - RESERVE_BYTES
+
+
 class Usage(Struct, frozen=True):
     """One server's memory, in bytes. The default is that of a server without a limit."""
 
@@ -114,7 +119,7 @@ class Gauge:
         others.append((now, max(0, used - own)))
         while others[0][0] <= now - LASTING_S:
             others.popleft()
-        usable = limit - RESERVE_BYTES - RESERVE_SHARE * limit
+        usable = usable_bytes(limit)
         budget = (usable - others[0][1] - EMPTY_SERVER_BYTES - self._set_aside) / PEAK_FACTOR
         return Usage(size, held, max(0, budget), usable - used, limit)
 

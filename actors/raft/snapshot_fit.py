@@ -12,8 +12,7 @@ from actors.config import MEMORY_PER_LOG, RaftTiming, default_history_bytes
 from actors.raft.memory_budget import PEAK_FACTOR, RESERVE_BYTES, RESERVE_SHARE, SMALL_SHARE
 from storage.kv.state.sorted_map import hot_budget_bytes
 from transport.errors import QuorateError
-from transport.system.memory import MemoryUse, anonymous_bytes, memory_use
-from transport.system.swap import free_swap_bytes
+from transport.system.memory import MemoryUse, anonymous_bytes, free_swap_bytes, memory_use
 from transport.telemetry.logs import logger
 from transport.util.text import amount
 

@@ -12,7 +12,6 @@ for a system's name where they can, and fall back on what the standard library h
 - grace.py: how long a stopping `run` lets this process live
 - interfaces.py: the addresses of this host
 - memory.py: how much memory this process takes, and may take; freeing.py: giving much of it back
-- swap.py: how much swap is free
 - open_files.py: the limit of open files
 - terminal.py: single keys from a terminal; spool.py: output that never blocks
 - disk.py: syncs and locks of files; processes.py: facts about processes, descendants and blocked signals

@@ -45,6 +45,14 @@ def anonymous_bytes() -> int:
     return 0
 
 
+def free_swap_bytes() -> int:
+    """The free swap on Linux; 0 if it cannot be read."""
+    with suppress(OSError):
+        if row := re.search(rb"^SwapFree: *(\d+) kB", Path("/proc/meminfo").read_bytes(), re.MULTILINE):
+            return int(row[1]) << 10
+    return 0
+
+
 def trim_heap() -> None:
     """Have glibc return freed memory to the kernel.  By itself it returns only the end of its heap."""
     if IS_LINUX and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):

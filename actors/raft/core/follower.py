@@ -18,6 +18,8 @@ and only what is new or in conflict goes into the journal. Rules:
 7. The log does not grow while this server pauses for lack of memory (intake.py).
 """
 
+from math import inf
+
 from actors.raft.core.clocks import Clocks
 from actors.raft.core.messages import Append, AppendReply, ClockAnswer, Heartbeat, HeartbeatReply, SnapshotChunk
 from actors.raft.core.state import RaftState
@@ -34,7 +36,8 @@ class Follower:
         self._state = state
         self._clocks = clocks
         self.is_paused = False
-        """Set by the driver, by the rules of intake.py."""
+        self.room_bytes = inf
+        """How much of the log it takes until the driver measures its memory again. The driver sets both (intake.py)."""
         self._foreign_level = 0
         self._said_loading = False
         self._heard_commit = 0, 0
@@ -89,7 +92,7 @@ class Follower:
             _log.warning("dropped an append of %s whose entries are not a run of indexes", leader)
             return
         end = append.prev_index + len(append.entries)
-        if self.is_paused and end > state.journal.last_index:
+        if (self.is_paused or self.room_bytes < 0) and end > state.journal.last_index:
             return  # A refusal would make the leader send the entries again at once.
         if not state.journal.agrees(append.prev_index, append.prev_term, append.prev_crc):
             self._refuse(leader, append)
@@ -97,6 +100,8 @@ class Follower:
         new = self._new_entries(append.entries)
         if new and not self._take(leader, append, new):
             return
+        for data, _, _ in new:
+            self.room_bytes -= len(data)
         state.verified_index = max(state.verified_index, end)
         if state.divergence.why and state.verified_index >= state.engine.commit:
             state.divergence.end()

@@ -66,6 +66,20 @@ def test_a_pause_acknowledges_nothing_and_causes_no_copies() -> None:
     assert len(stage["s2"].values) == 3
 
 
+def test_it_takes_no_more_of_a_burst_than_it_has_room_for() -> None:
+    stage = led()
+    follower, before = stage["s2"].core.follower, stage.last_index("s2")
+    follower.room_bytes = ALLOWANCE
+    for _ in range(5):
+        write(stage, ALLOWANCE * 2 // 3)
+    stage.pass_time(1)
+    assert stage.last_index("s2") == before + 2
+
+    follower.room_bytes = 10 * ALLOWANCE
+    stage.pass_time(1)
+    assert stage.last_index("s2") == before + 5
+
+
 def test_a_pause_counts_as_a_failure_only_if_it_lasts() -> None:
     stage = led()
     lag = stage["s0"].core.leader.progress["s2"].lag

@@ -32,7 +32,7 @@ class ExpiryWatch(LeaseWatch):
 
     def __init__(self, stale_s: float, kept: Seen) -> None:
         super().__init__(stale_s)
-        self.kept, self._location = kept, kept.location
+        self.kept, self.location = kept, kept.location
         self._living = self.kept.living
         self.is_replaced = self.kept.is_replaced
         self._is_first = True
@@ -43,7 +43,7 @@ class ExpiryWatch(LeaseWatch):
         self, me: Claimant, found: OwnershipLease | None, version: str | None, asked_at: float, answered_at: float
     ) -> bool:
         """Record a read; returns whether the ownership lease is stale."""
-        self.expiry_s = max(self._stale_s, found.expiry_s if found else 0.0)
+        self.expiry_s = max(self.stale_s, found.expiry_s if found else 0.0)
         if found is None or me.cluster_id in filter(None, (found.cluster_id, found.served)) or not are_apart(me, found):
             self._living = ()
         elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
@@ -61,7 +61,7 @@ class ExpiryWatch(LeaseWatch):
         if found is None or found.cluster_name or {*self._living}.isdisjoint(found.peers):
             return ""
         return (
-            f"the backups at {self._location} are of a cluster that has run under {escaped(found.peers[0][:253])} "
+            f"the backups at {self.location} are of a cluster that has run under {escaped(found.peers[0][:253])} "
             f"while this server ran under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
             f"cluster for good and remove {NAME} there"
         )
@@ -81,4 +81,4 @@ class ExpiryWatch(LeaseWatch):
     def _keep(self) -> None:
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self.expiry_s) if self._version else 0.0
         version = self._version if unchanged_s else None
-        self.kept = Seen(self._location, version, unchanged_s, self._living, self.is_replaced)
+        self.kept = Seen(self.location, version, unchanged_s, self._living, self.is_replaced)

@@ -43,6 +43,7 @@ from transport.util.text import amount, counted, shortened
 
 if TYPE_CHECKING:
     from actors.backups.lease_io import LeaseClient
+    from actors.backups.lease_report import LeaseReport
     from actors.backups.ownership import Ownership
     from actors.runtime.actor import Ref
     from storage.backup.catalog import Backup
@@ -77,8 +78,10 @@ class Restored:
 class Restorer:
     """Restores under the ownership lease.  folder: where downloads are kept meanwhile."""
 
-    def __init__(self, raft: Ref, target: Target, lease: LeaseClient, core: Ownership, folder: Path) -> None:
-        self._raft, self._lease, self._core, self._folder = raft, lease, core, folder
+    def __init__(
+        self, raft: Ref, target: Target, lease: LeaseClient, core: Ownership, report: LeaseReport, folder: Path
+    ) -> None:
+        self._raft, self._lease, self._core, self._report, self._folder = raft, lease, core, report, folder
         self._target, self._log_folder = target, target.below(FOLDER)
 
     async def run(self, me: Claimant, time_of_day: Callable[[], float]) -> LeaseStatus | None:
@@ -87,14 +90,14 @@ class Restorer:
             return await self._restore(me, time_of_day)
         except (LeaseRefusedError, BackupError) as error:
             is_passing = isinstance(error, TargetError | MustWaitError)
-            self._core.report.restore_failed(str(error), needs_person=not is_passing)
+            self._report.restore_failed(str(error), needs_person=not is_passing)
             # Another download of a large, damaged backup is dear.
             await asyncio.sleep(self._core.renew_s if isinstance(error, TargetError) else self._core.stale_s / 2)
             return None
 
     async def _restore(self, me: Claimant, time_of_day: Callable[[], float]) -> LeaseStatus | None:
         lease, backups = await self._lease.claim(me)
-        if backups and not self._core.report.restore_error:
+        if backups and not self._report.restore_error:
             _log.info("restoring %s from %s", backups[-1].name, self._target)
         done = await restore_latest(
             self._raft,

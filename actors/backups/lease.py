@@ -143,7 +143,7 @@ class LeaseWatch:
     """
 
     def __init__(self, stale_s: float) -> None:
-        self._stale_s = stale_s
+        self.stale_s = stale_s
         self._version: str | None = None
         self._since = self._seen_at = self._asked_at = -inf
 
@@ -154,10 +154,10 @@ class LeaseWatch:
 
     def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
         """Record a read; returns whether the ownership lease has expired.  version: None if there is none."""
-        if version != self._version or answered_at - self._seen_at > self._stale_s / 2:
+        if version != self._version or answered_at - self._seen_at > self.stale_s / 2:
             self._version, self._since = version, answered_at
         self._asked_at, self._seen_at = asked_at, answered_at
-        return self.unchanged_s >= self._stale_s
+        return self.unchanged_s >= self.stale_s
 
     def failed(self) -> None:
         """Begin the count anew, since the target has failed."""

@@ -17,34 +17,30 @@ class Hold(Struct, frozen=True):
 
 @message("mark.record", retry=False)
 class Record(Struct, frozen=True):
-    """Name a backup that was uploaded in the ownership lease.  After a yes, those before it may be pruned."""
+    """Record an uploaded backup in the ownership lease. After a yes, the backups before it may be pruned."""
 
     name: str
+    """The backup's name at the target."""
 
 
 @message("mark.release", retry=False)
 class Release(Struct, frozen=True):
-    """The cluster takes no more writes, and the target has them all: founders need not wait.
-
-    is_shipped: they are in its log, so there may be no final backup.
-    """
+    """Free the ownership lease, because the cluster takes no more writes and the target has them all."""
 
     is_shipped: bool = False
+    """True if the last writes are in the target's log. Then there may be no final backup."""
 
 
 @message("mark.permit", retry=False)
 class Permit(Struct, frozen=True):
-    """Whether this cluster holds the ownership lease.
-
-    why_not: one line for people; "" for a yes.
-    number: for a backup whose state is read from now on.  It is above all that the ownership lease has given to any
-        cluster.
-    is_refused: the target has answered, and the ownership lease there is what stands against it.
-    """
+    """Whether this cluster holds the ownership lease."""
 
     why_not: str = ""
+    """Empty if it does. Otherwise the reason, as a line for people."""
     number: int = 0
+    """The number for a backup that begins now. It is higher than every number that any cluster has been given."""
     is_refused: bool = False
+    """True if the target has answered, and its ownership lease rules this cluster out. False if the target failed."""
 
 
 @message("mark.outlook_request", retry=False)
@@ -54,42 +50,41 @@ class DryRunRequest(Struct, frozen=True):
 
 @message("mark.outlook", retry=False)
 class DryRun(Struct, frozen=True):
-    """Neither flag is set at a first start, after the restore, or if the target fails.
+    """What a claim by this server would lead to.
 
-    is_returning: the server waits for the ownership lease, for other founders or for the restore.
-    is_refused: the target needs a person.
-    owner_version: the ownership lease's, if it is of another cluster that has served.  It changes while that one lives.
+    Both flags are false at a first start, after the restore, and while the target fails.
     """
 
     is_returning: bool = False
+    """True if the server only has to wait: for the ownership lease, for other founders or for the restore."""
     is_refused: bool = False
+    """True if the server cannot restore until an operator repairs the target or a setting."""
     owner_version: str | None = None
+    """The version of the ownership lease, if another cluster has served with it. It changes while that one lives."""
 
 
 @message("mark.prospect_request", retry=False)
 class ProspectRequest(Struct, frozen=True):
-    """Could the target stand in for this server's data?  Answered with `Prospect`.
-
-    tries_restore: download and verify all that founders would restore first.
-    """
+    """Could the target stand in for this server's data? Answered with `Prospect`."""
 
     tries_restore: bool = False
+    """If true, first download and verify everything that founders would restore."""
 
 
 @message("mark.prospect", retry=False)
 class Prospect(Struct, frozen=True):
-    """The target's side of --auto-recover (auto_recovery.py).
-
-    is_lost: the server has had no quorum for longer than an election takes.
-    why_needed: why its data must stay, or "".  is_blocked: that is a fault, and no step of every recovery.
-    is_free: whether the ownership lease is.  has_successor: a cluster has been restored from this one.
-    """
+    """What the target means for --auto-recover (auto_recovery.py)."""
 
     is_lost: bool = False
+    """True if the server has been without a quorum for longer than an election takes."""
     why_needed: str = "the quorum is not lost"
+    """Why the server must keep its data. Empty if the target has everything that the server has applied."""
     is_free: bool = False
+    """True if the ownership lease was released or has expired."""
     has_successor: bool = False
+    """True if another cluster has already been restored from this one."""
     is_blocked: bool = False
+    """True if `why_needed` is a fault. False if it is a step that every recovery passes through."""
 
 
 @message("mark.news_request", retry=False)
@@ -99,28 +94,28 @@ class LeaseStatusRequest(Struct, frozen=True):
 
 @message("mark.news", retry=False)
 class LeaseStatus(Struct, frozen=True):
-    """How the ownership lease and the restore stand, in lines for people.  The leader also tells other servers.
-
-    error: why the cluster does not hold the ownership lease, or does not serve yet.
-    restored: which backup the founders have restored, if this process has seen that.
-    is_whole: whether that restore is known to have lost nothing.
-    warning: what does not hold at this target, although backups go on.
-    had_backup: whether that restore has found any.
-    cannot_restore: the restore has failed for a reason that needs a person.
-    may_serve: the server's verdict is valid.  has_paused: it has run out since the target last answered.
-    yields: the error is a successor.  state: a `State` of ownership.py; "" from release 0.5.0.
-    """
+    """The state of the ownership lease and of the restore. The leader also sends it to the other servers."""
 
     error: str = field(default="", name="trouble")
+    """Why the cluster does not hold the ownership lease, or does not serve yet."""
     restored: str = ""
+    """A line that says which backup the founders have restored. Empty unless this process has seen the restore."""
     is_whole: bool = False
+    """True if that restore is known to have lost nothing."""
     warning: str = ""
+    """A guarantee that does not hold at this target, although backups continue."""
     cannot_restore: bool = False
+    """True if the restore has failed for a reason that needs an operator."""
     had_backup: bool = False
+    """True if the restore has found a backup. False at a first start."""
     may_serve: bool = field(default=True, name="is_cleared")
+    """True if the sender's verdict is valid."""
     has_paused: bool = False
+    """True if the sender's verdict has expired at some time since the target last answered."""
     yields: bool = False
+    """True if `error` is about a successor."""
     state: str = ""
+    """The value of a `State` of ownership.py. Release 0.5.0 sends none."""
 
 
 @message("mark.sealed", retry=False)

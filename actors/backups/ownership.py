@@ -1,28 +1,48 @@
-"""Who owns the backup target, and who may serve: a pure state machine, one for each server.
+"""Who owns the backup target, and who may serve. This is a pure state machine, and each server has its own.
 
-The owner holds the *ownership lease*, a small object that its leader renews by conditional puts (lease.py).  Raft's
-status, the time, and the answers of the target and of other servers go in.  Requests come out, and the *verdict*:
-until when this server may serve.  Times below are for an expiry of 30 s.
+    When                                                  The state becomes   Method
+    ---------------------------------------------------   -----------------   ---------------------
+    the server starts                                     ASKING              __init__
+      and it knows of a successor from before             REPLACED
+    the leader has written the ownership lease            OWNER               written
+    a renewal by the OWNER fails                          CUT_OFF             renewal_failed
+      because the target refuses it                       STRANGER
+    the target has been silent for 3.5 s of ASKING        CUT_OFF             tick
+    the ownership lease belongs to                                            _found_other_owner
+      the cluster from which this one was recovered       RECOVERED
+      an unrelated cluster                                STRANGER
+      a successor in another deployment, without a pause  RIVAL
+      new servers that are restoring this cluster's data  YIELDING
+      any other successor                                 REPLACED
+    a server without a quorum finds no successor          ASKING              _check_for_successor
+    the leader, or a voter that still serves, answers     that server's       leader_answered, voter_answered
+    the leader reports another state that serves          the leader's        leader_reported
+
+Every change goes through `_enter`. The method `state` shows three more states, which only Raft knows: WAITING,
+RESTORING and SEALED. It also shows ASKING whenever the verdict has expired.
+
+The owner holds the *ownership lease*, a small object that its leader renews by conditional puts (lease.py). The inputs
+are Raft's status, the time, and the answers of the target and of other servers. The outputs are requests and the
+*verdict*, which says until when this server may serve. The times below are for an expiry of 30 s.
 
 When does a cluster stop serving?
-    - When it finds the ownership lease with a successor, a cluster that goes on from its data (`_found_other_owner`).
-      It goes on only if it has never paused and the successor is of another deployment (`State.RIVAL`).
-    - When its verdict runs out.  A verdict is valid for 15 s, and is extended while the server has a leader (`tick`).
-      So an election costs nothing.  A start, or 15 s frozen or without a leader, is a *pause*: the cluster then has to
-      ask the target whether it has a successor.
-    - When its quorum shuts down, which *seals* the cluster (`final_steps`).  `seal_after_claim` lifts the seal.
+    - When it finds a *successor*, which is a cluster that continues from its data.
+    - When its verdict expires. A verdict is valid for 15 s, and is extended while the server has a leader, so an
+      election costs nothing. A start, or 15 s frozen or without a leader, is a *pause*. After a pause the cluster has
+      to ask the target whether it has a successor.
+    - When its quorum shuts down, which *seals* the cluster (`final_steps`). `seal_after_claim` lifts the seal.
 
 When may new servers restore?
-    When the ownership lease is free: it is released, or they have seen it unchanged for 30 s (`read_for_claim`).
-    A server with data and no leader keeps changing it, so they wait for that one too (`observed`).  Name, key and app
-    must match, and the latest backup must be there (`next_lease`).  They serve once the restore is committed.
-    With --auto-recover such a server stops changing it once its writes are shipped (auto_recovery.py).
+    When the ownership lease is free: it was released, or they have seen it unchanged for 30 s (`read_for_claim`).
+    A server with data and no leader keeps changing the lease, so they wait for that server too (`observed`). With
+    --auto-recover such a server stops once its writes are shipped (auto_recovery.py). The name, key and app must match,
+    and the latest backup must be there (`next_lease`). The new servers serve once their restore is committed.
 
 What happens while the target is silent?
-    A cluster that serves goes on, and one that has to ask serves after 3.5 s (`_has_waited`): an outage of the target
-    must not be one of the application.  So a cluster that alone is cut off can serve beside its successor.  These wait
-    for the target: new servers, whose 30 s begin anew (`target_failed`); a cluster that knows it was replaced; and a
-    sealed one that may have released the ownership lease.
+    A cluster that serves continues, and a cluster that has to ask serves after 3.5 s, because an outage of the target
+    must not become an outage of the application. So a cluster that alone is cut off can serve beside its successor.
+    New servers wait for the target, and start their 30 s again (`target_failed`). A cluster also waits if it knows that
+    it was replaced, or if it is sealed and may have released the ownership lease.
 """
 
 from __future__ import annotations
@@ -137,6 +157,13 @@ class Time(NamedTuple):
     boot: float
 
 
+class Exchange(NamedTuple):
+    """When a question was asked, and when its answer came."""
+
+    asked_at: Time
+    answered_at: Time
+
+
 class Reading(NamedTuple):
     """The target's answer to a read of the ownership lease.  lease, version: None if it has none."""
 
@@ -147,17 +174,18 @@ class Reading(NamedTuple):
 
 
 class Ownership:
-    """One server's state machine.  location: the target's.  watch: it has what earlier processes have seen."""
+    """One server's state machine.
 
-    def __init__(
-        self, server_id: str, location: str, stale_s: float, watch: ExpiryWatch, *, auto_recovers: bool = False
-    ) -> None:
-        self._server_id, self._location = server_id, location
-        self.stale_s, self.renew_s = stale_s, stale_s / RENEWALS
-        self.watch = watch
+    The actor makes `watch` and `report`, because it saves the first and publishes the second.
+    """
+
+    def __init__(self, server_id: str, watch: ExpiryWatch, report: LeaseReport, *, auto_recovers: bool = False) -> None:
+        self._server_id, self._location = server_id, watch.location
+        self.stale_s, self.renew_s = watch.stale_s, watch.stale_s / RENEWALS
+        self._watch, self._report = watch, report
         self._auto_recovers = auto_recovers
         self.remainder = Remainder()
-        self.report = LeaseReport(server_id, location, stale_s)
+        """Each loss of the quorum has its own. A request keeps the one that it began with, so a late answer is lost."""
         self.verdict = OwnershipVerdict()
         self.fences: bool | None = None
         """Whether the target honours the conditions of a put; None until it was probed."""
@@ -198,18 +226,18 @@ class Ownership:
     def _may_serve(self, now: Time) -> bool:
         return self.verdict.may_serve(now.boot)
 
-    def _enter(self, state: State, asked_at: Time, now: Time) -> None:
-        """Change the state.  Nothing else changes how long the verdict is valid."""
+    def _enter(self, state: State, confirmed: Exchange | None = None) -> None:
+        """Change the state. A state that does not serve ends the verdict, and only a confirmed state extends it."""
         self._state = state
         if not state.serves:
             self.verdict = replace(self.verdict, valid_until=-inf)
-            return
-        # Half the expiry, from the question on: no successor can have taken the ownership lease by then.
-        valid_until = max(self.verdict.valid_until, asked_at.boot + self.stale_s / 2)
-        why = "" if now.boot < valid_until else self.verdict.why_replaced
-        self.verdict = replace(self.verdict, valid_until=valid_until, why_replaced=why)
-        self._successor = None
-        self.watch.note_replaced(False)
+        elif confirmed:
+            # Half the expiry, from the question on: no successor can have taken the ownership lease by then.
+            valid_until = max(self.verdict.valid_until, confirmed.asked_at.boot + self.stale_s / 2)
+            why = "" if confirmed.answered_at.boot < valid_until else self.verdict.why_replaced
+            self.verdict = replace(self.verdict, valid_until=valid_until, why_replaced=why)
+            self._successor = None
+            self._watch.note_replaced(False)
 
     def tick(self, now: Time) -> None:
         """Let time pass.  A server that has a leader extends its verdict, without a word from the target."""
@@ -220,9 +248,9 @@ class Ownership:
         if not may_serve:
             self._has_paused, self._asks_since = True, min(self._asks_since, now.boot)
         if self._has_leader and may_serve:
-            self._enter(self._state, now, now)
+            self._enter(self._state, Exchange(now, now))
         elif self._has_leader and self._has_waited(now):
-            self._enter(State.CUT_OFF, now, now)
+            self._enter(State.CUT_OFF, Exchange(now, now))
 
     def next_tick_s(self, now: Time) -> float:
         """The time until the next `tick`.  It is short while clients wait for the verdict alone."""
@@ -230,7 +258,7 @@ class Ownership:
         return ASKING_TICK_S if is_urgent else TICK_S
 
     def _has_waited(self, now: Time) -> bool:
-        return now.boot - self._asks_since >= PATIENCE_S and not self.watch.is_replaced
+        return now.boot - self._asks_since >= PATIENCE_S and not self._watch.is_replaced
 
     def _found_other_owner(self, me: Claimant, other: OwnershipLease, asked_at: Time, now: Time) -> None:
         if not succeeds(other, me):
@@ -239,12 +267,12 @@ class Ownership:
             state = State.RIVAL
         else:
             state = State.YIELDING if recovers_owner(me, other) else State.REPLACED
-        self._enter(state, asked_at, now)
+        self._enter(state, Exchange(asked_at, now))
         if state.serves:
             self._has_paused = False
         else:
             self._successor, self._asks_since = other, now.boot
-            self.watch.note_replaced(state is State.REPLACED)
+            self._watch.note_replaced(state is State.REPLACED)
         if succeeds(other, me):
             # If this cluster takes the target back, the other is the one that was replaced.
             self._previous_owners = other.previous_owners | {other.cluster_id: None}
@@ -252,8 +280,8 @@ class Ownership:
     def revision_read(self, me: Claimant, revision: int | None) -> None:
         """Explain the successor.  revision: None for a program's own state machine."""
         if self._successor:
-            self.report.lease_error = why_replaced(self._successor, me, revision, self._location)
-            self.verdict = replace(self.verdict, why_replaced=self.report.lease_error)
+            self._report.lease_error = why_replaced(self._successor, me, revision, self._location)
+            self.verdict = replace(self.verdict, why_replaced=self._report.lease_error)
 
     # --- Raft and the other servers ---
 
@@ -272,27 +300,27 @@ class Ownership:
 
     def leader_to_ask(self) -> str:
         """The address to ask after a tick, or "".  A follower asks its leader in place of the target."""
-        return self._leader_address if self._has_paused or self.report.latest.error else ""
+        return self._leader_address if self._has_paused or self._report.latest.error else ""
 
     def leader_answered(self, address: str, answer: LeaseStatus, asked_at: Time, now: Time) -> None:
         """Take over the leader's verdict."""
         if address != self._leader_address:
             return
         if answer.may_serve and not answer.error:
-            self.report.leader_has_no_error()
+            self._report.leader_has_no_error()
         self._asks_since = inf
         if answer.may_serve:
             self._serve_like(answer, asked_at, now)
         elif answer.yields:
             is_replaced = answer.state == State.REPLACED if answer.state else self._raft.sealed
-            self._enter(State.REPLACED if is_replaced else State.YIELDING, asked_at, now)
+            self._enter(State.REPLACED if is_replaced else State.YIELDING)
             self.verdict = replace(self.verdict, why_replaced=escaped(answer.error))
 
     def leader_reported(self, status: LeaseStatus, now: Time) -> None:
         """Take what the leader tells unasked.  Its age is unknown, so it neither extends nor ends the verdict."""
-        self.report.heard(status, now.monotonic)
+        self._report.heard(status, now.monotonic)
         if self._state.serves:
-            self._state = _serving_state(status)
+            self._enter(_serving_state(status))
 
     def must_ask_voters(self, raft: RaftStatus, now: Time) -> bool:
         """Whether a leader asks the voters before the target.  One of 0.4.0 would always say that it may serve."""
@@ -304,12 +332,12 @@ class Ownership:
             self._serve_like(answer, asked_at, now)
 
     def _serve_like(self, other: LeaseStatus, asked_at: Time, now: Time) -> None:
-        self._enter(_serving_state(other), asked_at, now)
+        self._enter(_serving_state(other), Exchange(asked_at, now))
         self._has_paused, self._asks_since = other.has_paused, inf
 
     def status(self, now: Time) -> LeaseStatus:
         """The answer to other servers, `status` and `health`."""
-        status = self.report.current(now.monotonic)
+        status = self._report.current(now.monotonic)
         return replace(
             status,
             error=self.verdict.why_replaced or status.error,
@@ -329,15 +357,15 @@ class Ownership:
         if raft.quorum and not self._is_restore_stuck(raft, now):
             self._set_orphaned("")
         if not (raft.established and raft.restoring):
-            self.report.restore_error = ""
+            self._report.restore_error = ""
         if not raft.established:
             self._renewal = None
-            self.report.stepped_down(until=now.monotonic + self.renew_s)
+            self._report.stepped_down(until=now.monotonic + self.renew_s)
         self._round = iter(Request)
 
     def next_request(self, me: Claimant, raft: RaftStatus, now: Time) -> Request | None:
         """The round's next request, given the answers so far; None at its end."""
-        is_failing = raft.established and bool(self.report.lease_error)
+        is_failing = raft.established and bool(self._report.lease_error)
         due = {
             # One round without a quorum is an election, which costs no request.
             Request.OBSERVE: self._rounds_without_quorum > 1 or is_failing or self._is_restore_stuck(raft, now),
@@ -366,11 +394,11 @@ class Ownership:
         return is_outdated or now.monotonic >= renewed_at + self.renew_s
 
     def _must_seal(self) -> bool:
-        return self._successor is not None and self.watch.is_replaced and not self._raft.sealed
+        return self._successor is not None and self._watch.is_replaced and not self._raft.sealed
 
     def _is_restore_stuck(self, raft: RaftStatus, now: Time) -> bool:
         """Whether the leader cannot restore.  The owner may have returned, and taken the ownership lease back."""
-        return raft.restoring and bool(self.report.current(now.monotonic).error)
+        return raft.restoring and bool(self._report.current(now.monotonic).error)
 
     # --- writing the ownership lease: `read_for_claim`, `next_lease`, a conditional put, `written` ---
 
@@ -378,7 +406,7 @@ class Ownership:
         """Take the read before a put; returns whether the ownership lease has expired.  Raises LeaseRefusedError."""
         found, is_stale = reading.lease, self._see(me, reading)
         if found is None:
-            if self.watch.is_replaced and self.watch.unchanged_s < self.stale_s / 2:
+            if self._watch.is_replaced and self._watch.unchanged_s < self.stale_s / 2:
                 raise MustWaitError(
                     f"{self._location} has no {NAME}: waiting to see if the successor lives and writes it"
                 )
@@ -387,8 +415,8 @@ class Ownership:
             if found.cluster_id != me.cluster_id:
                 self._found_other_owner(me, found, reading.asked_at, reading.answered_at)
             # The heartbeats of survivors hold back new servers, but no recovered cluster.
-            is_stale = found.leaderless_s + self.watch.unchanged_s >= self.watch.expiry_s
-        if (me.is_empty or recovers_owner(me, found)) and (why := self.watch.why_not_found(me, found)):
+            is_stale = found.leaderless_s + self._watch.unchanged_s >= self._watch.expiry_s
+        if (me.is_empty or recovers_owner(me, found)) and (why := self._watch.why_not_found(me, found)):
             raise LeaseRefusedError(why)
         return is_stale
 
@@ -396,7 +424,7 @@ class Ownership:
         self, me: Claimant, found: OwnershipLease | None, backups: Sequence[Backup], *, is_stale: bool
     ) -> OwnershipLease:
         """The ownership lease to put in place of the one that was read.  Raises LeaseRefusedError."""
-        lease = claim(me, found, backups, self._location, is_stale=is_stale, stale_s=self.watch.expiry_s)
+        lease = claim(me, found, backups, self._location, is_stale=is_stale, stale_s=self._watch.expiry_s)
         # An earlier leader of this cluster may have a slower profile, and lead again.
         is_own = found is not None and found.cluster_id == me.cluster_id
         lease = replace(lease, expiry_s=max(self.stale_s, lease.expiry_s if is_own else 0.0))
@@ -409,28 +437,28 @@ class Ownership:
         """The target has taken the put.  Servers that only plan a cluster have no term, and do not serve yet."""
         self._previous_owners = lease.previous_owners
         if me.term:
-            self._enter(State.OWNER, asked_at, now)
+            self._enter(State.OWNER, Exchange(asked_at, now))
             self._has_paused = False
 
     def renewed(self, me: Claimant, lease: OwnershipLease, asked_at: Time) -> None:
         """A round's renewal has succeeded."""
-        self._renewal, self.report.lease_error = (me, lease, asked_at.monotonic), ""
+        self._renewal, self._report.lease_error = (me, lease, asked_at.monotonic), ""
         self._is_probe_due = self.fences is None
 
     def renewal_failed(self, why: str, *, is_refused: bool) -> None:
         """A round's renewal has failed.  That alone stops no cluster.  is_refused: the target has answered."""
-        self._renewal, self.report.lease_error = None, why
+        self._renewal, self._report.lease_error = None, why
         if self._state in (State.OWNER, State.CUT_OFF):
-            self._state = State.STRANGER if is_refused else State.CUT_OFF
+            self._enter(State.STRANGER if is_refused else State.CUT_OFF)
 
     def refusal(self, why: str) -> Permit:
         """The answer to an actor whose claim the ownership lease refuses."""
         # The usual advice, another target, would let a replaced cluster serve beside its successor.
-        return Permit((self.verdict.why_replaced if self.watch.is_replaced else "") or why, is_refused=True)
+        return Permit((self.verdict.why_replaced if self._watch.is_replaced else "") or why, is_refused=True)
 
     def target_failed(self) -> None:
         """Count the expiry anew: during an outage a living owner cannot renew either."""
-        self.watch.failed()
+        self._watch.failed()
 
     def probed(self, fences: bool | None) -> None:
         """Take the probe's outcome.  After None, the next renewal probes again."""
@@ -449,24 +477,24 @@ class Ownership:
 
     def _see(self, me: Claimant, reading: Reading) -> bool:
         lease, version, asked_at, answered_at = reading
-        return self.watch.see(me, lease, version, asked_at.monotonic, answered_at.monotonic)
+        return self._watch.see(me, lease, version, asked_at.monotonic, answered_at.monotonic)
 
     def _owner_is_gone(self, lease: OwnershipLease | None) -> bool:
         """Whether the ownership lease that was read last is released or expired, and that proves its owner gone."""
-        return bool(lease and lease.fences and (lease.released or self.watch.unchanged_s >= self.watch.expiry_s))
+        return bool(lease and lease.fences and (lease.released or self._watch.unchanged_s >= self._watch.expiry_s))
 
     def read_for_founder(self, me: Claimant, reading: Reading) -> LeaseOwner:
         """Say whose the target is.  If the ownership lease is free, new servers need not wait for silent addresses."""
         self._see(me, reading)
         found, is_free = reading.lease, self._owner_is_gone(reading.lease)
         self._set_orphaned("free" if is_free else "")
-        if why_not := self.watch.why_not_found(me, found):
-            self.report.say(why_not, until=reading.answered_at.monotonic + self.stale_s / 2)
+        if why_not := self._watch.why_not_found(me, found):
+            self._report.say(why_not, until=reading.answered_at.monotonic + self.stale_s / 2)
         return LeaseOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
 
     def founder_claimed(self, why_not: str, now: Time) -> None:
         """Take the outcome of the claim for a planned cluster."""
-        self.report.say(why_not, until=now.monotonic + self.renew_s)
+        self._report.say(why_not, until=now.monotonic + self.renew_s)
         if not why_not:
             self._set_orphaned("")
 
@@ -474,7 +502,7 @@ class Ownership:
         """Try a new server's claim as if the ownership lease were free.  Raises LeaseRefusedError."""
         found = reading.lease
         served = claim(me, found, backups, self._location, is_stale=True, stale_s=self.stale_s).served
-        if self.watch.why_not_found(me, found) or self.report.latest.cannot_restore:
+        if self._watch.why_not_found(me, found) or self._report.latest.cannot_restore:
             return DryRun(is_refused=True)
         if served and served == cluster_id:
             if self._auto_recovers and found and found.fences and not self._raft.quorum:
@@ -499,7 +527,7 @@ class Ownership:
             self.remainder.observed(me, found, reading.asked_at.boot, is_free=self._owner_is_gone(found))
         if self._rounds_without_quorum and not self._may_serve(now):
             self._check_for_successor(me, found, now)
-        if found is None or self.watch.why_not_found(me, found):
+        if found is None or self._watch.why_not_found(me, found):
             return None
         is_survivor = not raft.established if found.cluster_id == me.cluster_id else recovers_owner(me, found)
         if is_survivor and not me.is_empty:
@@ -525,13 +553,13 @@ class Ownership:
 
     def heartbeat_written(self, version: str, now: Time) -> None:
         """Count the time to the next heartbeat from here."""
-        self.watch.is_stale(version, now.monotonic, now.monotonic)
+        self._watch.is_stale(version, now.monotonic, now.monotonic)
 
     def _heartbeat(self, found: OwnershipLease) -> OwnershipLease | None:
         """Change an overdue ownership lease, so that new servers wait: this one may have unshipped writes."""
-        if found.released or self.watch.unchanged_s < self.renew_s:
+        if found.released or self._watch.unchanged_s < self.renew_s:
             return None
-        return replace(found, leaderless_s=round(found.leaderless_s + self.watch.unchanged_s, 3))
+        return replace(found, leaderless_s=round(found.leaderless_s + self._watch.unchanged_s, 3))
 
     def _check_for_successor(self, me: Claimant, found: OwnershipLease | None, now: Time) -> None:
         why = ""
@@ -539,7 +567,7 @@ class Ownership:
             why = why_replaced(found, me, None, self._location)
             if not is_elsewhere(found, me):  # else it is not final: the other servers may never have paused
                 self._found_other_owner(me, found, now, now)
-        self._enter(State.REPLACED if why or self.watch.is_replaced else State.ASKING, now, now)
+        self._enter(State.REPLACED if why or self._watch.is_replaced else State.ASKING)
         self.verdict = replace(self.verdict, why_replaced=why)
 
     def _how_orphaned(self, me: Claimant, found: OwnershipLease) -> Orphaned:

@@ -31,6 +31,7 @@ from actors.backups.lease_messages import (
     Release,
     Sealed,
 )
+from actors.backups.lease_report import LeaseReport
 from actors.backups.messages import ShipTail, Tail
 from actors.backups.ownership import STALE_S, TICK_S, Ownership, Request
 from actors.backups.restorable import why_not_restorable
@@ -69,10 +70,10 @@ class OwnershipActor(Actor):
         self._sent: OwnershipVerdict | None = None
         stale_s = STALE_S[config.timing_profile]
         auto_recovers = config.auto_recover and not why_never(config, identity.app)
-        watch = ExpiryWatch(stale_s, self._saved)
-        self._core = Ownership(identity.id, str(target), stale_s, watch, auto_recovers=auto_recovers)
+        self._watch, self._lines = ExpiryWatch(stale_s, self._saved), LeaseReport(identity.id, str(target), stale_s)
+        self._core = Ownership(identity.id, self._watch, self._lines, auto_recovers=auto_recovers)
         self._lease = LeaseClient(context, target, self._core, self._flush)
-        self._restorer = Restorer(context.ref("raft"), target, self._lease, self._core, config.data_dir)
+        self._restorer = Restorer(context.ref("raft"), target, self._lease, self._core, self._lines, config.data_dir)
         self._tick_due, self._round_due = asyncio.Event(), asyncio.Event()
         self._observing: asyncio.Task[None] | None = None
         self._restoring: asyncio.Task[None] | None = None
@@ -94,8 +95,8 @@ class OwnershipActor(Actor):
             self._sent = self._core.verdict
             for listener in LISTENERS:
                 self.context.ref(listener).tell(self._sent)
-        if self._core.watch.kept != self._saved:
-            self._saved = self._core.watch.kept
+        if self._watch.kept != self._saved:
+            self._saved = self._watch.kept
             save_seen(self._config.data_dir, self._saved)
 
     # --- messages ---
@@ -104,7 +105,7 @@ class OwnershipActor(Actor):
     async def _on_may_found(self, msg: MayFound, sender: Sender) -> FoundingAnswer:
         if self._lease.writing.locked():
             # The question is repeated, and must not pile up behind a target that hangs.
-            return FoundingAnswer(self._core.report.latest.error or f"{self._target} has not answered yet")
+            return FoundingAnswer(self._lines.latest.error or f"{self._target} has not answered yet")
         why_not = ""
         try:
             await self._lease.claim(self._as_founder(msg.cluster_id))
@@ -344,7 +345,7 @@ class OwnershipActor(Actor):
 
     def _report(self, raft: RaftStatus, restored: LeaseStatus | None = None) -> None:
         core, now = self._core, self._now()
-        told = core.report.publish(raft.peers, now.monotonic, fences=core.fences, restored=restored)
+        told = self._lines.publish(raft.peers, now.monotonic, fences=core.fences, restored=restored)
         for address, status in told.items():
             self.context.ref(self.context.name, address).tell(replace(status, state=core.state(now).value))
 

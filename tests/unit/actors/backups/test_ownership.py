@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from actors.backups.expiry import ExpiryWatch, Seen
 from actors.backups.lease import Claimant, OwnershipLease
 from actors.backups.lease_messages import LeaseStatus
+from actors.backups.lease_report import LeaseReport
 from actors.backups.ownership import Ownership, Reading, State, Time
 from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.project.sources import ROOT
@@ -26,7 +27,7 @@ def at(seconds):
 
 
 def started(raft=LEADS):
-    core = Ownership("me", "there", 30, ExpiryWatch(30, Seen("there")))
+    core = Ownership("me", ExpiryWatch(30, Seen("there")), LeaseReport("me", "there", 30))
     core.raft_answered(raft)
     return core
 

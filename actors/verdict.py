@@ -10,6 +10,25 @@ from transport.wire import message
 Orphaned = Literal["", "free", "taken", "recovered"]
 
 
+@message("mark.succession", retry=False)
+class Succession(Struct, frozen=True):
+    """Which clusters a cluster has replaced, as its ownership lease said.
+
+    Servers of two clusters tell each other when they meet. Gossip passes it to `mark`, and a follower to its leader.
+    """
+
+    cluster_id: str
+    term: int
+    """Only the number of recoveries in it counts (actors/origin.py)."""
+    location: str
+    """The backup target."""
+    cluster_name: str
+    peers: tuple[str, ...]
+    """The DNS names by which its servers find each other."""
+    previous_owners: dict[str, int | None]
+    """The latest of `OwnershipLease.previous_owners`."""
+
+
 @message("mark.verdict", urgent=True, owed=True)
 class OwnershipVerdict(Struct, frozen=True):
     """Whether the backup target lets this server serve.  An actor begins with the default, which says no.
@@ -19,11 +38,13 @@ class OwnershipVerdict(Struct, frozen=True):
     orphaned: why this server's cluster is over.  "free": nobody holds the ownership lease.  "taken": another cluster
         of this deployment does.  Both are said only of a server without data.  "recovered": the owner was recovered
         from this cluster.
+    succession: what gossip tells other clusters; None unless this cluster has replaced one.
     """
 
     valid_until: float = -inf
     why_replaced: str = ""
     orphaned: Orphaned = ""
+    succession: Succession | None = None
 
     def may_serve(self, boot_now: float) -> bool:
         """Whether the verdict is a yes at this time.  Raft still refuses clients during a restore or under a seal."""

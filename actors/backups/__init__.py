@@ -12,7 +12,7 @@
 - lease.py: the ownership lease as it is stored, and which claims it refuses
 - lease_io.py, lease_report.py: its reads and puts, and what people are told of it
 - expiry.py: what a server has seen of it, across its restarts
-- auto_recovery.py: when a server without a quorum ships, and when it may give up its copy
+- remainder.py: what a server without a quorum ships; auto_recovery.py: when it may give up its copy
 - key_actor.py: putting a backup key into use
 - founding.py: founders restore the latest backup
 - messages.py, lease_messages.py: what the actors are asked

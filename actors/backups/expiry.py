@@ -6,25 +6,35 @@ several processes have watched one version add up.  The time between them does n
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from actors.backups.lease import NAME, Claimant, LeaseWatch, OwnershipLease, are_apart
+from actors.verdict import Succession
 from transport.util.text import escaped
 
 KEPT_SHARE: Final = 0.9
 """A new process watches the rest of the time itself, since the owner may have started with it."""
+_LONG_ENOUGH_S: Final = 3_600.0
+"""No rule waits longer for a silent owner, so the file need not be written any more."""
 
 
 class Seen(Struct, frozen=True):
-    """living: the DNS names of another deployment, which has written the ownership lease while this server watched."""
+    """What a server keeps in its data directory."""
 
     location: str = field(name="place")
     version: str | None = None
     unchanged_s: float = 0.0
+    """How long this version has been watched, as far as that counts towards its expiry."""
     living: tuple[str, ...] = ()
+    """The DNS names of another deployment, which has written the ownership lease while this server watched."""
     is_replaced: bool = False
+    silent_s: float = 0.0
+    """How long this version has been watched in all."""
+    succession: Succession | None = None
 
 
 class ExpiryWatch(LeaseWatch):
@@ -36,8 +46,16 @@ class ExpiryWatch(LeaseWatch):
         self._living = self.kept.living
         self.is_replaced = self.kept.is_replaced
         self._is_first = True
+        self._earlier = inf, 0.0
+        """The start of the count that continues an earlier process's, and the time that it leaves out."""
         self.expiry_s = stale_s
         """After how long the ownership lease that was read last is free."""
+
+    @property
+    def silent_s(self) -> float:
+        """Like `unchanged_s`, but with all the time that earlier processes have watched."""
+        since, left_out_s = self._earlier
+        return self.unchanged_s + (left_out_s if since == self._since and self.unchanged_s else 0.0)
 
     def see(
         self, me: Claimant, found: OwnershipLease | None, version: str | None, asked_at: float, answered_at: float
@@ -51,6 +69,7 @@ class ExpiryWatch(LeaseWatch):
         self.is_stale(version, asked_at, answered_at)
         if self._is_first and me.is_empty and version and version == self.kept.version:
             self._since -= self.kept.unchanged_s
+            self._earlier = self._since, max(0.0, self.kept.silent_s - self.kept.unchanged_s)
         self._is_first = False
         if me.is_empty or self._living != self.kept.living:
             self._keep()
@@ -72,6 +91,10 @@ class ExpiryWatch(LeaseWatch):
             self.is_replaced = is_replaced
             self._keep()
 
+    def note_succession(self, succession: Succession) -> None:
+        """Keep which clusters this one has replaced, because it may meet them while the target is away."""
+        self.kept = replace(self.kept, succession=succession)
+
     def failed(self) -> None:
         """Begin the count anew, also for the next process."""
         super().failed()
@@ -81,4 +104,7 @@ class ExpiryWatch(LeaseWatch):
     def _keep(self) -> None:
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self.expiry_s) if self._version else 0.0
         version = self._version if unchanged_s else None
-        self.kept = Seen(self.location, version, unchanged_s, self._living, self.is_replaced)
+        silent_s = min(self.silent_s, _LONG_ENOUGH_S) if version else 0.0
+        self.kept = Seen(
+            self.location, version, unchanged_s, self._living, self.is_replaced, silent_s, self.kept.succession
+        )

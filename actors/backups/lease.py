@@ -39,7 +39,8 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gossip.cluster_name import covers, present, ways_out
 from actors.gossip.member import NAME_CHARS_MAX
-from actors.origin import descends, have_one_origin
+from actors.origin import TERMS, descends, have_one_origin
+from actors.verdict import Succession
 from storage.backup.catalog import LEASE_NAME, Backup, next_number
 from transport.address import parse_address
 from transport.util.text import counted, escaped, shortened
@@ -48,6 +49,8 @@ NAME: Final = LEASE_NAME
 PREVIOUS_OWNERS_MAX: Final = 100
 COUNTED_MAX: Final = 1_000_000
 """Revisions that are further apart may be of two epochs, so their difference is no number of writes."""
+_TOLD_OWNERS: Final = 8
+"""So many previous owners are named to other clusters. Gossip's messages have to stay small."""
 
 _SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
 """Founders of 0.4.0 refuse the ownership lease of another app, and show this name."""
@@ -210,6 +213,42 @@ def succeeds(lease: OwnershipLease, me: Claimant) -> bool:
         return lease.restoring
     is_former = any(have_one_origin(former, me.cluster_id) for former in lease.previous_owners)
     return is_former or descends(lease.cluster_id, lease.term, me.cluster_id, me.term)
+
+
+def succession_of(lease: OwnershipLease, location: str) -> Succession | None:
+    """What the owner tells other clusters. None while it restores, because the cluster before may still return."""
+    if lease.restoring or not lease.previous_owners:
+        return None
+    latest = dict([*lease.previous_owners.items()][-_TOLD_OWNERS:])
+    return Succession(
+        lease.cluster_id, lease.term // TERMS * TERMS, location, lease.cluster_name or "", lease.peers, latest
+    )
+
+
+def lease_of_successor(
+    theirs: Succession, ours: Succession | None, me: Claimant, location: str
+) -> OwnershipLease | None:
+    """The ownership lease that another cluster's word stands for, if that cluster has replaced this one.
+
+    A staging that was restored from these backups names this cluster too. But it has another target, or other peers.
+    """
+    lease = OwnershipLease(
+        theirs.cluster_id,
+        theirs.term,
+        servers=(),
+        keys=(),
+        app=me.app,
+        cluster_name=theirs.cluster_name,
+        peers=theirs.peers,
+        previous_owners=theirs.previous_owners,
+    )
+    if theirs.location != location or is_elsewhere(lease, me) or not succeeds(lease, me):
+        return None
+    if ours and theirs.cluster_id in ours.previous_owners:
+        # Each has replaced the other. A cluster that names itself has taken the target back, so it is the later one.
+        is_later = theirs.cluster_id in theirs.previous_owners and me.cluster_id not in ours.previous_owners
+        return lease if is_later else None
+    return lease
 
 
 def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, location: str) -> str:

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from actors.verdict import Succession
 from transport.wire import message
 
 ASK_TIMEOUT_S: Final = 60.0
@@ -85,6 +86,8 @@ class Prospect(Struct, frozen=True):
     """True if another cluster has already been restored from this one."""
     is_blocked: bool = False
     """True if `why_needed` is a fault. False if it is a step that every recovery passes through."""
+    silent_s: float = 0.0
+    """For how long this server has seen the ownership lease unchanged, also before its restarts."""
 
 
 @message("mark.news_request", retry=False)
@@ -116,6 +119,8 @@ class LeaseStatus(Struct, frozen=True):
     """True if `error` is about a successor."""
     state: str = ""
     """The value of a `State` of ownership.py. Release 0.5.0 sends none."""
+    succession: Succession | None = None
+    """The clusters that this one has replaced. Followers learn them here, because only the leader reads the target."""
 
 
 @message("mark.sealed", retry=False)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from actors.backups.lease_messages import LeaseStatus
 from actors.raft.status import PeerStatus
+from actors.verdict import Succession
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
@@ -58,7 +59,13 @@ class LeaseReport:
         self.restore_error, self._cannot_restore = why, needs_person
 
     def publish(
-        self, peers: Sequence[PeerStatus], now: float, *, fences: bool | None, restored: LeaseStatus | None
+        self,
+        peers: Sequence[PeerStatus],
+        now: float,
+        *,
+        fences: bool | None,
+        restored: LeaseStatus | None,
+        succession: Succession | None,
     ) -> dict[str, LeaseStatus]:
         """Update the leader's lines.  Returns what to tell, by address: during a fault, and shortly after a change."""
         before, warning = self.latest, ""
@@ -71,7 +78,15 @@ class LeaseReport:
                 "If-Match and If-None-Match, or gs:// at Google"
             )
         error, cannot_restore = self.lease_error or self.restore_error, self._cannot_restore and self.restore_error
-        self._note(replace(restored or before, error=error, warning=warning, cannot_restore=bool(cannot_restore)))
+        self._note(
+            replace(
+                restored or before,
+                error=error,
+                warning=warning,
+                cannot_restore=bool(cannot_restore),
+                succession=succession,
+            )
+        )
         self._current_until = inf
         if self.latest != before or error or warning:
             self._tells_until = now + self._stale_s  # a founder may join late

@@ -14,6 +14,7 @@
       a successor in another deployment, without a pause  RIVAL
       new servers that are restoring this cluster's data  YIELDING
       any other successor                                 REPLACED
+    gossip meets the successor while the target is silent REPLACED            met
     a server without a quorum finds no successor          ASKING              _check_for_successor
     the leader, or a voter that still serves, answers     that server's       leader_answered, voter_answered
     the leader reports another state that serves          the leader's        leader_reported
@@ -40,9 +41,9 @@ When may new servers restore?
 
 What happens while the target is silent?
     A cluster that serves continues, and a cluster that has to ask serves after 3.5 s, because an outage of the target
-    must not become an outage of the application. So a cluster that alone is cut off can serve beside its successor.
-    New servers wait for the target, and start their 30 s again (`target_failed`). A cluster also waits if it knows that
-    it was replaced, or if it is sealed and may have released the ownership lease.
+    must not become an outage of the application. So a cluster that alone is cut off can serve beside its successor,
+    until the two meet. New servers wait for the target, and start their 30 s again (`target_failed`). A cluster also
+    waits if it knows that it was replaced, or if it is sealed and may have released the ownership lease.
 """
 
 from __future__ import annotations
@@ -55,7 +56,6 @@ from typing import Final, NamedTuple
 from attrs import evolve
 from msgspec.structs import replace
 
-from actors.backups.auto_recovery import Remainder
 from actors.backups.expiry import ExpiryWatch
 from actors.backups.lease import (
     NAME,
@@ -66,18 +66,21 @@ from actors.backups.lease import (
     are_apart,
     claim,
     is_elsewhere,
+    lease_of_successor,
     recovers_owner,
     succeeds,
+    succession_of,
     why_replaced,
     with_previous_owners,
 )
 from actors.backups.lease_messages import DryRun, LeaseStatus, Permit, Prospect
 from actors.backups.lease_report import LeaseReport
+from actors.backups.remainder import Remainder
 from actors.gossip.messages import LeaseOwner
 from actors.origin import descends
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
 from actors.raft.status import RaftStatus
-from actors.verdict import Orphaned, OwnershipVerdict
+from actors.verdict import Orphaned, OwnershipVerdict, Succession
 from storage.backup.catalog import Backup
 from storage.backup.segments import SHIPS_FROM_LEVEL
 from transport.util.text import escaped
@@ -186,7 +189,7 @@ class Ownership:
         self._auto_recovers = auto_recovers
         self.remainder = Remainder()
         """Each loss of the quorum has its own. A request keeps the one that it began with, so a late answer is lost."""
-        self.verdict = OwnershipVerdict()
+        self.verdict = OwnershipVerdict(succession=watch.kept.succession)
         self.fences: bool | None = None
         """Whether the target honours the conditions of a put; None until it was probed."""
 
@@ -198,7 +201,7 @@ class Ownership:
         self._ticked_at, self._asks_since = -inf, inf
 
         self._raft = RaftStatus()
-        self._leader_address = ""
+        self.leader_address = ""
         self._rounds_without_quorum = 0
         self._round: Iterator[Request] = iter(())
 
@@ -277,6 +280,24 @@ class Ownership:
             # If this cluster takes the target back, the other is the one that was replaced.
             self._previous_owners = other.previous_owners | {other.cluster_id: None}
 
+    def met(self, other: Succession, me: Claimant, now: Time) -> bool:
+        """Take the word of a cluster that gossip has met. Returns whether it has replaced this one.
+
+        Its word counts only while the target is silent, because the target knows better.
+        """
+        if self._state not in (State.CUT_OFF, State.ASKING) and self._may_serve(now):
+            return False
+        lease = lease_of_successor(other, self.verdict.succession, me, self._location)
+        if lease and not self._successor:
+            self._found_other_owner(me, lease, now, now)
+            self.revision_read(me, None)
+        return lease is not None
+
+    def _note_succession(self, succession: Succession | None) -> None:
+        if succession:
+            self._watch.note_succession(succession)
+            self.verdict = replace(self.verdict, succession=succession)
+
     def revision_read(self, me: Claimant, revision: int | None) -> None:
         """Explain the successor.  revision: None for a program's own state machine."""
         if self._successor:
@@ -291,24 +312,25 @@ class Ownership:
 
     def leader_changed(self, address: str) -> None:
         """Take the leader's address: "" if this server leads, or none does."""
-        self._leader_address = address
+        self.leader_address = address
 
     @property
     def _has_leader(self) -> bool:
         raft = self._raft
-        return raft.established or bool(self._leader_address and (raft.quorum or not raft.peers))
+        return raft.established or bool(self.leader_address and (raft.quorum or not raft.peers))
 
     def leader_to_ask(self) -> str:
         """The address to ask after a tick, or "".  A follower asks its leader in place of the target."""
-        return self._leader_address if self._has_paused or self._report.latest.error else ""
+        return self.leader_address if self._has_paused or self._report.latest.error else ""
 
     def leader_answered(self, address: str, answer: LeaseStatus, asked_at: Time, now: Time) -> None:
         """Take over the leader's verdict."""
-        if address != self._leader_address:
+        if address != self.leader_address:
             return
         if answer.may_serve and not answer.error:
             self._report.leader_has_no_error()
         self._asks_since = inf
+        self._note_succession(answer.succession)
         if answer.may_serve:
             self._serve_like(answer, asked_at, now)
         elif answer.yields:
@@ -319,6 +341,7 @@ class Ownership:
     def leader_reported(self, status: LeaseStatus, now: Time) -> None:
         """Take what the leader tells unasked.  Its age is unknown, so it neither extends nor ends the verdict."""
         self._report.heard(status, now.monotonic)
+        self._note_succession(status.succession)
         if self._state.serves:
             self._enter(_serving_state(status))
 
@@ -345,6 +368,7 @@ class Ownership:
             has_paused=self._has_paused,
             yields=bool(self._successor and self.verdict.why_replaced),
             state=self.state(now).value,
+            succession=self.verdict.succession,
         )
 
     # --- requests ---
@@ -439,6 +463,7 @@ class Ownership:
         if me.term:
             self._enter(State.OWNER, Exchange(asked_at, now))
             self._has_paused = False
+            self._note_succession(succession_of(lease, self._location))
 
     def renewed(self, me: Claimant, lease: OwnershipLease, asked_at: Time) -> None:
         """A round's renewal has succeeded."""
@@ -539,7 +564,9 @@ class Ownership:
 
     def prospect(self, revision: int, now: Time) -> Prospect:
         """The answer for --auto-recover.  revision: the store's."""
-        return self.remainder.prospect(self._raft, revision, now.boot) if self.has_lost_quorum else Prospect()
+        if not self.has_lost_quorum:
+            return Prospect()
+        return self.remainder.prospect(self._raft, revision, now.boot, self._watch.silent_s)
 
     @property
     def has_lost_quorum(self) -> bool:

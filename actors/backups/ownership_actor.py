@@ -39,7 +39,7 @@ from actors.backups.spool import scratch_in
 from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLease
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
-from actors.verdict import OwnershipVerdict, VerdictRequest
+from actors.verdict import OwnershipVerdict, Succession, VerdictRequest
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.file_format import BackupError
 from storage.backup.segments import SHIPS_FROM_LEVEL
@@ -178,6 +178,18 @@ class OwnershipActor(Actor):
     @handles(LeaseStatus)
     def _on_status(self, msg: LeaseStatus, sender: Sender) -> None:
         self._core.leader_reported(msg, self._now())
+
+    @handles(Succession)
+    async def _on_succession(self, msg: Succession, sender: Sender) -> None:
+        with suppress(AskError):  # Raft is starting, and the two clusters will meet again.
+            raft = await self._ask_raft()
+            if (
+                self._core.met(msg, self._as_member(raft), self._now())
+                and sender.is_local
+                and self._core.leader_address
+            ):
+                self.context.ref(self.context.name, self._core.leader_address).tell(msg)
+            self._flush()
 
     @handles(Tail)
     def _on_tail(self, msg: Tail, sender: Sender) -> None:
@@ -345,7 +357,9 @@ class OwnershipActor(Actor):
 
     def _report(self, raft: RaftStatus, restored: LeaseStatus | None = None) -> None:
         core, now = self._core, self._now()
-        told = self._lines.publish(raft.peers, now.monotonic, fences=core.fences, restored=restored)
+        told = self._lines.publish(
+            raft.peers, now.monotonic, fences=core.fences, restored=restored, succession=core.verdict.succession
+        )
         for address, status in told.items():
             self.context.ref(self.context.name, address).tell(replace(status, state=core.state(now).value))
 

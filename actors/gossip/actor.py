@@ -89,6 +89,7 @@ class GossipActor(Actor):
             wanted,
             may_end=lambda: wanted.may_end() or not self._verdict.admits_empty_servers,
             is_replaced=lambda: bool(self._verdict.why_replaced),
+            succession=lambda: self._verdict.succession,
         )
         self._lag_at = 0.0
         self._serf = SerfWriter(context)
@@ -300,6 +301,8 @@ class GossipActor(Actor):
                 self.context.spawn(self._read_lease(effect), name="read the ownership lease")
             case messages.FoundCluster():
                 self.context.spawn(self._found(effect), name="found")
+            case messages.MetSuccessor(succession) if self._wanted.is_gated:
+                self.context.ref("mark").tell(succession)
 
     def _tell_change(self, change: messages.MemberChanged) -> None:
         self._add_step(change)

@@ -10,7 +10,7 @@ The rules:
 2. It plans a cluster only while every name has given an address, every address answers as a founder that expects as
    many, and the set has at least N servers.  A silent or refusing address may be a member of a living cluster that is
    cut off or restarts.  It is left out only while the ownership lease is free, at a target that lets one cluster take
-   it.
+   it.  The same holds for a name that gives no address while another peer does: its host may have been deleted.
 3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
    and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster if
    its own peers or its target's ownership lease vouch for that (same_deployment.py).  It ignores a neighbour, and waits
@@ -68,6 +68,8 @@ SEEDS_MAX: Final = 4 * FOUNDERS_MAX
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
 _DEAD_ADDRESS = "no answer yet; it may be a member of a cluster, so founders wait until it answers or leaves the name"
+_SAME_LIST = "founders need the same --peer options, so restart each server whose list is outdated with the new list"
+_SHOWN_PEERS_CHARS = 200
 _NOT_MEANT = "has called, and is not followed: this server's peers do not lead to its cluster"
 _IN_DOUBT = (
     "which may be a neighbour that had this address; founders wait until DNS or the backup target tells. To join it, "
@@ -122,6 +124,8 @@ class Bootstrap:
         """The latest calls of the others."""
         self._doubts: list[str] = []
         """A line for each of those that may be meant."""
+        self._other_list = -inf, ""
+        """When a founder with another list of peers was last heard, and the line that says so."""
         self._owner: list[str] | None = None
         """The ids in the target's ownership lease; None until that has been read."""
         self._is_lease_free = False
@@ -240,6 +244,12 @@ class Bootstrap:
     def _has_other_peers(self, status: BootstrapStatus | None) -> bool:
         """Whether a founder may be a neighbour's, met at a reused address."""
         return status is not None and bool(status.peers) and {*status.peers}.isdisjoint(self._peers)
+
+    def _lists_others(self, status: BootstrapStatus) -> bool:
+        """Whether a founder has a peer that is missing here. One such peer may be its name for this server."""
+        own, further = self._shared.roster.own.address, {*status.peers} - {*self._peers}
+        is_own_known = own in further or self._deployment.leads_to(own)
+        return len(further - {own}) > (0 if is_own_known else 1)
 
     def _forget_silent(self, now: float) -> None:
         ids = {seed.member_id for seed in self._seeds.values()}
@@ -360,6 +370,9 @@ class Bootstrap:
             self._answered(now, status)
         if any(seed.member_id == record.id for seed in self._seeds.values()):
             self._heard[record.id] = status
+        if not self._goes_by_name and self._lists_others(status):
+            theirs = escaped(", ".join(status.peers)[:_SHOWN_PEERS_CHARS])
+            self._other_list = now, f"{record.name} at {record.address} has the peers {theirs}: {_SAME_LIST}"
         # Founders with other peers belong together only if each leads to the other.
         shares_peers = not self._has_other_peers(status) or (not status.is_answer and record.id in self._heard)
         if self._goes_by_name and status.addresses is not None and shares_peers:
@@ -443,11 +456,11 @@ class Bootstrap:
     def _gaps(self, now: float) -> Iterator[str]:
         """A line for each caller in doubt, each name without an address, and each address without a founder."""
         yield from filter(None, [self._objection, *self._doubts])
+        are_enough = self._is_lease_free and len(self._members(now)) >= self._expect
         for peer in self._peers:
             lookup = self._names.get(peer)
-            if not lookup.addresses:
+            if not lookup.addresses and not (are_enough and self._is_name_passed(peer)):
                 yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
-        are_enough = self._is_lease_free and len(self._members(now)) >= self._expect
         for address, seed in self._others():
             if (gap := self._gap(now, seed)) and not (are_enough and self._is_passed(now, seed)):
                 yield f"{_label(address, seed)}: {gap}"
@@ -455,6 +468,11 @@ class Bootstrap:
     def _is_passed(self, now: float, seed: _Seed) -> bool:
         was_asked = now - seed.first_named_at >= 2 * self._config.join_timeout_s
         return self._is_lease_free and was_asked and not self._answers(now, seed)
+
+    def _is_name_passed(self, peer: str) -> bool:
+        lookups = [*map(self._names.get, self._peers)]
+        has_other = any(lookup.addresses and not lookup.error for lookup in lookups)
+        return self._is_lease_free and has_other and bool(self._names.get(peer).error)
 
     def _others(self) -> list[tuple[str, _Seed]]:
         return [(address, one) for address, one in self._seeds.items() if one.member_id != self._shared.roster.own_id]
@@ -479,7 +497,8 @@ class Bootstrap:
 
     def _unconfirmed_names(self) -> list[str]:
         """The names whose last answer is older than the plan: they may give further servers by now."""
-        return [peer for peer in self._peers if self._names.get(peer).as_of < self._planned_at]
+        late = (peer for peer in self._peers if self._names.get(peer).as_of < self._planned_at)
+        return [peer for peer in late if not self._is_name_passed(peer)]
 
     def _are_all_ready(self, members: list[MemberRecord]) -> bool:
         others = (member for member in members if member.id != self._shared.roster.own_id)
@@ -504,10 +523,12 @@ class Bootstrap:
         """What may need a person's help."""
         if self._gate:
             return [self._gate]
+        heard_at, other_list = self._other_list
+        lines = [other_list] if now >= self._warns_at and now - heard_at < self._config.founder_silence_s else []
         if not self._planned:
-            return list(self._gaps(now)) or [*filter(None, [self._fault(self._members(now))])]
+            return lines + (list(self._gaps(now)) or [*filter(None, [self._fault(self._members(now))])])
         late = self._unconfirmed_names() if self._listens_until == inf else []
-        return [
+        return lines + [
             f"{peer}: DNS does not confirm the name ({self._names.get(peer).error or 'no answer'})" for peer in late
         ]
 

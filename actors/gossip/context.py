@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from actors.gossip.config import GossipConfig
     from actors.gossip.member import MemberRecord
+    from actors.verdict import Succession
 
 INFO = 20
 WARNING = 30
@@ -66,6 +67,8 @@ class Wanted(Struct, frozen=True):
     is_empty: Callable[[], bool] = bool
     """Whether this server has no log, and has heard no leader."""
     cluster_name: str = ""
+    succession: Callable[[], Succession | None] = type(None)
+    """The clusters that this server's cluster has replaced."""
 
 
 class Beginning(Struct, frozen=True):
@@ -181,6 +184,7 @@ class Shared:
         self.may_end: Callable[[], bool] = bool
         self.is_replaced: Callable[[], bool] = bool
         self.is_empty: Callable[[], bool] = bool
+        self.succession: Callable[[], Succession | None] = type(None)
         """See `Wanted`."""
         self.has_met = False
         """Whether this server has been among others of its cluster in this run."""

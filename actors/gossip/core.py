@@ -77,6 +77,7 @@ class Swim:
         self._names = PeerNames(shared)
         self._calls = FounderCalls(shared, beginning.wanted, self._names)
         shared.may_end, shared.is_replaced = beginning.wanted.may_end, beginning.wanted.is_replaced
+        shared.succession = beginning.wanted.succession
         shared.is_empty = beginning.wanted.is_empty
         self._joiner = Joiner(shared, self._calls)
         self._bootstrap = Bootstrap(shared, beginning.wanted, self._joiner, self._calls, self._names)

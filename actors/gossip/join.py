@@ -533,6 +533,7 @@ class JoinHandshake:
                 knows_neighbours=True,
                 is_replaced=self._shared.is_replaced(),
                 is_empty=self._shared.is_empty(),
+                succession=self._shared.succession(),
             ),
         )
 

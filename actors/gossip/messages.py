@@ -13,6 +13,7 @@ from msgspec import Struct, field
 
 from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, GossipMember, MemberRecord
 from actors.gossip.pattern import PatternError, compiled
+from actors.verdict import Succession
 from transport.wire import message
 
 # --- user events and queries, and their limits ---
@@ -314,6 +315,7 @@ class Join(Struct, frozen=True):
     expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
     is_replaced: its cluster has yielded to a successor, so no founder needs to wait for it.
     is_empty: it has no log, and has heard no leader.
+    succession: the clusters that its cluster has replaced; releases before 0.7.0 do not say.
     """
 
     nonce: int
@@ -328,6 +330,7 @@ class Join(Struct, frozen=True):
     is_asked: bool = False
     is_replaced: bool = False
     is_empty: bool = False
+    succession: Succession | None = None
 
 
 @message("gossip.joined", urgent=True)
@@ -357,7 +360,8 @@ class JoinRefused(Struct, frozen=True):
     """False from releases before 0.5.0, which say OTHER_CLUSTER to a neighbour too."""
     is_replaced: bool = False
     is_empty: bool = False
-    """Both as in Join."""
+    succession: Succession | None = None
+    """These three are as in Join."""
 
 
 @message("gossip.muster", urgent=True)
@@ -766,6 +770,12 @@ class LookElsewhere(Effect, frozen=True):
     """Nobody at this address lets this server in. If it is a name, it may stand for other servers too."""
 
     address: str
+
+
+class MetSuccessor(Effect, frozen=True):
+    """A cluster of this deployment says that it has replaced others. The actor `mark` judges whether this is one."""
+
+    succession: Succession
 
 
 class LookUp(Effect, frozen=True):

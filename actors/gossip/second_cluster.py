@@ -15,7 +15,7 @@ from msgspec import Struct
 from actors.gossip.cluster_name import dispute
 from actors.gossip.context import ERROR
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Intent, Status
-from actors.gossip.messages import Join, LookElsewhere, SeedAddresses
+from actors.gossip.messages import Join, LookElsewhere, MetSuccessor, SeedAddresses
 from actors.origin import have_one_origin
 from transport.util.program_name import MANUAL
 from transport.util.text import escaped
@@ -167,6 +167,7 @@ class FounderCalls:
             is_asked,
             shared.is_replaced(),
             shared.is_empty(),
+            shared.succession(),
         )
 
     def _seed_addresses(self, now: float) -> SeedAddresses:
@@ -213,6 +214,9 @@ class OtherClusters:
         shared, config, cluster_id = self._shared, self._shared.config, said.cluster_id
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
             return
+        # A server keeps the succession of an earlier cluster until its present leader has told it another.
+        if said.succession and said.succession.cluster_id == cluster_id:
+            shared.out.append(MetSuccessor(said.succession))
         if said.is_empty and have_one_origin(cluster_id, shared.cluster_id):
             return  # an empty server follows a recovery by itself
         line = (

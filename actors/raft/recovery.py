@@ -165,6 +165,9 @@ class Standing(Struct, frozen=True):
     """Why it could not be a founder of its cluster's successor; None without --auto-recover."""
     auto_recover_blocked: bool = False
     """That reason may need an operator.  Otherwise every automatic recovery passes through it."""
+    bootstrap_expect: int = 0
+    peer_options: tuple[str, ...] = ()
+    """Its --peer options. Releases before 0.7.0 tell neither these nor `bootstrap_expect`."""
 
     @property
     def has_data(self) -> bool:
@@ -210,12 +213,18 @@ class Peer(Struct, frozen=True):
 
 
 class Evidence(Struct, frozen=True):
-    """What a survivor knows.  answers: of the others, by address.  silent: where something listens and says nothing."""
+    """What a survivor knows."""
 
     own: Standing
     peers: list[Peer]
     answers: dict[str, Standing]
+    """The answers of the other servers, by the address that was asked."""
     silent: set[str]
+    """The addresses at which something listens and says nothing."""
+    own_addresses: frozenset[str] = frozenset()
+    """Further addresses at which the survivor itself has answered."""
+    given: dict[str, list[str]] = {}
+    """For --auto-recover: the addresses to which each --peer of these servers leads."""
 
 
 def why_not_recover(evidence: Evidence) -> str:

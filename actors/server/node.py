@@ -53,7 +53,7 @@ from transport.descriptors import check_descriptors
 from transport.errors import QuorateError
 from transport.keys import ClusterKey, Ring, load_cluster, starting_ring
 from transport.links.links import check_free
-from transport.own_address import OwnAddressError, find_own_address
+from transport.own_address import OwnAddressError, await_new_address, find_own_address
 from transport.protocol import Stale, age_s
 from transport.system import require_posix
 from transport.system.clock import boot_time
@@ -142,6 +142,7 @@ class Node:
         self._supervisors: list[Supervisor] = []
         self._requests = Requests(self._gateway)
         self._leaving: asyncio.Task[dict[str, Any]] | None = None
+        self._following_address: asyncio.Task[None] | None = None
         self._exit: asyncio.Future[int]
         self._failure: QuorateError | None = None
         """Why this server has to go, although no supervisor has given up."""
@@ -183,6 +184,7 @@ class Node:
             await self._run(self._load_identity(key))
             self.survivor.start()
             self._container.start()
+            self._following_address = asyncio.create_task(self._follow_address(), name="follow the address")
         except BaseException as error:
             was_stopped = not self._is_open
             await self.stop()
@@ -210,6 +212,26 @@ class Node:
             ) from None
         finally:
             search.cancel()
+
+    async def _follow_address(self) -> None:
+        """When the host gets another address, move there. If a setting names the old address, exit instead."""
+        bind, peers = parse_address(self.config.bind), [*map(parse_address, self.config.peers)]
+        old = parse_address(self.config.advertised) if bind.is_wildcard else bind
+        if bind.is_wildcard and old.is_name:
+            return  # The other servers look the name up again.
+        while new := await await_new_address(old, bind, peers):
+            change = f"this host no longer has the address {old.host}, and has {new.host} instead"
+            if not self._finds_address:
+                option = "--advertise" if bind.is_wildcard else "--bind"
+                self._give_up(
+                    f"{change}, so no other server can reach this one. Start it again with the new address in "
+                    f"{option}, or use --bind 0.0.0.0:{bind.port} without --advertise, which follows such a change"
+                )
+                return
+            _log.warning("%s: this server moves to %s", change, new)
+            self.config, old = evolve(self.config, advertise=str(new)), new
+            with suppress(QuorateError):  # The node was stopped, or has given up and said why.
+                await self._restart(lambda _path: None)
 
     async def _run(self, found_cluster: bool) -> None:
         """Make the actors, and start them."""
@@ -303,6 +325,8 @@ class Node:
         finally:
             if self._survivor is not None:
                 self._survivor.cancel()
+            if self._following_address is not None:
+                self._following_address.cancel()
             await self._stop_actors()
             try:
                 if replacement or (self.config.erase_on_stop and not self.is_starting and self.identity.cluster_id):
@@ -459,7 +483,7 @@ class Node:
         if self._gave_up:
             raise Unreachable(f"this node gave up: {self._gave_up}; fix that, then stop() it and start() it again")
         if self._restarting.locked():
-            raise Unreachable("this node is starting again for a recovery: try again in a moment")
+            raise Unreachable("this node is starting again, for a recovery or a new address: try again in a moment")
         return self.system.ref("gateway", owner="node")
 
     # --- for a recovery (survivor.py) ---

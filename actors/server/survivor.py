@@ -21,16 +21,19 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import ValidationError, convert
+from msgspec.structs import replace
 
-from actors.backups.auto_recovery import NOT_ASKED, RETRIAL_S, is_held_back, why_never, why_stay
+from actors.backups.auto_recovery import RESTART_S, way_out, why_never, why_stay
 from actors.backups.lease_io import FILE_NAME as WATCHED
 from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
 from actors.backups.messages import IsOutrun
 from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_ON
+from actors.backups.remainder import NOT_ASKED, RETRIAL_S
 from actors.gossip.member import Status
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
@@ -106,6 +109,7 @@ class Survivor:
         self.warnings: list[str] = []
         """For `health`: why --auto-recover does not act."""
         self._is_held_back = False
+        self._peers_of_others: set[str] = set()
         self._following: asyncio.Task[None] | None = None
 
     @property
@@ -268,15 +272,21 @@ class Survivor:
     async def _why_stay(self) -> str:
         config = self._host.config
         # A sealed server lets no replacement into its gossip, so only DNS may know them.
-        seeds: list[str] = []
-        with suppress(TimeoutError):
+        peers = sorted({*config.peers, *self._peers_of_others})
+        given = dict(zip(peers, await asyncio.gather(*map(self._addresses_of, peers)), strict=True))
+        evidence = replace(await self._evidence([*chain(*given.values())]), given=given)
+        ours = (one for one in evidence.answers.values() if one.cluster_id in ("", evidence.own.cluster_id))
+        self._peers_of_others = {peer for one in ours for peer in one.peer_options}
+        facts = await self._prospect(), evidence, RESTART_S[config.timing_profile]
+        why, command = why_stay(*facts), way_out(*facts)
+        self._is_held_back = bool(command)
+        return f"{why}. If you cannot change that, and the missing voters are lost, run `{command}`" if command else why
+
+    async def _addresses_of(self, peer: str) -> list[str]:
+        with suppress(OSError, ValueError):
             async with asyncio.timeout(ASK_TIMEOUT_S):
-                for peer in config.peers:
-                    with suppress(OSError):
-                        seeds += map(str, await servers_of(parse_address(peer), parse_address(config.bind)))
-        evidence = await self._evidence(seeds)
-        self._is_held_back = is_held_back(evidence)
-        return why_stay(await self._prospect(), evidence, config.bootstrap_expect)
+                return [*map(str, await servers_of(parse_address(peer), parse_address(self._host.config.bind)))]
+        return []
 
     async def _step_aside(self, raft: RaftStatus, *, has_successor: bool) -> None:
         host, left = self._host, self._host.identity.cluster_id
@@ -425,6 +435,7 @@ class Survivor:
             [peer for peer in peers if peer.role != "none"],
             answers={address: one for address, one in heard.items() if one is not None and one.id != own.id},
             silent={address for address, one in heard.items() if one is None},
+            own_addresses=frozenset(address for address, one in heard.items() if one and one.id == own.id),
         )
 
     async def _ask_all(self, addresses: Collection[str]) -> dict[str, Standing | None]:

@@ -334,9 +334,9 @@ _OPTIONS: Final[list[click.Parameter]] = [
     _option(
         "--auto-recover",
         is_flag=True,
-        help="Once a lost majority is replaced by empty servers, restore the cluster from --backup-to.  A majority "
-        "that lives, and reaches neither the target nor this server, then serves beside its successor: of three "
-        "replicas, that takes two new ones in place of three.",
+        help="Restore the cluster from --backup-to when its majority is lost and --bootstrap-expect servers run.  The "
+        "risk is a majority that still runs, but reaches neither the target nor these servers: it serves beside the "
+        "restored cluster until it reaches one of them.",
     ),
     _option(
         "--event-handler",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
@@ -75,6 +76,26 @@ def test_join_brings_servers_together_that_have_all_moved(hosts, three):
     all_write(three)
     new = set(map(at, three))
     wait_until("Raft has the new addresses", lambda: new <= set(ask(three[0], "raft", "peers").out.split()))
+
+
+def test_a_server_follows_its_hosts_address_or_exits_if_a_setting_names_the_old_one(hosts, three):
+    first, follows, bound = three
+    start(first, [])
+    all_write([first])
+    follower = start(follows, [at(first)], "--bind=0.0.0.0:7946")
+    fixed = start(bound, [at(first)])
+    all_write(three)
+    wait_until("three vote", lambda: len(json.loads(ask(first, "status", "--format=json").out)["voters"]) == 3)
+
+    old = bound.address
+    for host in (follows, bound):
+        hosts.move(host)
+
+    wait_until("the bound server exits", lambda: fixed.poll() == 70)
+    assert f"no longer has the address {old}, and has {bound.address} instead" in bound.log.read_text()
+    all_write([first, follows])
+    wait_until("Raft has the new address", lambda: at(follows) in ask(first, "raft", "peers").out.split())
+    assert follower.poll() is None
 
 
 def test_a_server_that_hears_its_leader_is_not_ready_before_it_has_caught_up(three):

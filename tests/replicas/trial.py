@@ -216,14 +216,20 @@ class Trial:
         """The same with two survivors."""
         return self._lose_majority(5)
 
-    def _lose_majority(self, replicas):
+    def blue_green_killed(self):
+        """Three new replicas are ready, and the three old ones are killed. Nothing replaces those."""
+        return self._lose_majority(3, green=3)
+
+    def _lose_majority(self, replicas, green=0):
         fleet, ledger = self._fleet, self._ledger
         with ledger.booking():
             fleet.scale(replicas, **LIGHT)
             self._wait_all_vote()
             leader = self._leader()
+            lost = sorted(fleet.running, key=lambda one: one is not leader)[: green or replicas // 2 + 1]
+            fleet.scale(replicas + green, **LIGHT)
             ledger.book_for(2 * LOSS_S + random.random())
-            fleet.remove(sorted(fleet.running, key=lambda one: one is not leader)[: replicas // 2 + 1])
+            fleet.remove(lost)
             applied = set().union(*map(ledger.applied_at, fleet.running))
             wait_until("no survivor is ready", lambda: not any(one.is_ready() for one in fleet.running))
         fleet.balanced = []

@@ -13,7 +13,7 @@ from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import put
 from tests.simulation.life.service import cluster_of, until
 from tests.simulation.life.steps import come_back, lose, serve, start, stay_out
-from tests.simulation.life.story import refuse, story
+from tests.simulation.life.story import Story, refuse, story
 
 pytestmark = pytest.mark.slow
 
@@ -133,6 +133,107 @@ async def test_servers_that_restart_slowly_find_their_cluster_despite_a_surge(wo
     await stays(survivor, "may only be restarting")
     await come_back(world, [survivor, other, *(server.host.start() for server in down)])
     assert cluster_of(survivor.host) == cluster
+
+
+async def grow_to_six(world):
+    """Returns three voters, and the other servers."""
+    servers = [*await grow_to_five(world), *start(world, 1, **AUTO)]
+    await come_back(world, servers)
+    voters = [one for one in servers if one.raft.state.is_voter][:3]
+    return voters, [one for one in servers if one not in voters]
+
+
+@story
+async def test_a_majority_that_reboots_gets_its_data_back_although_enough_others_run(world):
+    down, others = await grow_to_six(world)
+    cluster = cluster_of(others[0].host)
+    for server in down:
+        server.host.switch_off()
+    for _ in range(3):
+        await stays(others[0], "they get 125 s to return")
+    await come_back(world, [*others, *(server.host.start() for server in down)])
+    assert {cluster_of(server.host) for server in world.servers} == {cluster}
+
+
+@story
+async def test_the_wait_for_missing_voters_adds_up_in_a_crash_loop(world):
+    lost, others = await grow_to_six(world)
+    lose(world, lost)
+    for _ in range(5):
+        await asyncio.sleep(10)
+        for server in others:
+            server.kill()
+        others = [server.host.start() for server in others]
+    assert any(map(copies, others))
+    await come_back(world, others)
+
+
+async def follow_advice(world, survivor):
+    assert f"run `recover --address {survivor.host.address}`" in str((await survivor.ask("health"))["warnings"])
+    own = (await survivor.call(lambda node: node.survivor.examine(), 10))["own"]
+    await survivor.ask("recover.begin", cluster_id=own.cluster_id, last_index=own.last_index)
+
+
+@story
+async def test_a_survivor_with_an_outdated_list_keeps_its_data_and_names_the_command(world):
+    def peers(*numbers):
+        return {"peers": tuple(f"10.0.0.{number}:7946" for number in numbers)}
+
+    await serve(world, **peers(1, 2, 3), **AUTO)
+    survivor, *lost = world.servers
+    lose(world, lost)
+    new = start(world, 2, **peers(1, 4, 5), **AUTO)
+    await stays(survivor, "--peer")
+    await follow_advice(world, survivor)
+    await come_back(world, [survivor, *new])
+
+
+@story
+async def test_a_service_that_is_killed_down_to_one_replica_names_the_command(world):
+    survivor = await lose_two(world, **AUTO)
+    await stays(survivor, "start 2 more servers")
+    await follow_advice(world, survivor)
+    await come_back(world, [survivor])
+
+
+async def replace_a_majority_that_lives(world):
+    leader, follower, third = await serve(world, **AUTO)
+    for server in (leader, follower):
+        server.host.island, server.host.reaches_bucket, server.host.listed_until = 1, False, world.now
+    await come_back(world, [third, *start(world, 2, **AUTO)])
+    assert await takes_a_write(leader)
+    return leader, follower
+
+
+async def takes_a_write(server):
+    return bool(await server.call(lambda node: node.propose(put("sold twice", b"x")), 5))
+
+
+@pytest.mark.parametrize("who", ["all", "the follower", "all, after the successor has restarted"])
+def test_a_returning_majority_stops_when_it_meets_its_successor(who):
+    async def tell():
+        leader, follower = old = await replace_a_majority_that_lives(world)
+        for server in world.servers:
+            server.host.reaches_bucket = False
+            if who == "the follower":
+                server.host.unheard.append(leader.host)
+                leader.host.unheard.append(server.host)
+        if "restarted" in who:
+            for server in world.servers:
+                server.kill()
+            world.servers = [server.host.start() for server in world.servers]
+        leader.host.island = follower.host.island = 0
+        await asyncio.sleep(8)
+
+        for server in old:
+            assert not await takes_a_write(server)
+            health = await server.ask("health")
+            assert not health["ready"]
+            assert "has replaced this one" in str(health)
+        await world.write("the successor continues")
+
+    world = Story()
+    world.run(tell)
 
 
 @story

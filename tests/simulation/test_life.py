@@ -36,13 +36,14 @@ def test_a_life_with_two_faults_holds(seed):
 def test_each_fault_meets_each_option_within_2000_seeds():
     runs = [LifeRun(seed) for seed in range(2000)]
     kinds = {
-        (fault, one.habits.auto_recover, one.habits.is_encrypted, one.habits.replicas)
+        (fault, one.habits.auto_recover, one.habits.is_encrypted, one.habits.has_list)
         for one in runs
         for fault in (one.first, one.second)
     }
 
     assert len({(one.first, one.second) for one in runs}) == len(faults.FAULTS) ** 2
     assert len(kinds) == len(faults.FAULTS) * 2**3
+    assert len({(one.first, one.habits.replicas) for one in runs if one.habits.auto_recover}) == len(faults.FAULTS) * 3
 
 
 @pytest.mark.slow
@@ -57,8 +58,17 @@ def test_each_fault_meets_each_option_within_2000_seeds():
 )
 def test_a_replaced_cluster_does_not_hold_back(seed, first, second, step):
     life = LifeRun(seed, Trace(print), faults=(first, second), step=step)
-    life.habits = evolve(life.habits, auto_recover=False, is_encrypted=False, replicas=3, bootstrap_expect=3)
+    life.habits = evolve(
+        life.habits, auto_recover=False, is_encrypted=False, replicas=3, bootstrap_expect=3, has_list=False
+    )
     life.run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("peers", ["name", "list"])
+def test_the_new_half_of_a_blue_green_deploy_serves_when_the_old_half_is_killed(peers):
+    deploy = faults.a_blue_green_deploy_kills_the_old_half
+    live(deploy, faults.dns_keeps_a_dead_address, auto_recover=True, has_list=peers == "list")
 
 
 @pytest.mark.slow

@@ -93,6 +93,8 @@ def status_report(
         recovery_copy=server.survivor.copy,
         auto_recover_fault=server.survivor.auto_fault,
         auto_recover_blocked=server.survivor.is_auto_blocked,
+        bootstrap_expect=server.config.bootstrap_expect,
+        peer_options=[*server.config.peers],
         monitor_port=server.config.monitor_port or None,
         data_dir=str(server.config.data_dir.absolute()),
         uptime_s=round(server.uptime_s(), 3),

@@ -46,6 +46,8 @@ class ServerStatus(Struct, frozen=True, kw_only=True):
     recovery_copy: str = ""
     auto_recover_fault: str | None = None
     auto_recover_blocked: bool = False
+    bootstrap_expect: int = 0
+    peer_options: list[str] = []
     monitor_port: int | None = None
     data_dir: str | None = None
     uptime_s: float | None = None

@@ -145,6 +145,44 @@ async def a_rollout(life):
                 await app.retire([old])
 
 
+async def _grow(life, count):
+    """Add replicas, and wait until they are ready. Returns False after the limit, when they have been removed again."""
+    app, end = life.app, life.now + ROLLOUT_S
+    app.wanted += count
+    new = [app.add() for _ in range(count)]
+    while not all([await is_ready(host) for host in app.replicas]):
+        if life.now > end:
+            app.wanted -= count
+            await app.retire([host for host in new if host in app.replicas])
+            return False
+        await asyncio.sleep(1.0)
+    return True
+
+
+def _shrink_by_kills(life, hosts, count):
+    """Want so many replicas fewer, and kill as many. These hosts go first."""
+    app = life.app
+    app.wanted -= count
+    life.has_shrunk = True
+    _lose(life, sorted(app.replicas, key=lambda host: host not in hosts)[:count])
+
+
+@_fault(steps=44)
+async def a_blue_green_deploy_kills_the_old_half(life):
+    blue, count = [*life.app.replicas], life.habits.replicas
+    if await _grow(life, count):
+        await asyncio.sleep(life.rng.choice((0.0, 5.0)))
+        _shrink_by_kills(life, blue, count)
+
+
+@_fault(steps=36)
+async def the_platform_scales_up_and_down_by_kills(life):
+    count = life.rng.choice((1, 3, 4))
+    if await _grow(life, count):
+        await asyncio.sleep(life.rng.choice((0.0, 5.0)))
+        _shrink_by_kills(life, life.rng.sample(life.app.replicas, min(count, len(life.app.replicas))), count)
+
+
 # --- hosts fall silent, are replaced, and return late ---
 
 
@@ -217,6 +255,7 @@ async def a_majority_is_cut_off(life):
     rest = [host for host in app.replicas if host not in survivors]
     with _cut([*product(hosts, rest), *product(rest, hosts)]):
         await asyncio.sleep(life.rng.uniform(15.0, 40.0))
+    await asyncio.sleep(life.rng.choice((0.0, 20.0)))  # The network may return before the bucket does.
     for host in hosts:
         if host.process and not host.reaches_bucket:
             host.process.runs_since = life.now

@@ -1,6 +1,6 @@
 """What must hold in a service's life.  The judge sees only clients' answers, exit codes and the bucket.
 
-1. No cluster takes a write after its successor has, unless it could not ask the bucket.
+1. No cluster takes a write after its successor has, unless it could ask neither the bucket nor that successor.
 2. Staging takes no write on production's target.
 3. An undisturbed leader ships a write within `SHIP_S`, and a shipped write is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
@@ -10,6 +10,7 @@
 6. In the end the target restores to exactly what the cluster serves.
 """
 
+import asyncio
 import tempfile
 from collections import defaultdict
 from functools import cached_property
@@ -28,12 +29,15 @@ from storage.backup.replay import replayed
 from storage.backup.segments import segments_in
 from storage.kv.messages.protocol import decode_result, list_keys, put
 from tests.simulation.invariants import Invariant, violated
+from tests.simulation.life.service import cluster_of, leads
 from tests.simulation.life.survivors import Survivors
 from tests.simulation.life.world import NOTICE_S
 
 PRODUCTION, STAGING = "app", "staging"
 SHOWS_LIFE_S = 10.0
 SHIP_S = 2.0
+MEETS_S = 10.0
+"""Two clusters that reach each other by one DNS name have met within this time."""
 
 
 @frozen
@@ -71,6 +75,23 @@ class Judge:
         self.owner, self.at_target = "", set()
         """The cluster of the ownership lease, and the keys in any segment or base."""
         self._last_segment = (0, "")
+        self._could_meet_since = {}
+        """By a process of a replaced cluster: since when its peers have led it to a server of the successor."""
+
+    async def watch_meetings(self):
+        world = self._world
+        while True:
+            await asyncio.sleep(1.0)
+            running = [host for host in world.app.hosts if host.process and host.process.raft]
+            successor = [host for host in running if cluster_of(host) == self.latest and leads(host)]
+            self._could_meet_since = {
+                host.process: self._could_meet_since.get(host.process, world.now)
+                for host in running
+                for other in successor
+                if cluster_of(host) != self.latest and host.reaches(other) and other.reaches(host)
+                if any(other.address in world.addresses_of(peer) for peer in host.config.peers)
+                if self.owner == self.latest
+            }
 
     @cached_property
     def _key(self):
@@ -114,6 +135,8 @@ class Judge:
         if cluster != self.latest and sent_at > self.served_from[self.latest]:
             if all(now - one.troubled_at > NOTICE_S for one in self._of(cluster)):
                 violated(Invariant.ONE_CLUSTER, f"{name} takes a write for {cluster}, which {self.latest} has replaced")
+            if sent_at - self._could_meet_since.get(process, sent_at) > MEETS_S:
+                violated(Invariant.ONE_CLUSTER, f"{name} takes a write, although it reaches its successor")
             self._world.count("a replaced cluster that cannot ask the bucket takes a write")
 
     def _check_shipped(self, key, process, term):

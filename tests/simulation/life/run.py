@@ -11,6 +11,9 @@ from collections import Counter
 from contextlib import suppress
 from zlib import crc32
 
+from attrs import evolve
+
+from actors.backups.auto_recovery import LISTED_FACTOR, RESTART_S
 from actors.backups.ownership import STALE_S
 from actors.raft.core.entries import CONFIGURATION
 from actors.server.survivor import FOLLOW_S
@@ -48,14 +51,16 @@ class LifeRun(World):
         self.judge = Judge(self)
         self.services, self.ended = {}, []
         self.app = self.backup_key = None
+        self.has_shrunk = False
+        """Whether replicas were killed and not replaced."""
         self.bucket.on_write = self._on_stored
         self._seen, self._steps, self._stepped_at = set(), 0, 0.0
         self._awaited = []
         self._counts_steps = True
 
     def _draw_habits(self, options):
-        has_volumes, replicas = self.rng.random() < 0.3, options.choice((3, 3, 3, 5))
-        return Habits(
+        has_volumes, replicas = self.rng.random() < 0.3, options.choice((3, 3, 3, 3, 4, 5))
+        habits = Habits(
             has_volumes,
             needs_first_call=self.rng.random() < 0.25,
             replaces_unready=not has_volumes and self.rng.random() < 0.3,
@@ -65,12 +70,16 @@ class LifeRun(World):
             is_encrypted=options.random() < 0.3,
             replicas=replicas,
             bootstrap_expect=options.choice((3, replicas)),
+            has_list=options.random() < 0.25,
         )
+        # Without a cluster name, replicas whose host names are all new would pass for a staging.
+        return evolve(habits, has_cluster_name=True) if habits.has_list else habits
 
     def _set_up(self):
         habits = self.habits
         self.count(f"run: {'with' if habits.auto_recover else 'without'} --auto-recover")
         self.count(f"run: {habits.replicas} replicas")
+        self.count(f"run: the peers are {'a list' if habits.has_list else 'a DNS name'}")
         if habits.auto_recover:  # The return is timed, so survivors poll as often as real ones.
             self.time.replace({"actors.server.survivor.FOLLOW_S": FOLLOW_S})
         if habits.is_encrypted:
@@ -100,6 +109,7 @@ class LifeRun(World):
         self._set_up()
         self.app = self.deploy(PRODUCTION)
         spawn(self.judge.survivors.watch())
+        spawn(self.judge.watch_meetings())
         spawn(self.app.operate())
         spawn(self._count_quiet())
         if self.habits.replaces_unready:
@@ -143,13 +153,22 @@ class LifeRun(World):
         """Wait until one cluster serves, all replicas are ready in it, and no server of another is ready."""
         since = self.now
         while not (self.serves_since(since) and await self._is_at_rest(since)):
-            if self.now > since + SETTLE_S:
+            if self.now > since + SETTLE_S + self._longer_wait_s():
                 violated(Invariant.READINESS, f"the replicas are not one ready cluster: {await self.why_not_ready()}")
             # For a server, an outage lasts until its lost request has timed out.
-            is_late = self.now > max(since, self.unanswered_at + PATIENCE_S) + RETURN_S
+            limit_s = RETURN_S + self._longer_wait_s()
+            is_late = self.now > max(since, self.unanswered_at + PATIENCE_S) + limit_s
             if self.habits.auto_recover and is_late and not self.serves_since(since):
-                violated(Invariant.AVAILABILITY, f"nobody serves after {RETURN_S:g} s: {await self.why_not_ready()}")
+                violated(Invariant.AVAILABILITY, f"nobody serves after {limit_s:g} s: {await self.why_not_ready()}")
             await asyncio.sleep(0.5)
+
+    def _longer_wait_s(self):
+        """How much longer than for the ownership lease `--auto-recover` may wait, by the manual."""
+        if not self.habits.auto_recover:
+            return 0.0
+        if self.habits.has_list:  # The operator may have to wait for the advice, too.
+            return (LISTED_FACTOR if self.has_shrunk else 1) * RESTART_S["local"]
+        return RESTART_S["local"] - STALE_S["local"] if self.has_shrunk else 0.0
 
     async def _is_at_rest(self, since):
         latest = self.judge.latest
@@ -166,7 +185,8 @@ class LifeRun(World):
         for host in self.app.hosts:
             health = (host.process and await host.process.ask("health")) or {"checks": [], "alarms": ["is down"]}
             failed = [one["detail"] for one in health["checks"] if not one["ok"] and one["name"] != "leader"]
-            lines.append(f"{host.name} of {cluster_of(host) or 'none'}: {[*failed[:1], *health['alarms']] or 'ready'}")
+            failed = [*failed[:1], *health["alarms"], *(one for one in health.get("warnings", ()) if "auto-rec" in one)]
+            lines.append(f"{host.name} of {cluster_of(host) or 'none'}: {failed or 'ready'}")
         return "; ".join(lines)
 
     async def _check_data(self):

@@ -3,13 +3,13 @@
 - The platform restarts what ends.  Some replace a replica that is not ready for long.
 - The application writes from its first moment.  Some crash if that call fails.
 - The operator acts only if a majority is lost for good, and runs `recover` only where `health` names it.
-  With `--auto-recover` the operator leaves that to the servers.
+  With `--auto-recover` the operator leaves that to the servers, unless a replica runs with an outdated list of peers.
 """
 
 import asyncio
 from math import inf
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from actors.raft.recovery import RecoveryError
 
@@ -33,6 +33,8 @@ class Habits:
     is_encrypted: bool = False
     replicas: int = 3
     bootstrap_expect: int = 3
+    has_list: bool = False
+    """Whether the peers are a list of the replicas' host names, which the platform writes anew at each start."""
 
 
 async def until(holds, limit_s=inf):
@@ -70,13 +72,13 @@ class Service:
 
     def __init__(self, world, name, habits):
         self.world, self.name, self.habits = world, name, habits
-        self.replicas, self.strays = [], []
+        self.replicas, self.strays, self.wanted = [], [], habits.replicas
         self.held_down = set()
         """Hosts whose process is not restarted at present."""
         self.is_written = True
         self._nodes = {}
         """The latest of each host.  Its id changes when it begins anew."""
-        self._unready_since = {}
+        self._unready_since, self._has_recovered = {}, False
 
     @property
     def hosts(self):
@@ -100,12 +102,22 @@ class Service:
         return host
 
     def fill(self):
-        while len(self.replicas) < self.habits.replicas:
+        while len(self.replicas) < self.wanted:
             self.add()
 
     def restart(self, host):
         if host in self.hosts and not (host.process or host.is_off or host in self.held_down):
+            if self.habits.has_list and host in self.replicas:
+                host.config = evolve(host.config, peers=self._list())
             host.start()
+
+    def _list(self):
+        """The replicas, and the hosts that have returned."""
+        return tuple(one.host_name for one in self.hosts if one.listed_until == inf)
+
+    def has_outdated_list(self, host):
+        """Whether a server runs with a list of peers from which a replica is missing."""
+        return self.habits.has_list and bool(host.process) and not {*self._list()} <= {*host.config.peers}
 
     def give_up(self, host):
         """Count a host no more, and take it out of DNS."""
@@ -180,12 +192,23 @@ class Service:
     async def operate(self):
         while True:
             await asyncio.sleep(self.world.rng.uniform(4.0, 10.0))
-            for host in () if self.habits.auto_recover else filter(self._is_survivor, self.hosts):
+            is_automatic = self.habits.auto_recover and not any(map(self.has_outdated_list, self.replicas))
+            for host in () if is_automatic else filter(self._is_survivor, self.hosts):
                 await self._recover(host.process)
             for host in filter(self._has_served_beside_successor, [*self.replicas]):
                 await self._replace_if_advised(host, "a replica with writes that the successor lacks")
-            for host in () if self.habits.auto_recover else filter(self._is_late_survivor, [*self.replicas]):
+            needs_help = self._has_recovered or not self.habits.auto_recover
+            for host in filter(self._is_late_survivor, [*self.replicas]) if needs_help else ():
                 await self._replace_if_advised(host, "a survivor that has returned too late")
+            await self._renew_lists_if_advised()
+
+    async def _renew_lists_if_advised(self):
+        founders = [host for host in self.replicas if host.process and not cluster_of(host)]
+        if outdated := [*filter(self.has_outdated_list, founders)]:
+            healths = [await host.process.ask("health") for host in founders if host.process]
+            if "whose list is outdated" in str(healths) or "let this server reach it" in str(healths):
+                self.world.count("the operator restarts founders with an outdated list")
+                await self.stop(outdated)
 
     async def _replace_if_advised(self, host, what):
         if "then empty its data directories" in str(await host.process.ask("health")):
@@ -215,13 +238,15 @@ class Service:
         return 2 * len(left) <= len(voters)
 
     async def _recover(self, process):
-        if "`recover --address" not in str(await process.ask("health")):
+        command = f"`recover --address {process.host.address}`" if self.habits.auto_recover else "`recover --address"
+        if command not in str(await process.ask("health")):
             return
         plan = await process.call(_plan_recovery, timeout_s=10.0)
         if isinstance(plan, dict):
             self.world.count("the operator runs recover")
             await process.ask("recover.begin", cluster_id=plan["own"].cluster_id, last_index=plan["own"].last_index)
             self.world.judge.recovers(process)
+            self._has_recovered = True
             # The command names the servers that keep the old log, and have to start with empty disks.
             await self.retire([host for host in self.replicas if host.name in plan["left_behind"]])
         elif "the backup target has later writes" in str(plan):

@@ -84,9 +84,12 @@ class World:
     def addresses_of(self, name):
         then = self.now if self.dns_as_of is None else self.dns_as_of
         hosts = () if self.dns_hangs else self.hosts.values()
-        return [one.address for one in hosts if one.dns_name == name and one.listed_from <= then < one.listed_until]
+        named = (one for one in hosts if name in (one.dns_name, one.host_name))
+        return [one.address for one in named if one.listed_from <= then < one.listed_until]
 
     async def look_up(self, name, _bind):
+        if not name.is_name:
+            return [name]
         addresses = self.addresses_of(str(name))
         if self.dns_hangs:
             await asyncio.sleep(DNS_TIMEOUT_S)
@@ -110,6 +113,7 @@ class Host:
     def __init__(self, world, service, number, settings):
         self.world, self.service, self.name = world, service, f"{service}-{number}"
         self.address, self.dns_name = f"10.0.{number // 250}.{number % 250}:7946", f"{service}.internal:7946"
+        self.host_name = f"{self.name}.internal:7946"
         self.listed_from, self.listed_until = world.now, inf
         usual = {"peers": self.dns_name, "backup_to": "s3://bucket/app", "history_size": 8 << 20}
         self.config = NodeConfig(

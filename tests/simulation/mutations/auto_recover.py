@@ -2,9 +2,12 @@
 
 from unittest.mock import ANY, patch
 
-from actors.backups import auto_recovery
-from actors.backups.auto_recovery import Remainder
+from actors.backups import auto_recovery, remainder
+from actors.backups.expiry import ExpiryWatch
 from actors.backups.lease import OwnershipLease
+from actors.backups.lease_messages import Prospect
+from actors.backups.ownership import Ownership
+from actors.backups.remainder import Remainder
 from actors.config import NodeConfig
 from actors.server.survivor import Survivor
 from storage.disk.recovery import Stopped
@@ -27,7 +30,7 @@ def a_survivor_ships_only_at_its_stop() -> Patch:
 @_fails("a_target_without_conditions_gets_nothing_from_a_follower")
 def a_survivor_ships_without_conditions() -> Patch:
     """a follower ships where it can overwrite its leader's segment"""
-    return patch.object(auto_recovery, "_honours_conditions", return_value=True)
+    return patch.object(remainder, "_honours_conditions", return_value=True)
 
 
 @_fails("without_the_option_a_survivor_ships_and_waits")
@@ -57,13 +60,13 @@ def an_unshipped_survivor_shows_no_life() -> Patch:
 @_fails("a_copy_in_doubt_needs_a_person")
 def a_copy_in_doubt_steps_aside() -> Patch:
     """a copy that may be the only right one is given up"""
-    return patch.object(auto_recovery, "_doubt", return_value="")
+    return patch.object(remainder, "_doubt", return_value="")
 
 
 @_fails("a_majority_that_reaches_the_bucket_is_not_replaced")
 def a_survivor_ignores_the_ownership_lease() -> Patch:
     """a survivor steps aside while a leader renews the ownership lease"""
-    return patch.object(auto_recovery, "_why_held", return_value="")
+    return patch.object(Prospect, "is_free", True)
 
 
 @_fails("a_late_survivor_waits_until_its_successor_has_a_quorum_or_needs_it", UNIT)
@@ -99,13 +102,43 @@ def one_shipped_survivor_is_enough() -> Patch:
 @_fails("a_survivor_waits_for_enough_founders")
 def a_survivor_counts_no_founders() -> Patch:
     """a survivor steps aside although too few could found a cluster"""
-    return patch.object(auto_recovery, "_why_too_few", return_value="")
+    return patch.object(auto_recovery, "_why_no_founders", return_value="")
 
 
 @_fails("servers_that_restart_slowly_find_their_cluster_despite_a_surge")
 def restarting_voters_count_as_replaced() -> Patch:
     """--bootstrap-expect servers are enough in a larger cluster too"""
-    return patch.object(auto_recovery, "_why_not_replaced", return_value="")
+    return patch.object(auto_recovery, "_lacking_replacements", return_value=0)
+
+
+@_fails("the_new_half_of_a_blue_green_deploy_serves_when_the_old_half_is_killed[name]", "../simulation/test_life.py")
+def only_replacements_end_the_wait() -> Patch:
+    """a survivor waits for ever unless empty servers have come since the loss"""
+    return patch.object(Prospect, "silent_s", 0.0)
+
+
+@_fails("a_majority_that_reboots_gets_its_data_back_although_enough_others_run")
+def listed_voters_count_as_given_up() -> Patch:
+    """voters that DNS still lists get no more time than those that have left it"""
+    return patch.object(auto_recovery, "_have_left_the_name", return_value=True)
+
+
+@_fails("the_wait_for_missing_voters_adds_up_in_a_crash_loop")
+def each_process_waits_anew() -> Patch:
+    """a survivor forgets at a restart for how long the voters have been missing"""
+    return patch.object(ExpiryWatch, "silent_s", property(lambda watch: watch.unchanged_s))
+
+
+@_fails("a_survivor_with_an_outdated_list_keeps_its_data_and_names_the_command")
+def every_member_counts_as_a_founder() -> Patch:
+    """a survivor counts servers that its peers do not lead to"""
+    return patch.object(auto_recovery, "_founder_sets", lambda servers, _: {one: {*servers} for one in servers})
+
+
+@_fails("a_returning_majority_stops_when_it_meets_its_successor[all]")
+def only_the_target_ends_a_cluster() -> Patch:
+    """a cluster serves beside a successor that it has met"""
+    return patch.object(Ownership, "met", return_value=False)
 
 
 @_fails("the_copy_stays_until_the_target_restores")

@@ -4,23 +4,47 @@ import pytest
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.auto_recovery import FRESH_S, Remainder, why_never, why_stay
+from actors.backups.auto_recovery import way_out, why_never, why_stay
 from actors.backups.lease import Claimant, OwnershipLease
 from actors.backups.lease_messages import Prospect
 from actors.backups.messages import Tail
+from actors.backups.remainder import FRESH_S, Remainder
 from actors.config import NodeConfig
 from actors.raft.recovery import Evidence, Peer, Standing
 from actors.raft.status import RaftStatus
 
 RAFT = RaftStatus(commit_index=9, applied_index=9)
-SURVIVOR = Standing("a", "a", "a:1", "old", "", False, 2, 9, 9, level=5, known_level=5, unshipped_max_s=11.0)
+SURVIVOR = Standing("a", "a", "a:1", "old", "", False, 2, 9, 9, level=5, known_level=7, unshipped_max_s=11.0)
+SURVIVOR = replace(SURVIVOR, bootstrap_expect=3, peer_options=("app:1",))
+RESTART_S = 100.0
 
 
 def beside_two(**fields):
     """The verdict beside two servers without a vote.  By default they are empty, and answer as release 0.5.0 does."""
     voters = [Peer(name, name, f"{name}:1", "voter", True, "failed") for name in "abc"]
-    new = {name: replace(SURVIVOR, **{"id": name, "node": name, "last_index": 0} | fields) for name in "de"}
-    return why_stay(Prospect(True, "", is_free=True), Evidence(SURVIVOR, voters, new, set()), 3)
+    old = {"last_index": 0, "bootstrap_expect": 0, "peer_options": (), "known_level": 5}
+    new = {name: replace(SURVIVOR, **{"id": name, "node": name} | old | fields) for name in "de"}
+    evidence = Evidence(SURVIVOR, voters, new, set(), given={"app:1": ["a:1"]})
+    return why_stay(Prospect(True, "", is_free=True), evidence, RESTART_S)
+
+
+def among(peers, given=(), *, voters="abc", **of_last):
+    """The evidence of the server "a". peers: of each server that answers. A small letter is a server's address."""
+    servers = {
+        name: replace(SURVIVOR, id=name, node=name, address=name, peer_options=tuple(its), auto_recover_fault="")
+        for name, its in peers.items()
+    }
+    servers |= {name: replace(one, last_index=0) for name, one in servers.items() if name in "xyz"}
+    servers[[*servers][-1]] = replace(servers[[*servers][-1]], **of_last)
+    given = {peer: [peer] for its in peers.values() for peer in its} | {
+        name: [*its] for name, its in dict(given).items()
+    }
+    own = servers.pop("a")
+    return Evidence(own, [Peer(one, one, one, "voter", True, "failed") for one in voters], servers, set(), given=given)
+
+
+def after(silent_s):
+    return Prospect(True, "", is_free=True, silent_s=silent_s)
 
 
 def shipped():
@@ -64,7 +88,72 @@ def test_a_survivor_stays_beside_servers_that_replace_no_majority(fields, why):
 )
 def test_a_late_survivor_waits_until_its_successor_has_a_quorum_or_needs_it(others, waits):
     answers = {str(at): replace(SURVIVOR, id=str(at), cluster_id="new", **one) for at, one in enumerate(others)}
-    assert bool(why_stay(Prospect(True, "", has_successor=True), Evidence(SURVIVOR, [], answers, set()), 3)) == waits
+    assert (
+        bool(why_stay(Prospect(True, "", has_successor=True), Evidence(SURVIVOR, [], answers, set()), RESTART_S))
+        == waits
+    )
+
+
+@pytest.mark.parametrize(
+    ("peers", "given", "can_found"),
+    [
+        ({"a": "axy", "x": "axy", "y": "axy"}, {}, True),
+        ({"a": "xy", "x": "ay", "y": "ax"}, {}, True),
+        ({"a": "abcxy", "x": "abcxy", "y": "abcxy"}, {"b": "", "c": ""}, True),
+        ({"a": "xyz", "x": "xyz", "y": "xyz", "z": "xyz"}, {}, True),
+        ({"a": "abc", "x": "axy", "y": "axy"}, {}, False),
+        ({"a": "axy", "x": "axy", "y": "acy"}, {}, False),
+        ({"a": "N", "x": "N", "y": "N"}, {"N": "abc"}, True),
+        ({"a": "N", "x": "N", "y": "N"}, {"N": ""}, False),
+        ({"a": "N", "x": "N", "y": "M"}, {"N": "ax", "M": "a"}, False),
+        ({"a": "BG", "x": "BG", "y": "BG"}, {"B": "", "G": "axy"}, True),
+    ],
+    ids=[
+        "one list",
+        "lists of the others",
+        "a list with deleted hosts",
+        "a survivor that is not on the list",
+        "an outdated list at the survivor",
+        "an outdated list at a replacement",
+        "a name that lags",
+        "a name that fails",
+        "a server with another name",
+        "two names, of which one was deleted",
+    ],
+)
+def test_a_survivor_steps_aside_only_for_servers_that_can_found_a_cluster(peers, given, can_found):
+    evidence = among(peers, given)
+
+    assert (not why_stay(after(0), evidence, RESTART_S)) == can_found
+    assert not way_out(after(RESTART_S - 1), evidence, RESTART_S)
+    assert way_out(after(RESTART_S), evidence, RESTART_S) == ("" if can_found else "recover --address a")
+
+
+def test_a_server_without_bootstrap_expect_would_hold_the_founders_back():
+    evidence = among(dict.fromkeys("axyz", "N"), {"N": "axyz"}, bootstrap_expect=0)
+    assert "z does not have --bootstrap-expect 3" in why_stay(after(0), evidence, RESTART_S)
+
+
+def test_too_few_survivors_name_the_one_with_the_latest_log():
+    evidence = among(dict.fromkeys("ab", "N"), {"N": "ab"}, voters="abcde", last_index=10)
+    assert way_out(after(RESTART_S), evidence, RESTART_S) == "recover --address b"
+
+
+@pytest.mark.parametrize(
+    ("peers", "given", "wait_s"),
+    [
+        ("N", {"N": "abs"}, RESTART_S),
+        ("N", {"N": "abcs"}, 5 * RESTART_S),
+        ("N", {"N": "bs"}, 5 * RESTART_S),
+        ("abs", {}, 5 * RESTART_S),
+    ],
+    ids=["they have left the name", "a quorum is listed", "the name does not list the survivor", "a list says nothing"],
+)
+def test_voters_that_nobody_has_replaced_get_time_to_restart(peers, given, wait_s):
+    evidence = among(dict.fromkeys("abs", peers), given, voters="abcde")
+
+    assert f"they get {wait_s:g} s" in why_stay(after(wait_s - 1), evidence, RESTART_S)
+    assert not why_stay(after(wait_s), evidence, RESTART_S)
 
 
 def test_a_read_from_before_a_freeze_proves_nothing():

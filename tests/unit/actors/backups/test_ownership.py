@@ -7,7 +7,7 @@ from attrs import evolve
 from msgspec.structs import replace
 
 from actors.backups.expiry import ExpiryWatch, Seen
-from actors.backups.lease import Claimant, OwnershipLease
+from actors.backups.lease import Claimant, OwnershipLease, succession_of
 from actors.backups.lease_messages import LeaseStatus
 from actors.backups.lease_report import LeaseReport
 from actors.backups.ownership import Ownership, Reading, State, Time
@@ -100,3 +100,47 @@ def test_a_follower_serves_under_a_leader_that_names_no_known_state(name):
     core.leader_changed("leader:1")
     core.leader_answered("leader:1", LeaseStatus(state=name), at(0), at(0))
     assert core.state(at(1)) is State.OWNER
+
+
+TOLD = succession_of(replace(SUCCESSOR, peers=ME.peers), "there")
+
+
+def cut_off(lease=OWN):
+    core = started()
+    core.written(ME, lease, at(0), at(0))
+    core.renewal_failed("no answer", is_refused=False)
+    return core
+
+
+@pytest.mark.parametrize(
+    ("told", "state"),
+    [
+        (TOLD, State.REPLACED),
+        (replace(TOLD, peers=()), State.REPLACED),
+        (replace(TOLD, location="a copy of the bucket"), State.CUT_OFF),
+        (replace(TOLD, peers=("staging",)), State.CUT_OFF),
+        (replace(TOLD, previous_owners={"c" * 32: 7}), State.CUT_OFF),
+    ],
+)
+def test_a_cluster_that_is_cut_off_believes_only_a_successor_of_its_target_and_peers(told, state):
+    core = cut_off()
+    assert core.met(told, ME, at(1)) == (state is State.REPLACED)
+    assert core.state(at(1)) is state
+
+
+def test_the_owner_believes_its_target():
+    core = owner()
+    assert not core.met(TOLD, ME, at(1))
+    assert core.state(at(1)) is State.OWNER
+
+
+def test_a_cluster_that_has_taken_the_target_back_does_not_yield_again():
+    taken_back = replace(OWN, peers=ME.peers, previous_owners={ME.cluster_id: 7, OTHER.cluster_id: None})
+    assert not cut_off(taken_back).met(TOLD, ME, at(1))
+
+    given_up = evolve(ME, cluster_id=OTHER.cluster_id)
+    assert cut_off(SUCCESSOR).met(succession_of(taken_back, "there"), given_up, at(1))
+
+
+def test_founders_claim_no_succession_before_they_have_restored():
+    assert succession_of(replace(SUCCESSOR, restoring=True), "there") is None

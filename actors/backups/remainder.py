@@ -1,0 +1,139 @@
+"""How far a server without a quorum has brought its data to the backup target. This is a pure core.
+
+Every such server ships what it has applied. It does not ship entries that it has only stored, because they may never
+have been committed. Until the target has everything, the server writes heartbeats into the ownership lease, which hold
+founders back. The outcome is a `Prospect`, on which --auto-recover decides (auto_recovery.py).
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from actors.backups.lease import NAME, Claimant, OwnershipLease, are_apart, recovers_owner
+from actors.backups.lease_messages import Prospect
+from storage.backup.segments import SHIPS_FROM_LEVEL
+
+if TYPE_CHECKING:
+    from actors.backups.messages import Tail
+    from actors.raft.status import RaftStatus
+
+FRESH_S: Final = 5.0
+"""An older read of the ownership lease proves nothing: the process may have been frozen since."""
+ELECTION_S: Final = 1.5
+"""A server first leaves shipping to a new leader.  After a restart only the others know the times of its writes."""
+FIRST_TRY_S: Final = 5.0
+"""For so long no heartbeat is needed, unless shipping fails.  Else each restart would begin the expiry anew."""
+RETRY_S: Final = 2.0
+RETRIAL_S: Final = 60.0
+"""The pause after a trial restore has shown a flaw.  Each trial downloads the whole store."""
+NOT_ASKED: Final = "the backup target has not answered yet"
+NOT_SHIPPED: Final = "the last writes are not shipped yet"
+
+
+class Remainder:
+    """How far a server has brought its data to the target since it has lost its quorum.  Times are by `boot_now`."""
+
+    def __init__(self) -> None:
+        self._has_answer, self._why_unfit = False, ""
+        self._began_at, self._observed_at = inf, -inf
+        self._may_ship = self._is_free = self._is_released = False
+        self._restored: int | None = None
+        """The revision of this cluster from which a successor has gone on."""
+        self._shipped_index = -1
+        self._ship_error, self._ships_at = "", -inf
+        self._trial_error, self._retrial_at = "", inf
+
+    def observed(self, me: Claimant, found: OwnershipLease | None, now: float, *, is_free: bool) -> None:
+        """Take a read of the ownership lease."""
+        self._began_at = min(self._began_at, now)
+        self._observed_at, self._is_free, self._is_released = now, is_free, bool(found and found.released)
+        self._has_answer, self._why_unfit, self._may_ship, self._restored = True, "", False, None
+        if not me.ships:
+            self._why_unfit = f"the cluster ships no single writes below level {SHIPS_FROM_LEVEL}"
+        elif found is None:
+            self._why_unfit = f"the backup target has no {NAME}"
+        elif not _honours_conditions(found):
+            self._why_unfit = "the backup target is not known to honour the conditions of a put"
+        elif found.cluster_id == me.cluster_id or recovers_owner(me, found):
+            self._may_ship = not me.is_empty
+        elif are_apart(me, found) or found.previous_owners.get(me.cluster_id) is None:
+            self._why_unfit = "the backup target belongs to another cluster"
+        else:
+            self._restored = found.previous_owners[me.cluster_id]
+
+    def observation_failed(self, why: str) -> None:
+        """Take a failure of that read."""
+        self._has_answer, self._why_unfit, self._may_ship = False, why, False
+
+    def must_ship(self, raft: RaftStatus, now: float) -> bool:
+        """Whether to ship now."""
+        is_due = raft.applied_index != self._shipped_index and now >= max(self._ships_at, self._began_at + ELECTION_S)
+        return is_due and self._may_ship and self._is_fresh(now)
+
+    def shipped(self, raft: RaftStatus, tail: Tail, now: float) -> None:
+        """Take the shipper's answer.  raft: from before the question."""
+        # A final backup stands in for a log with a gap.  A server that has not served has applied no client's write.
+        is_moot = (tail.needs_base and self._is_released) or not raft.serves
+        if (tail.ships and not tail.why_not) or is_moot:
+            self._shipped_index, self._ship_error = raft.applied_index, ""
+        else:
+            self._ship_error, self._ships_at = f"{NOT_SHIPPED}: {tail.why_not or 'Raft is starting'}", now + RETRY_S
+
+    def must_try_again(self, now: float) -> bool:
+        """Whether to repeat a trial restore that has failed."""
+        return now >= self._retrial_at
+
+    def tried(self, why_not: str, now: float) -> None:
+        """Take the outcome of a trial restore."""
+        self._trial_error = why_not and f"the backup target does not restore: {why_not}"
+        self._retrial_at = now + RETRIAL_S if why_not else inf
+
+    def _fault(self, raft: RaftStatus) -> str:
+        """What is wrong with this server's data or with the target, or ""."""
+        if doubt := _doubt(raft):
+            return f"the copy is in doubt: {doubt}"
+        if why := self._why_unfit or self._trial_error:
+            return why
+        return "" if self._is_shipped(raft) else self._ship_error
+
+    def _why_needed(self, raft: RaftStatus) -> str:
+        """Why the target cannot stand in for this server's data, or ""."""
+        if fault := self._fault(raft):
+            return fault
+        if not self._has_answer:
+            return NOT_ASKED
+        return "" if self._is_shipped(raft) else NOT_SHIPPED
+
+    def is_dispensable(self, raft: RaftStatus) -> bool:
+        """Whether founders need not wait for this server."""
+        has_fault = _doubt(raft) or self._why_unfit or self._trial_error or self._ship_error
+        is_first_try = self._has_answer and not has_fault and self._observed_at < self._began_at + FIRST_TRY_S
+        return is_first_try or not self._why_needed(raft)
+
+    def prospect(self, raft: RaftStatus, revision: int, now: float, silent_s: float = 0.0) -> Prospect:
+        """Whether the target can stand in for this server, whose store is at this revision."""
+        why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
+        is_blocked = bool(self._fault(raft))
+        if not why and self._successor_lacks(revision):
+            why, is_blocked = "the successor lacks writes of this cluster", True
+        return Prospect(True, why, self._is_free, self._restored is not None, is_blocked, silent_s)
+
+    def _is_shipped(self, raft: RaftStatus) -> bool:
+        is_loaded = raft.applied_index >= raft.commit_index
+        return is_loaded and (raft.applied_index == self._shipped_index or self._restored is not None)
+
+    def _successor_lacks(self, revision: int) -> bool:
+        return self._restored is not None and self._restored < revision
+
+    def _is_fresh(self, now: float) -> bool:
+        return now - self._observed_at < FRESH_S
+
+
+def _honours_conditions(lease: OwnershipLease) -> bool:
+    """Otherwise a follower could overwrite its leader's segment."""
+    return lease.fences
+
+
+def _doubt(raft: RaftStatus) -> str:
+    return raft.doubt or raft.quarantine or raft.divergence or raft.apply_error

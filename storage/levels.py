@@ -70,6 +70,7 @@ NEW_AT: Final = {
     7: (
         "a memory budget on every machine",
         "shorter steps when indexed rows are deleted, expire or are restored",
+        "restores that give no id out twice",
     ),
 }
 """What users gain with each level, as `status` says it."""

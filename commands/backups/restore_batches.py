@@ -35,6 +35,7 @@ from storage.kv.messages.etcd_protocol import (
     LoadRequest,
     RaiseRevision,
 )
+from storage.kv.messages.key_counters import is_ahead, is_block, is_counter
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, TIME_LEFT_MAX_MS, is_claim, is_waiting_item
@@ -104,8 +105,9 @@ async def _restore(remote: Remote, wanted: BinaryIO, survey: Survey, present: Bi
             await _raise_revision(client, _reader(wanted).head)
         leased: defaultdict[int, list[_RestoredRow]] = defaultdict(list)
         deleted, put = 0, await _way_to_put(client, survey)
+        put = partial(_put_but_higher_counters, client, put)
         if present is None:
-            await _send("restored", _permanent(wanted, leased), partial(put, force=force))
+            await _send("restored", _to_restore(wanted, leased), partial(put, force=force))
         else:
             deleted = await _replace(client, put, wanted, present, leased)
         for ttl_ms, some in leased.items():
@@ -137,14 +139,16 @@ async def _replace(
     """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
 
     async def delete(goes: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
-        rows = _merge_join(_permanent(present), _permanent(wanted))
+        rows = _merge_join(
+            (one for one in _permanent(present) if not is_counter(key_bytes(one.key))), _to_restore(wanted)
+        )
         return await _send(
             "deleted", (_RestoredRow(now.key, b"") for now, then in rows if goes(now, then)), partial(_delete, client)
         )
 
     async def write() -> None:
         leased.clear()
-        rows = _merge_join(_permanent(wanted, leased), _permanent(present))
+        rows = _merge_join(_to_restore(wanted, leased), _permanent(present))
         await _send("restored", (then for then, now in rows if now != then), partial(put, force=True))
 
     # First, since it makes room below a quota.
@@ -173,6 +177,22 @@ def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | No
                 yield row
             elif leased is not None:
                 leased[backup.ttls_ms[key]].append(row)
+
+
+def _to_restore(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | None = None) -> Iterator[_RestoredRow]:
+    return (row for row in _permanent(file, leased) if not is_block(key_bytes(row.key)))
+
+
+async def _put_but_higher_counters(client: Client, put: _PutBatch, batch: list[_RestoredRow], *, force: bool) -> None:
+    """Write a batch, but only raise the counters of `Table.add` in it. Programs may be raising them too."""
+    counters = [row for row in batch if force and is_counter(key_bytes(row.key))]
+    for row in counters:
+        while (found := await client.kv.get(row.key)) is None or is_ahead(row.value, found.value):
+            with suppress(Conflict):
+                await client.kv.put(row.key, row.value, revision=found.revision if found else 0)
+                break
+    if others := [row for row in batch if row not in counters]:
+        await put(others, force=force)
 
 
 def _merge_join(

@@ -15,7 +15,7 @@ from commands.common.remote import Remote
 from quorate.errors import StoreFull
 from quorate.results import result_of
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
+from storage.backup.staging import BUILD_LEVEL, COUNTERS_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
 from storage.kv.messages.etcd_protocol import (
@@ -75,6 +75,9 @@ def restore_keys(
         plan = StorePlan(mode, now_us, first, first + len(survey.places))
         # Each part, even an empty one, also takes some of the store's leased keys into the draft.
         parts_min = count // PART_KEYS_MAX if replace and alive.leases else 0
+        if status["level"] >= COUNTERS_LEVEL and mode != "add":
+            # Each empty part after the backup's searches some of the store's keys for counters of `Table.add`.
+            parts_min = survey.parts + count // PART_KEYS_MAX
         leases = {lease.ID for lease in alive.leases}
         file.seek(0)
         backup = BackupReader(file, "the backup")

@@ -40,9 +40,9 @@ from commands.exports.rows import (
 )
 from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
-from quorate.replicated.new_keys import counter_value
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
 from storage.kv.messages.index_entries import ROW_ITEMS_MAX, table_of
+from storage.kv.messages.key_counters import counter_value
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
 from storage.kv.state.claims import Name, state_prefix

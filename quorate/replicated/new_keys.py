@@ -5,7 +5,7 @@
 
 Only a new block changes the counter, so processes seldom conflict.  A block is kept in the store, and changes in one
 commit with the row.  So a rerun wastes no key, and no fork or restore can leave a process with a block that the counter
-does not cover.
+does not cover.  A restore keeps the higher counter (storage/kv/messages/key_counters.py).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import msgspec
 from quorate.replicated.encoding.layout import KEY_BLOCKS, KEY_COUNTERS, KeyCodec
 from quorate.replicated.rows import Rows
 from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages.key_counters import counter_value
 
 _KEY_MAX: Final = 2**53 - 1
 """JavaScript reads every key exactly."""
@@ -42,12 +43,6 @@ class _KeyBlock(NamedTuple):
 
 
 _decode_block = msgspec.json.Decoder(_KeyBlock).decode
-
-
-def counter_value(stored: bytes) -> int | None:
-    """The number in a table's counter; None if it holds anything else."""
-    digits = stored.strip()
-    return int(digits) if digits.isdigit() and len(digits) <= 20 else None
 
 
 class NewKeys:

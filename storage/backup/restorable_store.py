@@ -12,6 +12,7 @@ from typing import Final
 from storage.backup.restorable_machine import StagingMachine
 from storage.backup.staging import (
     BUILD_LEVEL,
+    COUNTERS_LEVEL,
     STAGING_LEVEL,
     SURVEY_LEVEL,
     Begin,
@@ -19,9 +20,10 @@ from storage.backup.staging import (
     Building,
     Outcome,
     Upload,
+    UploadPart,
     decode_step,
 )
-from storage.backup.store_draft import Draft
+from storage.backup.store_draft import PART_KEYS_MAX, Draft
 from storage.envelope import MALFORMED, RESTORE
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
@@ -87,6 +89,8 @@ class RestorableStore(StagingMachine):
             outcome = staging.apply(step, self.time_ms, self._install)
         if upload and staging.upload is upload and step.upload == upload.begin.upload:
             outcome = self._build() if isinstance(step, Build) else self._take_parts(upload, self._level)
+            if isinstance(step, UploadPart) and self._draft and self._draft.has_empty_part:
+                self._keep_counters(PART_KEYS_MAX)
         if staging.upload is not upload:
             self._begin_draft()
         return RESTORE + str(outcome).encode()
@@ -110,11 +114,17 @@ class RestorableStore(StagingMachine):
                 return self._staging.end(why)
         return ""
 
+    def _keep_counters(self, most: int | None = None) -> None:
+        """The level only rises, so all servers apply the rule by the commit, whenever each has made its draft."""
+        if self._draft and self._level >= COUNTERS_LEVEL:
+            self._draft.keep_counters(most)
+
     def _frozen_parts(self) -> Iterable[bytes]:
         return self._draft.parts(self._level) if self._draft else ()
 
     def _build(self) -> int:
         assert self._draft is not None, "each upload has a draft"
+        self._keep_counters()
         building = self._staging.building
         if building is None and self._level < SURVEY_LEVEL:
             building = Building(self._draft.survey(b"", maxsize)[0], self._kv.revision)
@@ -135,6 +145,7 @@ class RestorableStore(StagingMachine):
 
     def _install(self, _upload: Upload) -> Outcome:
         assert self._draft is not None, "each upload has a draft"
+        self._keep_counters()
         if (old := self._kv.keyspace).size >= LARGE_BYTES:
             self.leftovers += old.records, old.indexes, old.history
         return self._draft.install(self._staging.building)

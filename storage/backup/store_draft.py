@@ -7,6 +7,7 @@ only the parts, which the draft gives back, and a server builds it again from th
 2. A key of the backup with a lease overwrites no key that stays: a running program may hold that one.
 3. Other keys of the store stay. In the mode "replace" only those with a lease do.
 4. A key of the backup has the backup's deadline, or none. If that has passed, no read shows the key.
+5. Once `keep_counters` was called, a counter of `Table.add` stays if it is higher than the backup's, or missing there.
 
 After the `Build` steps, the indexes are ready at the commit, except any that a client has defined since the first
 step. Without these steps they all begin anew.
@@ -27,8 +28,10 @@ from msgspec.msgpack import encode
 from zstandard import FRAME_HEADER, ZstdCompressor, ZstdError, decompress, frame_content_size
 
 from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, Building, StorePlan
+from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.etcd_protocol import TTL_MAX_S
-from storage.kv.messages.keys import KEY_BYTES_MAX
+from storage.kv.messages.key_counters import is_ahead, is_counter
+from storage.kv.messages.keys import KEY_BYTES_MAX, prefix_span
 from storage.kv.state.history import History
 from storage.kv.state.indexes import DEFINITION_MARK, INDEXES_MAX, Indexes, steps_for, work_ahead
 from storage.kv.state.keyspace import Keyspace
@@ -99,6 +102,8 @@ class Draft:
         self.size = 0 if self._replaces else store.size
         self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
         """Leased keys of the store that are yet to be copied."""
+        self._unsearched: Iterator[tuple[bytes, bytes]] | None = None
+        """The pairs of the store among which counters are yet to be found. None while rule 5 does not apply."""
         self._ttls_ms: dict[int, int] = {}
         self._lease_ids: dict[bytes, int] = {}
         """The lease ids of the leased keys in the backup."""
@@ -113,6 +118,11 @@ class Draft:
     def part_count(self) -> int:
         """How many parts it has taken."""
         return len(self._parts)
+
+    @property
+    def has_empty_part(self) -> bool:
+        """Whether the latest part had no keys. Such parts follow the backup's, to spread the work on the store."""
+        return bool(self._parts) and not self._parts[-1][0]
 
     def memory(self) -> int:
         """About how much memory the store's data will take after the restore, as far as it has arrived."""
@@ -151,9 +161,25 @@ class Draft:
             for key, record in zip(keys, part.records, strict=True):
                 if self._seen.get(key):
                     self._count(key, 1)
-                    if key in held or revision_of(record) == first_revision:
+                    if key in held or revision_of(record) == first_revision or self._is_kept_counter(key):
                         self._settle(key)
         return ""
+
+    def keep_counters(self, most: int | None = None) -> None:
+        """Apply rule 5, and search so many more keys of the store for counters.
+
+        This should follow the backup's last key. A kept counter makes the result differ from the backup, and each
+        part after that would take its memory twice.
+        """
+        self.catch_up()
+        if self._unsearched is None:
+            self._unsearched = self._seen.copy().pairs(*prefix_span(ROOT.encode()))
+        for key, _ in islice(self._unsearched, most):
+            if is_counter(key):
+                self._settle(key)
+
+    def _is_kept_counter(self, key: bytes) -> bool:
+        return self._unsearched is not None and is_counter(key)
 
     def catch_up(self) -> None:
         """Take in what clients have written since the last call."""
@@ -269,6 +295,8 @@ class Draft:
                 self._attached[lease].pop(key, None)
             else:
                 record, self._attached[lease][key] = wanted, None
+        elif now and self._is_kept_counter(key) and is_ahead(value_of(now), wanted and value_of(wanted)):
+            record = now
         elif wanted:
             record = wanted
             if is_held:

@@ -8,6 +8,7 @@ Keys keep their revisions, version, lease and deadline, with these exceptions:
 - If a lease is alive in the store, its owner has given up the keys that it lacks. A lock's key is then left out, and
   others get a new lease, which that owner does not renew.
 - The backup of an earlier release has none of these fields. Its keys get new revisions, and a lease for each TTL.
+- The blocks of `Table.add` are left out (storage/kv/messages/key_counters.py).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from storage.backup.overlay import Overlaid
 from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX, Records, encode_part
 from storage.kv.messages.etcd_protocol import KeyValue
+from storage.kv.messages.key_counters import is_block
 from storage.kv.messages.keys import all_key_bytes, key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.keyspace import PLAUSIBLE_US, Keyspace
@@ -138,6 +140,8 @@ def _parts(
             records[at], leases[at] = record_of(kv), (kv.lease, ttl_ms)
         for at, (key, _) in enumerate(pairs if backup.deadlines else ()):
             records[at] = with_deadline(records[at], backup.deadlines.get(key, 0))
+            if is_block(keys[at]):  # Every block has a deadline.
+                left_out.add(at)
         for cut in _cuts(pairs):
             if not (leases or left_out):
                 yield Records(keys[cut.start : cut.stop], records[cut.start : cut.stop])

@@ -5,6 +5,7 @@
 - etcd_protocol.py, watch_protocol.py, catalog_protocol.py: those of etcd's API, of watches and of the status page
 - keys.py: keys as bytes and as text
 - row_keys.py: the spelling of a table's keys
+- key_counters.py: the counters of `Table.add`, which a restore never lowers
 - index_entries.py: the definition of an index, and a row's entries in it
 - case_folding.py: how an index ignores case
 - json_codec.py: keys, changes and transactions as JSON

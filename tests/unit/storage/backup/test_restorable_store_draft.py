@@ -18,7 +18,7 @@ from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
 from storage.kv.state import index_maps, indexes, keyspace, overdue, sorter
 from storage.kv.state.keyspace import PLAUSIBLE_US
-from storage.kv.state.records import first_head, next_record
+from storage.kv.state.records import first_head, next_record, value_of
 from storage.kv.store import KeyValueStore
 from tests.support.tiny_pages import use_tiny_pages
 from transport.protocol import encode_payload
@@ -135,6 +135,39 @@ def test_keys_without_revisions_are_written_as_by_a_put():
     send(machine, *steps(Records([b"equal", b"other"], [first_head(NOW) + b"saved"] * 2), mode="replace"))
     put = next_record(first_head(2), NOW, b"saved", wide=True)
     assert content(machine) == {b"equal": (RECORD, 0), b"other": (put, 0)}
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "replace"])
+@pytest.mark.parametrize("level_7_from", [0, 3, 5, None])
+def test_no_counter_of_new_keys_goes_back_from_level_7_on(mode, level_7_from, monkeypatch):
+    """A second server starts from a snapshot before each step. Programs take new blocks during the upload."""
+    monkeypatch.setattr(restorable_store, "PART_KEYS_MAX", 2)
+    saved = {"behind": b"90", "damaged": b"5", "raised": b"50", "used": b"9"}
+    live = {"behind": b"32", "damaged": b"many", "new": b"32", "raised": b"32", "used": b"64"}
+
+    def counter(table):
+        return f"replicated/shop/main/.keys/{table}"
+
+    machine, level = made(6), 6
+    for table, value in live.items():
+        run(machine, Put(counter(table), value))
+    part = Records([counter(table).encode() for table in saved], [first_head(1) + value for value in saved.values()])
+    *upload, _ = steps(part, Records(), Records(), Records(), mode=mode)
+    for number, step in enumerate([*upload, Commit(1, True)]):
+        if number == level_7_from:
+            machine.at_cluster_level(level := 7)
+        if number == 4:
+            run(machine, Put(counter("raised"), b"288"))
+        other = made(level)
+        other.restore(machine.snapshot())
+        assert send(other, step) == send(machine, step)
+        assert [*other.compared_state()] == [*machine.compared_state()]
+
+    kept = {"new": b"32", "raised": b"288", "used": b"64"} if level == 7 else {}
+    expected = (live if mode == "overwrite" else {}) | saved | kept
+    assert {key.decode(): value_of(record) for key, (record, _) in content(machine).items()} == {
+        counter(table): value for table, value in expected.items()
+    }
 
 
 def test_an_abandoned_restore_is_dropped_and_level_2_knows_none():

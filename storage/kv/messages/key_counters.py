@@ -1,0 +1,32 @@
+"""The counters and blocks from which `Table.add` takes new keys, as far as a restore has to know them.
+
+The format is described in quorate/replicated/new_keys.py. A restore must give no key out twice, so it never lowers a
+counter. It also leaves the backup's blocks out, because their processes have since used more keys of them.
+"""
+
+import re
+from typing import Final
+
+_COUNTER: Final = re.compile(rb"replicated/[^/]+/[^/]+/\.keys/[^/]+").fullmatch
+_BLOCK: Final = re.compile(rb"replicated/[^/]+/[^/]+/~keys/").match
+
+
+def is_counter(key: bytes) -> bool:
+    """Whether this key has the highest key that a table has reserved for `add`."""
+    return b"/.keys/" in key and _COUNTER(key) is not None
+
+
+def is_block(key: bytes) -> bool:
+    """Whether this key has the keys that one process has reserved."""
+    return b"/~keys/" in key and _BLOCK(key) is not None
+
+
+def counter_value(stored: bytes) -> int | None:
+    """The number in a table's counter; None if it holds anything else."""
+    digits = stored.strip()
+    return int(digits) if digits.isdigit() and len(digits) <= 20 else None
+
+
+def is_ahead(stored: bytes, restored: bytes | None) -> bool:
+    """Whether the store's counter has to stay. restored: the backup's counter, or None if the backup has none."""
+    return (counter_value(stored) or 0) > (counter_value(restored or b"") or 0)

@@ -104,6 +104,8 @@ class WallClock:
         store = self._applier.store
         # A leader of 0.4.0 tells its time only in entries.
         told_ms = self._clocks.told_ms or (store.wall_ms if store is not None and self._applier.has_deadlines else 0)
+        if self._core.state.engine.is_leader and self._clocks.is_hearsay:
+            return  # `error_s` still needs what this server has seen as a follower.
         if not told_ms or self._core.state.engine.is_leader:
             self._skew_s, self._lead_since = 0.0, inf
         elif told_ms != self._seen_ms:
@@ -116,10 +118,11 @@ class WallClock:
     def error_s(self) -> float:
         """How far this clock is ahead of the cluster's time. In doubt it is less, so nothing is dated too early."""
         state, clocks = self._core.state, self._clocks
-        # A heartbeat that comes late looks like a fast clock, also to a new leader until the voters have answered.
-        if state.engine.is_leader:
-            error_ms = clocks.errors_ms()[state.self_id] if clocks.time_ms() else 0
+        if state.engine.is_leader and clocks.time_ms() and (clocks.is_sure or not clocks.is_hearsay):
+            error_ms = clocks.least_error_ms()
             return 0.0 if 0 < error_ms <= AGREED_MS else error_ms / 1000
+        # A heartbeat that comes late looks like a fast clock, also to a new leader until the voters have answered.
+        # So only a difference that has been steady counts.
         return min(clocks.lead_ms() / 1000, self._skew_s if self._skew_s * 1000 > AGREED_MS else 0.0)
 
     def warnings(self) -> list[str]:

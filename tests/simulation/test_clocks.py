@@ -3,6 +3,7 @@
 import pytest
 
 from actors.raft.core.entries import wall_of
+from actors.raft.core.messages import ClockAnswer
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import Put
 from tests.simulation.process import Process
@@ -101,16 +102,39 @@ def test_late_answers_do_not_look_like_clocks_that_are_behind() -> None:
         assert clocks.time_ms() == pytest.approx(cluster.true_ms, abs=300)
 
 
-def test_a_leader_that_last_heard_a_late_heartbeat_dates_no_change_too_early() -> None:
+@pytest.mark.parametrize("late_s", [0.3, 1.5, 30])
+def test_a_leader_that_last_heard_a_late_heartbeat_dates_no_change_too_early(late_s: float) -> None:
+    """The answers to its first question are just as late, so they do not disprove the heartbeat's time."""
     with running(1) as cluster:
         cluster.run(1)
-        server = cluster.leader.server
-        clocks = server.core.clocks
-        question = clocks.question()
-        cluster.run(0.3)
-        clocks.answer(question)
+        leader, *others = voters(cluster)
+        server, clocks = leader.server, leader.server.core.clocks
+        heartbeat = clocks.question()
+        leader.pause()
+        cluster.run(late_s)
+        server.core.state.now = leader.local_now()
+        clocks.answer(heartbeat)
         clocks.won()
         assert server.wall_clock.error_s() == 0
+
+        asked_ms, answered_ms = clocks.question().asked_ms, cluster.true_ms
+        cluster.run(late_s)
+        server.core.state.now = leader.local_now()
+        for one in others:
+            clocks.on_answer(one.id, ClockAnswer(asked_ms, answered_ms))
+        assert clocks.is_sure
+        assert -0.05 * late_s <= server.wall_clock.error_s() <= 0.01  # The simulated clocks drift.
+
+
+@ERRORS
+def test_a_leader_whose_clock_jumps_dates_changes_by_the_clusters_time(error_ms: int) -> None:
+    with running(1) as cluster:
+        cluster.run(1)
+        leader = cluster.leader
+        cluster.errors_ms[leader.id] = error_ms
+        for _ in range(3):
+            assert leader.server.wall_clock.error_s() == pytest.approx(error_ms / 1000, abs=0.2)
+            cluster.run(0.5)
 
 
 def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server() -> None:

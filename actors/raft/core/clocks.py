@@ -31,6 +31,8 @@ class _ClockReading(NamedTuple):
     offset: int
     asked_ms: int
     heard_ms: int = 0
+    most: int = 0
+    """The highest offset that the answer allows."""
 
 
 class Clocks:
@@ -49,6 +51,8 @@ class Clocks:
         """Whether a doubt has begun since the last question."""
         self.is_split = False
         """Whether the leader has heard a quorum, and found no majority of clocks."""
+        self.is_hearsay = False
+        """Whether the cluster's time still comes from a heartbeat, which may have been late by any amount."""
         self.told_ms = 0
         """The time in the last question of this term's leader; 0 for none."""
         self._offset: int | None = None
@@ -90,12 +94,25 @@ class Clocks:
         if answer.asked_ms >= last.asked_ms:
             # The offset moves only as far as the answer proves. So a slow answer does not look like a slow clock.
             least, most = answer.own_ms - self._now_ms(), answer.own_ms - answer.asked_ms
-            self._readings[peer] = _ClockReading(min(max(last.offset, least), most), answer.asked_ms, self._now_ms())
+            self._readings[peer] = _ClockReading(
+                min(max(last.offset, least), most), answer.asked_ms, self._now_ms(), most
+            )
             self._decide()
 
     def errors_ms(self) -> dict[str, int]:
         """How far each server's clock is ahead of the cluster's time, by id."""
         return {} if self._offset is None else {one: at - self._offset for one, at in self._offsets().items()}
+
+    def least_error_ms(self) -> int:
+        """How far this leader's clock is ahead of the cluster's time at least, however late the answers have come."""
+        if self._offset is None or self._offset == self._own:
+            return 0
+        voters = self._state.configuration.voters
+        heard = [self._readings[one].most for one in self._offsets().keys() & self._readings.keys() & voters]
+        mosts = sorted([*heard, self._own])
+        quorum = len(voters) // 2 + 1
+        is_bounded = len(mosts) >= quorum and not self.is_split
+        return self._own - max(self._offset, mosts[quorum - 1] if is_bounded else self._offset)
 
     def _doubt(self) -> None:
         # All clocks may have jumped, as after the sleep of a machine: earlier answers say nothing.
@@ -121,6 +138,7 @@ class Clocks:
         elif self.is_split and (has_waited or len(offsets) == len(configuration.voters)):
             least = self.logged_ms() - now_ms - AGREED_MS
             self._offset, self.is_sure = median_low([at for at in offsets if at >= least] or offsets[-1:]), True
+        self.is_hearsay &= not self.is_sure
 
     def _offsets(self) -> dict[str, int]:
         since_ms = self._now_ms() - FORGOTTEN_AFTER_ELECTIONS * self._state.timing.election_max_s * 1000
@@ -140,7 +158,7 @@ class Clocks:
         """Take the leader's time, and tell this server's clock."""
         if question.time_ms:
             self.told_ms, self.is_split = question.time_ms, question.is_split
-            self._offset = question.time_ms - self._now_ms()
+            self._offset, self.is_hearsay = question.time_ms - self._now_ms(), True
         return ClockAnswer(question.asked_ms, self.own_ms())
 
 

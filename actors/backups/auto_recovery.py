@@ -67,8 +67,10 @@ def way_out(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
     """
     own, others = evidence.own, _others(evidence)
     lasting = [one for one in others if one.auto_recover_blocked or not one.auto_recover_fault]
-    is_overdue = prospect.silent_s >= restart_s and not (prospect.has_successor or _why_alive(evidence))
-    if not (_why_others_stay(own, lasting) or (is_overdue and _why_no_founders(evidence))):
+    is_overdue = prospect.silent_s >= restart_s and _why_no_founders(evidence)
+    if prospect.has_successor or _why_alive(evidence):
+        return ""
+    if not (prospect.is_blocked or _why_others_stay(own, lasting) or is_overdue):
         return ""
     survivors = [own, *(one for one in others if one.is_survivor)]
     best = max(survivors, key=lambda one: (one.last_term or 0, one.last_index, one.id))

@@ -251,7 +251,7 @@ class Survivor:
             self.auto_fault, self.is_auto_blocked = ("", False) if dry_run.is_returning else (why, dry_run.is_refused)
             return why if dry_run.is_refused and host.identity.cluster_id else ""
         prospect = await self._prospect()
-        if prospect.why_needed:
+        if prospect.why_needed and not prospect.is_blocked:
             return prospect.why_needed if prospect.is_lost else ""
         # The trial takes its time, so all are asked again after it.
         if why := await self._why_stay() or await self._why_trial_fails() or await self._why_stay():

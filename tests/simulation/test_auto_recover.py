@@ -367,6 +367,7 @@ async def test_a_gap_without_its_base_needs_a_person(world):
     lose(world, [leader, other])
     start(world, 2, **AUTO)
     await stays(survivor, "has a gap")
+    await stays(survivor, f"run `recover --address {survivor.host.address}`")
 
 
 @story

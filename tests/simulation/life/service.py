@@ -192,12 +192,13 @@ class Service:
     async def operate(self):
         while True:
             await asyncio.sleep(self.world.rng.uniform(4.0, 10.0))
-            is_automatic = self.habits.auto_recover and not any(map(self.has_outdated_list, self.replicas))
-            for host in () if is_automatic else filter(self._is_survivor, self.hosts):
+            # After `recover`, the log at the target has a gap until the next base, which rules the option out.
+            needs_help = self._has_recovered or not self.habits.auto_recover
+            may_act = needs_help or any(map(self.has_outdated_list, self.hosts))
+            for host in filter(self._is_survivor, self.hosts) if may_act else ():
                 await self._recover(host.process)
             for host in filter(self._has_served_beside_successor, [*self.replicas]):
                 await self._replace_if_advised(host, "a replica with writes that the successor lacks")
-            needs_help = self._has_recovered or not self.habits.auto_recover
             for host in filter(self._is_late_survivor, [*self.replicas]) if needs_help else ():
                 await self._replace_if_advised(host, "a survivor that has returned too late")
             await self._renew_lists_if_advised()

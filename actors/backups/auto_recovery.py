@@ -122,7 +122,7 @@ def _why_others_stay(own: Standing, others: list[Standing]) -> str:
 
 
 def _why_no_founders(evidence: Evidence) -> str:
-    """Predict what gossip/bootstrap.py will do once the survivors are empty.
+    """Predict what actors/gossip/bootstrap.py will do once the survivors are empty.
 
     It is not enough that gossip knows a server. Founders come together only if each has the same set of founders.
     """

@@ -1,4 +1,17 @@
-"""Reads the samples of earlier versions with the new class, and says what differs."""
+"""Reads the samples of earlier versions with the new class, and says what differs.
+
+Take a record that began with the field `name`. Its second version added `plan: str = "free"`, and the new class changes
+that default to "paid". The sample of the first version goes through the stages of `Review.run` like this:
+
+1. The file has the row {"name": "Ann"}, with the meaning {"name": "Ann", "plan": "free"}.
+2. `_write_samples` has the new class write a sample of its own: {"name": "Ann", "plan": "Ann"}.
+3. `_reread_versions` reads the old row with the new class. The row now means {"name": "Ann", "plan": "paid"}, so this
+   stage notes the difference.
+4. `_noted_findings` turns the note into a finding: in a row that lacks `plan`, "free" now reads as "paid".
+5. `_index_findings` tries each index on the old row. An index on `plan` may miss it, because no plan is stored.
+6. The next history has the old row with its new meaning, and then the new sample. `check_shape` saves that history
+   only if the user accepts the findings.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +70,13 @@ class Subject(NamedTuple):
         return path, types
 
 
+class _Reading(NamedTuple):
+    """An old row, with the meaning that the file has for it and the meaning that the new class gives it."""
+
+    before: Sample
+    now: Sample
+
+
 class Review:
     """Reviews one subject.  told: what the comparison of the shapes has found, which is not said again."""
 
@@ -71,36 +91,72 @@ class Review:
 
     def run(self, history: History | None, varies: Collection[str]) -> tuple[list[Finding], History]:
         """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""
-        subject, writer, past = self._subject, Writer(self._codec, omits=history is None), history or History()
-        self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == subject.field)}
+        past, is_past_known = history or History(), history is not None
+        self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._subject.field)}
+
+        new_samples, gaps = self._write_samples(past, is_past_known=is_past_known)
+        old_versions = self._reread_versions(past)
+        findings = self._noted_findings()
+
+        # Without a known past, the new samples stand in for the rows that may be stored.
+        stored = [one.before for version in old_versions for one in version] if is_past_known else new_samples
+        findings += self._index_findings(stored, history, findings)
+
+        versions = [[one.now for one in version] for version in old_versions] + [new_samples]
+        return findings, self._next_history(versions, gaps)
+
+    # --- the stages ---------------------------------------------------------------------------------------------------
+
+    def _write_samples(self, past: History, *, is_past_known: bool) -> tuple[Version, list[str]]:
+        """The samples of the new class, and the paths for which it could write none."""
+        subject, writer = self._subject, Writer(self._codec, omits=not is_past_known)
         usual, edits = Candidates(self._new).of(self._new.fields[subject.field].of[subject.part])
         rows = writer.rows(usual, edits, [one.row for one in past.versions])
-        self._fresh = [row for row in {text_of(row): row for row in rows}.values() if not refusal(self._codec, row)]
-        fresh = [Sample(row, self._read(row)) for row in self._fresh]
-        if history is None:
-            fresh[1:] = filter(self._is_repeatable, fresh[1:])
+        distinct = {text_of(row): row for row in rows}.values()
+        self._fresh = [row for row in distinct if not refusal(self._codec, row)]
+        samples = [Sample(row, self._read(row)) for row in self._fresh]
+        if not is_past_known:
+            samples[1:] = filter(self._is_repeatable, samples[1:])
+        return samples, sorted({subject.locate(self._new, place)[0] for place in writer.gaps})
 
-        before = [*map(unpack, past.versions)]
-        self._note_members(before)
-        pairs = [[pair for sample in version for pair in self._reread(sample)] for version in before]
-        versions = pack([*([new for _, new in version] for version in pairs), fresh])
+    def _reread_versions(self, past: History) -> list[list[_Reading]]:
+        """Read the samples of each earlier version with the new class, and note what is refused or reads otherwise."""
+        versions = [*map(unpack, past.versions)]
+        self._note_members(versions)
+        return [[reading for sample in version for reading in self._reread(sample)] for version in versions]
 
-        found = [
+    def _noted_findings(self) -> list[Finding]:
+        """One finding for each kind of note, with a few of its examples."""
+        return [
             Finding(path, harm, ", ".join([*dict.fromkeys(examples)][:_EXAMPLES]), advice)
             for (path, harm, advice), examples in sorted(self._examples.items())
         ]
-        old = fresh if history is None else [sample for version in pairs for sample, _ in version]
-        changed = {one.path for one in found if one.harm is Harm.MEANING}
-        kept, accepted = [sample for one in versions for sample in unpack(one)], list[str]()
-        for index in sorted(subject.indexes, key=lambda one: one.names):
-            accepted += self._index_faults(index, kept)
+
+    def _index_findings(self, stored: list[Sample], history: History | None, noted: list[Finding]) -> list[Finding]:
+        """The faults of the indexes on the stored rows. An accepted fault is told again if its field has changed."""
+        changed = {one.path for one in noted if one.harm is Harm.MEANING}
+        accepted = history.accepted if history else []
+        findings = []
+        for index in self._indexes():
             places = [(str(part.name),) for part in index.definition.parts]
-            # A file without samples does not say which indexes are new, but one on a new field is.
-            if history is not None or not all(subject.locate(self._old, place)[1] for place in places):
-                faults = self._index_faults(index, old).items()
-                found += [one for fault, one in faults if fault not in past.accepted or one.path in changed]
-        gaps = sorted({subject.locate(self._new, place)[0] for place in writer.gaps})
-        return found, History(versions, gaps, sorted(self._varies), accepted)
+            has_new_field = not all(self._subject.locate(self._old, place)[1] for place in places)
+            # A file without samples does not say which indexes are new, but an index on a new field must be.
+            if history is not None or has_new_field:
+                faults = self._index_faults(index, stored).items()
+                findings += [one for fault, one in faults if fault not in accepted or one.path in changed]
+        return findings
+
+    def _next_history(self, versions: list[Version], gaps: list[str]) -> History:
+        """The history for the file. The faults that the indexes have on its samples count as accepted from then on."""
+        saved = pack(versions)
+        samples = [sample for version in saved for sample in unpack(version)]
+        accepted = [fault for index in self._indexes() for fault in self._index_faults(index, samples)]
+        return History(saved, gaps, sorted(self._varies), accepted)
+
+    # --- their parts --------------------------------------------------------------------------------------------------
+
+    def _indexes(self) -> list[IndexLayout]:
+        return sorted(self._subject.indexes, key=lambda one: one.names)
 
     def _path(self, place: TreePath) -> str:
         return self._subject.locate(self._old, place)[0]
@@ -133,7 +189,7 @@ class Review:
                     varying.append(place)
         return patched(meaning, dict.fromkeys(varying, VARIES))
 
-    def _reread(self, sample: Sample) -> Iterator[tuple[Sample, Sample]]:
+    def _reread(self, sample: Sample) -> Iterator[_Reading]:
         """Note how a sample reads now.  Yields what can be read of it, with its old meaning and with its new one."""
         row, meant = sample
         if refusal(self._codec, row):
@@ -152,7 +208,7 @@ class Review:
         means = self._read(row, meant)
         for place, old, new in self._differences(meant, means, ()):
             self._note_change(self._path(place), old, new, is_default=self._lacks(row, place))
-        yield Sample(row, meant), Sample(row, means)
+        yield _Reading(Sample(row, meant), Sample(row, means))
 
     def _lacks(self, row: Any, place: TreePath) -> bool:
         """Whether a place of a meaning is in a field that the row does not have."""

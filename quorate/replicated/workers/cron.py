@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from datetime import UTC, datetime
 from typing import Final
@@ -19,6 +20,11 @@ _NICKNAMES: Final = {
     "@annually": "0 0 1 1 *",
 }
 _CRON_ADVICE: Final = 'write the minute, hour, day, month and weekday, as in "0 3 * * *", or "@daily"'
+_WEEKDAYS: Final = {name: day for day, name in enumerate(("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"))} | {
+    str(day): day for day in range(8)
+}
+"""Sunday is both 0 and 7."""
+_RANGE: Final = re.compile(r"(\w+)-(\w+)(?:/0*([1-9][0-9]{0,8}))?").fullmatch
 _ZONE_ADVICE: Final = 'tz is the name of a time zone, such as "Europe/Berlin"'
 
 
@@ -29,13 +35,14 @@ class Cron:
         if not isinstance(expression, str):
             raise TypeError(f"cron is a str, not {expression!r:.80}: {_CRON_ADVICE}")
         fields = _NICKNAMES.get(expression.strip().lower(), expression).upper().split()
+        plain = [*fields[:-1], *map(_without_wrapping, fields[-1:])]
         try:
-            next(times := CronSim(" ".join(fields), datetime(2000, 1, 1, tzinfo=UTC)))
+            next(times := CronSim(" ".join(plain), datetime(2000, 1, 1, tzinfo=UTC)))
         except (CronSimError, StopIteration) as error:
             why = str(error).lower() or "it is never due"
             raise ValueError(f"cannot use cron={expression!r:.80} ({why}): {_CRON_ADVICE}") from None
         # cronsim allows for summer time only in five fields, so the seconds are added here.
-        self._minutes, self._seconds = " ".join(fields[-5:]), sorted(times.seconds)
+        self._minutes, self._seconds = " ".join(plain[-5:]), sorted(times.seconds)
         self._zone = _zone_of(tz)
         self.text = " ".join([*fields, tz])
 
@@ -50,6 +57,19 @@ class Cron:
         """The last due time after one time and up to another, if there is any. A long span costs little."""
         span = range(self.next_after(after_s), until_s + 1)
         return span[bisect_right(span, until_s, key=self.next_after)] if span else None
+
+
+def _without_wrapping(weekdays: str) -> str:
+    """The field with a list of days for each range that passes Sunday, such as SAT-SUN. cronsim refuses those."""
+    terms = []
+    for term in weekdays.split(","):
+        found = _RANGE(term)
+        if found and found[1] in _WEEKDAYS and found[2] in _WEEKDAYS and _WEEKDAYS[found[1]] > _WEEKDAYS[found[2]]:
+            days = range(_WEEKDAYS[found[1]], _WEEKDAYS[found[2]] + 8, int(found[3] or 1))
+            terms += [str(day % 7) for day in days]
+        else:
+            terms.append(term)
+    return ",".join(terms)
 
 
 def _zone_of(tz: str) -> ZoneInfo:

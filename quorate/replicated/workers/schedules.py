@@ -10,6 +10,7 @@ import asyncio
 from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
+from datetime import timedelta
 from functools import partial
 from math import inf
 from time import monotonic
@@ -64,6 +65,8 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
     cron: the minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily".  A sixth field in front
     gives the second.
     tz: the name of the time zone.
+    max_late_s: skip a due time if its item would be appended more than this many seconds late, and log a warning.  By
+    default there is no limit.
 
     After an outage, one item makes up for all missed times.  A first start makes up for none.  A schedule is its queue,
     item, cron and zone: changing one of them makes a first start.
@@ -71,7 +74,9 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
 
     _NAME = _NOUN = "schedule"
 
-    def __init__(self, queue: Queue[V], item: V, *, cron: str, tz: str = "UTC") -> None:
+    def __init__(
+        self, queue: Queue[V], item: V, *, cron: str, tz: str = "UTC", max_late_s: float | None = None
+    ) -> None:
         if not isinstance(queue, QueueReference):
             raise TypeError(
                 f"schedule takes a queue of a replicated object, as in `site.outbox` outside of its methods, "
@@ -79,7 +84,7 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
             )
         super().__init__(queue.backend.client)
         self._queue = queue
-        self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz))
+        self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz), _checked_limit(max_late_s))
 
     def stop(self) -> None:
         """Append no more from this process.  It waits up to a second for a commit that is under way."""
@@ -90,6 +95,26 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
         if isinstance(client, AsyncMemoryClient):
             return _InMemory(memory_of(client), timetable).start(client, stopping)
         return submit(client, partial(_InCluster(client, self._queue, timetable).serve, stopping))
+
+
+def _checked_limit(max_late_s: float | None) -> float:
+    if max_late_s is None:
+        return inf
+    if isinstance(max_late_s, bool) or not isinstance(max_late_s, int | float):
+        hint = "; write its total_seconds()" if isinstance(max_late_s, timedelta) else ""
+        raise TypeError(f"max_late_s is a number of seconds or None, not {max_late_s!r:.80}{hint}")
+    if not max_late_s >= 1:
+        raise ValueError(
+            f"max_late_s must be at least 1, not {max_late_s!r:.80}, because every item is appended a little after its "
+            "due time; try 60 to skip missed runs, or None for no limit"
+        )
+    return max_late_s
+
+
+def _log_skipped(timetable: Timetable) -> None:
+    """Call it after a commit has succeeded, so that only one process reports each skipped time."""
+    if timetable.skipped:
+        _log.warning("a schedule of %s skips %s", timetable.queue, timetable.skipped)
 
 
 class _ClusterClock:
@@ -196,6 +221,8 @@ class _InCluster:
                     await asyncio.sleep(answer.wait_ms / 1000)
                 elif commit.appends:
                     self._queue.backend.check_shape(commit.writes)
+                else:
+                    _log_skipped(timetable)
         finally:
             self._is_idle.set()
 
@@ -228,4 +255,5 @@ class _InMemory:
         while now_s not in timetable.idle:
             if commit := timetable.plan(decoded(store.read(encode(timetable.fetch)), Fetched), now_s):
                 result_of(store.apply(encode(commit)), Changed)
+                _log_skipped(timetable)
         return timetable.idle.stop * 1000

@@ -8,7 +8,9 @@ The digest is a stored format. Releases that differed in it would each append du
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import UTC, datetime
 from hashlib import sha256
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -27,10 +29,15 @@ _sorted_json: Final = msgspec.json.Encoder(order="sorted").encode
 
 
 class Timetable:
-    """One process's view of a schedule. queue: the prefix of the ready items."""
+    """One process's view of a schedule.
 
-    def __init__(self, queue: str, codec: ValueCodec, item: object, cron: Cron) -> None:
-        self._queue, self._cron, self._item = queue, cron, codec.encode(item)
+    queue: the prefix of the ready items.
+    max_late_s: a due time that is further back is skipped. It is no part of the key, so a deploy may change it.
+    """
+
+    def __init__(self, queue: str, codec: ValueCodec, item: object, cron: Cron, max_late_s: float = inf) -> None:
+        self.queue, self._cron, self._item = queue, cron, codec.encode(item)
+        self._max_late_s = max_late_s
         if len(self._item) > _ITEM_BYTES_MAX:
             raise ValueError(f"a schedule's item has at most {_ITEM_BYTES_MAX >> 10} KiB: keep its data in a table")
         if codec.encode(item) != self._item:
@@ -42,6 +49,8 @@ class Timetable:
         self.fetch = Fetch([self.key], [], [])
         self.idle = range(0)
         """The seconds in which there is nothing to do. They end at the next due time."""
+        self.skipped = ""
+        """Which due time the latest planned commit skips, and why; "" if it skips none."""
 
     def recall(self, record: bytes | None) -> None:
         """Take note of a record that was written since the last look, and has been deleted with its instance."""
@@ -63,12 +72,20 @@ class Timetable:
         if due_s is None and record is not None:
             self.idle = range(now_s, self._cron.next_after(max(last_s, now_s)))
             return None
+        self.skipped = ""
+        if due_s and now_s - due_s > self._max_late_s:
+            due = datetime.fromtimestamp(due_s, UTC)
+            self.skipped = (
+                f"the run of {due:%Y-%m-%d %H:%M:%S} UTC, because it is {now_s - due_s:,} s late "
+                f"and max_late_s is {self._max_late_s:,}"
+            )
+        # A skipped time is recorded too, so that no process with a higher limit makes it up later.
         return Commit(
             fetched.revision,
             present=[] if record is None else [self.key],
             absent=[self.key] if record is None else [],
             writes={self.key: b"%d" % (due_s or last_s)},
-            appends=[(self._queue, self._item)] if due_s else [],
+            appends=[(self.queue, self._item)] if due_s and not self.skipped else [],
         )
 
 

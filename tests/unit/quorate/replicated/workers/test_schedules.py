@@ -4,7 +4,7 @@ import asyncio
 import queue
 from contextlib import ExitStack
 from dataclasses import field, make_dataclass
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from zoneinfo import ZoneInfo
 
@@ -57,8 +57,9 @@ def nightly(reports, item="sales", **options):
     return schedule(reports.due, item, **{"cron": "0 0 * * *", **options})
 
 
-def timetable(kind=str, item="sales"):
-    return Timetable("replicated/reports/default/due/", ValueCodec(kind, "due"), item, Cron("@daily", "UTC"))
+def timetable(kind=str, item="sales", **options):
+    codec = ValueCodec(kind, "due")
+    return Timetable("replicated/reports/default/due/", codec, item, Cron("@daily", "UTC"), **options)
 
 
 def test_the_manuals_nightly_report():
@@ -94,6 +95,56 @@ def test_one_item_makes_up_for_an_outage_unless_the_schedule_has_changed(client,
     with nightly(reports), nightly(reports):
         assert reports.count() == 1
     assert int(client.kv.get(timetable().key).value) == NOON + 899.5 * DAY
+
+
+@pytest.mark.parametrize(("late_s", "made_up"), [(0, 1), (3600, 1), (3601, 0)])
+def test_a_missed_run_is_made_up_only_within_the_limit(client, reports, caplog, late_s, made_up):
+    """The latest due time counts, and a limit that is added later applies to the same schedule."""
+    nightly(reports).start().stop()
+    client.drain(5.5 * DAY + late_s)
+    with nightly(reports, max_late_s=3600), nightly(reports, max_late_s=3600), nightly(reports):
+        assert reports.count() == made_up
+        assert caplog.text.count("skips the run of 2030-01-07 00:00:00 UTC, because it is 3,601 s late") == 1 - made_up
+        client.drain(DAY)
+        assert reports.count() == made_up + 1
+
+
+def test_the_lowest_limit_skips_no_punctual_run(client, reports):
+    with nightly(reports, max_late_s=1):
+        client.drain(3 * DAY)
+        assert reports.count() == 3
+
+
+async def test_one_process_of_a_cluster_reports_a_skipped_run(client, caplog):
+    async with client.async_client() as other:
+        reports = Reports.on(other)
+        copies = [_InCluster(other, reports.due, timetable(max_late_s=60)) for _ in range(2)]
+        for step_s, count in ((0, 0), (DAY, 0), (DAY / 2 + 60, 1)):
+            client.advance(step_s)
+            await asyncio.gather(*(one._catch_up() for one in copies))
+            assert await reports.count.aio() == count
+    assert caplog.text.count("skips the run of") == 1
+
+
+@pytest.mark.parametrize(
+    ("weekdays", "days"),
+    [
+        *((one, "Sat Sun") for one in ("SAT-SUN", "sat-sun", "6-0", "6-7", "SAT-0")),
+        *((one, "Mon Tue Wed Thu Fri Sat Sun") for one in ("MON-SUN", "1-0", "SUN-SAT", "WED-TUE")),
+        *((one, "Sun") for one in ("SUN-SUN", "7-0", "7-1/2")),
+        ("FRI-MON", "Mon Fri Sat Sun"),
+        ("MON-SUN/2", "Mon Wed Fri Sun"),
+        ("SAT-TUE/2", "Mon Sat"),
+        ("WED,SAT-SUN", "Wed Sat Sun"),
+    ],
+)
+@pytest.mark.parametrize("start", ["0 8 * *", "30 0 8 * *"])
+def test_a_range_of_weekdays_may_reach_or_pass_sunday(start, weekdays, days):
+    times, found = Cron(f"{start} {weekdays}", "UTC"), []
+    due_s = monday = int(datetime.fromisoformat("2030-01-07T00:00Z").timestamp())
+    while (due_s := times.next_after(due_s)) < monday + 7 * DAY:
+        found.append(f"{datetime.fromtimestamp(due_s, UTC):%a}")
+    assert found == days.split()
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
@@ -199,6 +250,11 @@ def test_the_key_is_a_stored_format():
         ({"cron": "0 0 30 2 *"}, "bad day"),
         ({"cron": "0 0 */31 * 1#2"}, "never due"),
         ({"cron": 3}, "is a str"),
+        ({"cron": ""}, "number of fields"),
+        *(({"cron": f"0 0 * * {days}"}, "bad day-of-week") for days in ("SAT-SUN/0", "8-1", "SAT-SON")),
+        *(({"max_late_s": limit}, "at least 1") for limit in (0, 0.5, -1, float("nan"))),
+        *(({"max_late_s": limit}, "number of seconds") for limit in ("1h", True)),
+        ({"max_late_s": timedelta(hours=1)}, "total_seconds"),
         *(({"tz": tz}, "name of a time zone") for tz in ("Berlin", "Europe", "", "localtime", None)),
         ({"item": 3}, "cannot store"),
         ({"item": "x" * 70_000}, "64 KiB"),

@@ -16,13 +16,14 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.memory import client_in_real_time
+from quorate.replicated.annotations import written_annotations
 from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.containers import Table
 from quorate.replicated.encoding.dropped_fields import Dropper, check_dropped
 from quorate.replicated.encoding.layout import instance_prefix, path_segment
 from quorate.replicated.encoding.leeway import leeway_of
 from quorate.replicated.encoding.shapes import Shape, describe, substitute
-from quorate.replicated.fields import Field, make_field
+from quorate.replicated.fields import Field, fields_of, make_field
 from quorate.replicated.methods import Method
 from quorate.replicated.rows import ABSENT
 from quorate.replicated.stored_shapes import ShapeCheck
@@ -111,7 +112,7 @@ class Replicated:
                 _replace_method(self, name, value)
                 return
             if not hasattr(declared, "__set__"):
-                close = get_close_matches(name, [one for one in dir(cls) if isinstance(getattr(cls, one), Field)], 1)
+                close = get_close_matches(name, [*fields_of(cls)], 1)
                 hint = f"did you mean {close[0]!r}?" if close else "declare it in the class, with its type"
                 raise AttributeError(f"{cls.__name__} has no field {name!r}; {hint}")
             super().__setattr__(name, value)
@@ -244,7 +245,7 @@ def _type_arguments(cls: type, local_names: dict[str, Any]) -> dict[type, dict[A
 
 def _own_annotations(cls: type, local_names: dict[str, Any]) -> dict[str, Any]:
     """The evaluated annotations of a class without those of its bases, which may use names of another scope."""
-    written = inspect.get_annotations(cls)
+    written = written_annotations(cls)
     if vars(cls).get("_quorate_is_ready"):
         return {
             name: field.annotation if isinstance(field := vars(cls).get(name), Field) else ClassVar for name in written

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from inspect import getattr_static
 from typing import Any, TypeVar, get_args, get_origin
 
 from quorate.replicated.containers import Container, Counter, Table, declared_indexes, is_view_of, open_view
@@ -136,6 +137,12 @@ def make_field(owner: type, name: str, stored_name: str, annotation: Any, defaul
         return IndexedField(stored_name, f"{owner.__name__}.{name}", annotation, default, declared)
     kind = ContainerField if _is_container(annotation) else ValueField
     return kind(stored_name, f"{owner.__name__}.{name}", annotation, default)
+
+
+def fields_of(cls: type) -> dict[str, Field]:
+    """The fields of a class and its bases, by their names in Python."""
+    # `getattr` would evaluate `__annotations__`, which may name types that only a type checker knows.
+    return {name: one for name in dir(cls) if isinstance(one := getattr_static(cls, name, None), Field)}
 
 
 def _indexes_of(owner: type, name: str) -> Declared:

@@ -14,7 +14,7 @@ from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.containers import Container
 from quorate.replicated.encoding.values import SCALARS, copy_data
-from quorate.replicated.fields import Field
+from quorate.replicated.fields import fields_of
 from quorate.replicated.nested_query import NestedQuery
 from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
@@ -143,10 +143,7 @@ def _join(running: Any, handle: Any, label: str) -> Any:
 @lru_cache(maxsize=1024)
 def _check_same_types(one: type, other: type) -> None:
     """A run decodes a row once, so two classes that reach it must agree on its type."""
-    mine, theirs = (
-        {field.stored_name: field for name in dir(cls) if isinstance(field := getattr(cls, name, None), Field)}
-        for cls in (one, other)
-    )
+    mine, theirs = ({field.stored_name: field for field in fields_of(cls).values()} for cls in (one, other))
     for name, field in mine.items():
         if name in theirs and field.annotation != theirs[name].annotation:
             raise TypeError(

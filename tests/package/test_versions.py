@@ -20,7 +20,8 @@ OPTIONAL = PROJECT["project"]["optional-dependencies"]
 DEV = PROJECT["dependency-groups"]["dev"]
 TOOLS = [one for one in DEV if one.startswith(("pytest", "hypothesis", "trustme", "pydantic", "freezegun"))]
 REPLICATED = [
-    f"tests/unit/quorate/replicated/{name}.py" for name in ("test_classes", "encoding/test_values", "test_versions")
+    f"tests/unit/quorate/replicated/{name}.py"
+    for name in ("test_classes", "test_annotations", "encoding/test_values", "test_versions")
 ]
 IMPORT_ALL = """
 import importlib, pkgutil, quorate

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from enum import Enum
-from inspect import signature
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -18,6 +17,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from quorate.replicated.annotations import signature_of
 from quorate.replicated.encoding.values import field_names, real_class, to_json
 
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
@@ -227,7 +227,7 @@ def _fields(annotation: Any, cls: Any) -> dict[str, tuple[Any, bool]]:
     elif dataclasses.is_dataclass(cls):
         required = {one.name: one.default is one.default_factory for one in dataclasses.fields(cls)}
     elif hasattr(cls, "_field_defaults"):
-        required = {name: one.default is one.empty for name, one in signature(cls).parameters.items()}
+        required = {name: one.default is one.empty for name, one in signature_of(cls).parameters.items()}
     else:
         # `__required_keys__` overlooks a qualifier in an annotation that is a string.
         marks = {name: getattr(get_origin(hint), "_name", "") for name, hint in hints.items()}

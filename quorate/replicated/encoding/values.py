@@ -22,6 +22,7 @@ import attrs
 import msgspec
 import msgspec.inspect
 
+from quorate.replicated.annotations import signature_of
 from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ def _load_model(kind: Any, tree: Any) -> Any:
 @lru_cache(maxsize=1024)
 def _by_name(kind: Any) -> dict[str, bool]:
     """The options that make Pydantic 2.11 and later read fields by name.  An alias may work in one direction only."""
-    has_option = "by_name" in inspect.signature(kind.model_validate_json).parameters
+    has_option = "by_name" in signature_of(kind.model_validate_json).parameters
     return {"by_name": True, "by_alias": False} if has_option else {}
 
 

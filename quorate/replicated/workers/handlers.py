@@ -24,6 +24,7 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from quorate.client import Client
+from quorate.replicated.annotations import signature_of
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
@@ -533,6 +534,6 @@ def _check_function(function: Callable[..., object]) -> None:
         raise TypeError("consume takes a function without `yield`: nothing would iterate over it")
     try:
         with suppress(ValueError):  # some built-in functions have no signature
-            inspect.signature(function, follow_wrapped=False).bind(None)
+            signature_of(function, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise TypeError(f"consume calls its handler with one item ({error}): use functools.partial") from None

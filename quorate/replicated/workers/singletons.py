@@ -22,6 +22,7 @@ from quorate.errors import LeaseLost
 from quorate.internals import loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
+from quorate.replicated.annotations import signature_of
 from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.workers.background import Background, until_stop
@@ -220,6 +221,6 @@ def _check_work(work: Callable[[], object]) -> None:
         raise TypeError("singleton takes a function without `yield`: nothing would iterate over it")
     try:
         with suppress(ValueError):  # some built-in functions have no signature
-            inspect.signature(work, follow_wrapped=False).bind()
+            signature_of(work, follow_wrapped=False).bind()
     except TypeError as error:
         raise TypeError(f"singleton calls its function without arguments ({error}): use functools.partial") from None

@@ -105,6 +105,25 @@ and `#` within a handler or a tag are kept.
 A folder or a bucket's prefix that holds data under an odd spelling, as with a blank at its end, opens as it is typed.
 Move the data before you correct the setting. `NodeConfig` takes its values as they are, except for `backup_to`.
 
+### Values that get a warning
+
+A duration without a unit counts seconds, and a size without a unit counts bytes. If you probably meant something
+else, Quorate still accepts the value, but warns and says how it has read the value. A server logs the warning when it
+starts, and other commands print it on stderr. To confirm a value, write it with a clear unit, such as `30s` or `6min`.
+The value 0 never gets a warning.
+
+| Value | Where | What you may have meant |
+|---|---|---|
+| a number below 3600 | `--backup-retain`, also in a `NodeConfig` | days |
+| `6m`, which is six minutes | `--backup-retain` | months; write `180d` |
+| a number below 300 | `--dead-server-timeout`, `--compact-after` | hours, as etcd counts its retention |
+| a number below 60 | `--backup-every`, `backup --every`, `--history-age` | hours or minutes |
+| a multiple of 500, except for whole hours | `--timeout`, `--stop-timeout`, `--grace`, `--for` | milliseconds |
+| a multiple of 500, except for whole hours | `--ttl`, `--wait`, `lease grant` | milliseconds |
+| a multiple of 50, except for whole hours | `--ship-every` | milliseconds |
+| a number below 1048576 | `--quota` | MiB or GiB |
+| three digits after a point, as in `1.500MB`, which is 1.5 MB | each of these options, and `--history-size` | 1500 MB |
+
 ## Server settings
 
 These are the top-level keys of the file."""

@@ -15,7 +15,8 @@ import click
 from click.core import ParameterSource
 from click.types import BoolParamType, FloatParamType, IntParamType
 
-from quorate.settings.environment import Setting, doubts_of
+from quorate.settings.doubts import doubts_of
+from quorate.settings.environment import Setting
 from quorate.settings.option_types import FILE, Seconds, Size, Tags
 from transport import spelling
 from transport.errors import QuorateError

@@ -14,6 +14,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from quorate.settings.doubts import doubts_of
 from quorate.settings.option_types import BackupLocation, HostPort, Line, Name, NonEmptyPath, Tags
 from transport import spelling
 from transport.address import DEFAULT_PORT
@@ -39,12 +40,6 @@ _FOR_COMMANDS: Final = re.compile(
 def environment(option: str) -> str:
     """The environment variable of an option."""
     return PREFIX + option.lstrip("-").upper().replace("-", "_")
-
-
-def doubts_of(ctx: click.Context) -> list[str]:
-    """The warnings about the settings that a context has read.  A server logs them once its log is set up."""
-    doubts: list[str] = ctx.meta.setdefault("quorate.doubts", [])
-    return doubts
 
 
 class Setting(click.Option):

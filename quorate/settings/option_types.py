@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.types import StringParamType
 
+from quorate.settings.doubts import Usual, doubt_of_duration, doubt_of_size, report
 from storage.backup.location import LocationError, parse_location
 from transport.address import parse_address
 from transport.key_text import KEY_TEXT, KEY_TEXTS, NOT_A_NAME, is_key_text
@@ -173,9 +174,13 @@ def seconds_of(text: str) -> float:
 
 
 class Seconds(click.FloatRange):
-    """A time in seconds, or with a unit."""
+    """A time in seconds, or with a unit.  usual: which values it takes without a warning."""
 
     name = "seconds"
+
+    def __init__(self, *limits: Any, usual: Usual | None = None, **options: Any) -> None:
+        super().__init__(*limits, **options)
+        self._usual = usual or Usual()
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """The seconds, or the usage error."""
@@ -183,6 +188,7 @@ class Seconds(click.FloatRange):
         seconds = float(super().convert(given, param, ctx))
         if isnan(seconds):  # it passes every comparison with a limit
             self.fail(f"{value!r} is not a number of seconds", param, ctx)
+        report(doubt_of_duration(str(value), seconds, self._usual), value, param, ctx)
         return seconds
 
 
@@ -196,7 +202,9 @@ class Size(StringParamType):
         found = re.fullmatch(r"(\d{1,19}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?", str(value).strip().lower())
         if found is None:
             self.fail(f"{shortened(str(value))} is not a size: write bytes, or a unit as in 500MB or 2GiB", param, ctx)
-        return ceil(float(found[1]) * (1000 if found[3] == "b" else 1024) ** " kmgt".index(found[2] or " "))
+        size = ceil(float(found[1]) * (1000 if found[3] == "b" else 1024) ** " kmgt".index(found[2] or " "))
+        report(doubt_of_size(str(value), size), value, param, ctx)
+        return size
 
 
 class NonEmptyPath(PathType):
@@ -265,7 +273,9 @@ NON_EMPTY: Final = Text(non_empty)
 HOST_PORT: Final = Text(_host_port)
 LOCATION: Final = BackupLocation()
 TAGS: Final = Tags()
-TIMEOUT: Final = Seconds(0, SECONDS_MAX, min_open=True)
+USUAL_WAIT: Final = Usual(ms_step=500)
+USUAL_BACKUP_INTERVAL: Final = Usual(from_s=60, meant_unit="h")
+TIMEOUT: Final = Seconds(0, SECONDS_MAX, min_open=True, usual=USUAL_WAIT)
 FILE: Final = NonEmptyPath(dir_okay=False, path_type=Path)
 FOLDER: Final = NonEmptyPath(file_okay=False, path_type=Path)
 INPUT_PATH: Final = NonEmptyPath(dir_okay=False, allow_dash=True)

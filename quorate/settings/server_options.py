@@ -21,7 +21,8 @@ from actors.config import (
     RaftTiming,
 )
 from quorate.settings.config_file import config_option, name_origin
-from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, Setting, doubts_of, environment, unknown_variables
+from quorate.settings.doubts import Usual, doubts_of
+from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, Setting, environment, unknown_variables
 from quorate.settings.log_setup import FORMATS, LEVELS
 from quorate.settings.option_types import (
     FILE,
@@ -29,6 +30,8 @@ from quorate.settings.option_types import (
     LOCATION,
     NON_EMPTY,
     TAGS,
+    USUAL_BACKUP_INTERVAL,
+    USUAL_WAIT,
     Choice,
     HostPort,
     Line,
@@ -45,6 +48,7 @@ from transport.telemetry.logs import logger
 _log = logger("quorate.node")
 
 DEFAULTS: Final = NodeConfig(data_dir="quorate-data")
+_USUAL_RETENTION: Final = Usual(from_s=3600, meant_unit="d", may_be_months=True)
 
 
 def _http(text: str) -> str:
@@ -209,7 +213,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--dead-server-timeout",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=Usual(from_s=300, meant_unit="h")),
         show_default="72 hours",
         metavar="SECONDS",
         help="Remove a server from Raft once it has been failed for this long; 0 for never.",
@@ -227,7 +231,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--stop-timeout",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=USUAL_WAIT),
         show_default=True,
         metavar="SECONDS",
         help="End within this time after SIGTERM, with the handover and a final backup.  Keep it below the time after "
@@ -255,14 +259,14 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--compact-after",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=Usual(from_s=300, meant_unit="h")),
         metavar="SECONDS",
         help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history also "
         "ends by --history-age and --history-size.  [default: never]",
     ),
     _option(
         "--history-age",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=Usual(from_s=60, meant_unit="h")),
         metavar="SECONDS",
         help="Keep changes this long for watches and reads at a revision, also over restarts, unless they are "
         f"compacted or exceed --history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
@@ -290,14 +294,14 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--ship-every",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=Usual(ms_step=50)),
         show_default="1s",
         metavar="SECONDS",
         help="Send the latest changes to --backup-to at this interval.  The loss of all disks costs about so much.",
     ),
     _option(
         "--backup-every",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=USUAL_BACKUP_INTERVAL),
         show_default="5min",
         metavar="SECONDS",
         help="Back up at this interval, if the store has changed.",
@@ -310,7 +314,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--backup-retain",
-        type=Seconds(min=0),
+        type=Seconds(min=0, usual=_USUAL_RETENTION),
         metavar="SECONDS",
         help="Keep the changes of this time at --backup-to, and a backup of each day.  With 0, keep only what "
         "--backup-keep reaches.  [default: 7d, or 0 if --backup-keep is given]",
@@ -394,6 +398,12 @@ def read_settings(
     config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
     if checks:
         config.check()
+        # A number in a NodeConfig has passed no option's type.
+        if "backup_retain" not in options and 0 < (retain := config.backup_retain or 0) < _USUAL_RETENTION.from_s:
+            doubts_of(context).append(
+                f"NodeConfig(backup_retain={retain:g}) keeps changes for {retain:g} seconds. "
+                f"Write {retain:g} * 86_400 if you mean days"
+            )
     for line in environment_warnings(config, context) if warns else ():
         _log.warning("%s", line)
     return config

@@ -108,7 +108,8 @@ def member_names(meaning: Any) -> list[str]:
     return found[1].split("|") if found else []
 
 
-def _without_name(meaning: Any) -> Any:
+def without_name(meaning: Any) -> Any:
+    """The value of a member.  Any other meaning stays as it is."""
     if isinstance(meaning, str) and (found := _MEMBER(meaning)):
         with suppress(ValueError):
             return json.loads(found[2])
@@ -117,7 +118,7 @@ def _without_name(meaning: Any) -> Any:
 
 def sort_key(meaning: Any) -> str:
     """Orders the items of a set or the keys of a dict, whatever their members are called."""
-    return str(_without_name(meaning))
+    return str(without_name(meaning))
 
 
 def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
@@ -135,7 +136,7 @@ def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
     if isinstance(value, Decimal) and old != new:
         with suppress(ArithmeticError):
             return Decimal(str(old)) == value
-    old, new = _without_name(old), _without_name(new)
+    old, new = without_name(old), without_name(new)
     return bool(old == new) and isinstance(old, bool) == isinstance(new, bool)
 
 

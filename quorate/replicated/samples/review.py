@@ -10,7 +10,7 @@ that default to "paid". The sample of the first version goes through the stages 
 4. `_noted_findings` turns the note into a finding: in a row that lacks `plan`, "free" now reads as "paid".
 5. `_index_findings` tries each index on the old row. An index on `plan` may miss it, because no plan is stored.
 6. The next history has the old row with its new meaning, and then the new sample. `check_shape` saves that history
-   only if the user accepts the findings.
+   only if the user accepts the findings. If the source did not spell out "paid", it would save a digest instead.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from quorate.replicated.encoding.shape_changes import Finding, Harm
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.samples.candidates import Candidates
+from quorate.replicated.samples.digests import Concealer, has_digests, revealed
 from quorate.replicated.samples.history import History, Sample, Version, pack, unpack
 from quorate.replicated.samples.meanings import (
     VARIES,
@@ -88,6 +89,7 @@ class Review:
         self._members: dict[str, set[str]] = defaultdict(set)
         self._varies: set[str] = set()
         self._fresh: list[Any] = []
+        self._concealer = Concealer(subject.codec, new)
 
     def run(self, history: History | None, varies: Collection[str]) -> tuple[list[Finding], History]:
         """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""
@@ -109,9 +111,11 @@ class Review:
 
     def _write_samples(self, past: History, *, is_past_known: bool) -> tuple[Version, list[str]]:
         """The samples of the new class, and the paths for which it could write none."""
-        subject, writer = self._subject, Writer(self._codec, omits=not is_past_known)
+        subject, writer = self._subject, Writer(self._codec, self._concealer, omits=not is_past_known)
         usual, edits = Candidates(self._new).of(self._new.fields[subject.field].of[subject.part])
         rows = writer.rows(usual, edits, [one.row for one in past.versions])
+        # Real rows have these fields, so a change of the default does not harm them.
+        self._varies |= {subject.locate(self._new, place)[0] for place in writer.withheld}
         distinct = {text_of(row): row for row in rows}.values()
         self._fresh = [row for row in distinct if not refusal(self._codec, row)]
         samples = [Sample(row, self._read(row)) for row in self._fresh]
@@ -148,15 +152,18 @@ class Review:
 
     def _next_history(self, versions: list[Version], gaps: list[str]) -> History:
         """The history for the file. The faults that the indexes have on its samples count as accepted from then on."""
-        saved = pack(versions)
-        samples = [sample for version in saved for sample in unpack(version)]
+        samples = [sample for version in pack(versions) for sample in unpack(version)]
         accepted = [fault for index in self._indexes() for fault in self._index_faults(index, samples)]
+        saved = pack([*map(self._concealed, version)] for version in versions)
         return History(saved, gaps, sorted(self._varies), accepted)
 
     # --- their parts --------------------------------------------------------------------------------------------------
 
     def _indexes(self) -> list[IndexLayout]:
         return sorted(self._subject.indexes, key=lambda one: one.names)
+
+    def _concealed(self, sample: Sample) -> Sample:
+        return Sample(sample.row, self._concealer.concealed(sample.meaning, sample.row, sample.row))
 
     def _path(self, place: TreePath) -> str:
         return self._subject.locate(self._old, place)[0]
@@ -205,9 +212,14 @@ class Review:
             if () in refused:
                 return
             meant = patched(meant, dict.fromkeys(refused, VARIES))
+        if has_digests(meant):
+            meant = revealed(meant, meaning_of(self._codec.decode(to_json(row), "")))
         means = self._read(row, meant)
         for place, old, new in self._differences(meant, means, ()):
-            self._note_change(self._path(place), old, new, is_default=self._lacks(row, place))
+            # Findings end up in the logs of CI, so they show no more than the file does.
+            saved = get(sample.meaning, place)
+            shown = saved if has_digests(saved) else old, self._concealer.concealed(new, row, get(row, place))
+            self._note_change(self._path(place), *shown, is_default=self._lacks(row, place))
         yield _Reading(Sample(row, meant), Sample(row, means))
 
     def _lacks(self, row: Any, place: TreePath) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.samples.candidates import Edit
+from quorate.replicated.samples.digests import Concealer
 from quorate.replicated.samples.meanings import looks_generated
 from quorate.replicated.samples.trees import ABSENT, TreePath, diff, get, leaves, patched, put
 
@@ -46,10 +47,12 @@ def refusal(codec: ValueCodec, row: Any, *, writes: bool = False) -> RowRefusal 
 class Writer:
     """Makes the sample rows of one field.  omits: also make a row without each field that has a default."""
 
-    def __init__(self, codec: ValueCodec, *, omits: bool) -> None:
-        self._codec, self._omits = codec, omits
+    def __init__(self, codec: ValueCodec, concealer: Concealer, *, omits: bool) -> None:
+        self._codec, self._concealer, self._omits = codec, concealer, omits
         self.gaps: set[TreePath] = set()
         """The places that have no sample, or none of some option."""
+        self.withheld: set[TreePath] = set()
+        """The places that a sample leaves empty, because the class takes nothing there but its computed default."""
 
     def rows(self, usual: Any, edits: Sequence[Edit], earlier: Sequence[Any]) -> list[Any]:
         """A usual row as it is stored, and then its variants.  earlier: rows whose values may fill the gaps."""
@@ -69,6 +72,7 @@ class Writer:
         first, unstable = self._written(row)
         yield first
         self.gaps |= unstable
+        self.withheld |= self._computed(row, self._stored(row))
         lacking = {edit.place for edit in edits if not edit.is_empty and edit.role == "edge"}
         lacking = {place for place in lacking if Edit(place, get(row, place)).is_empty}
         for edit in edits:
@@ -103,13 +107,21 @@ class Writer:
             yield from self._variants(row, found, option.inner)
 
     def _written(self, row: Any) -> tuple[Any, set[TreePath]]:
-        """A row as the class stores it, and the places that differ each time.  Those keep the given value."""
-        first, second = (json.loads(self._codec.encode(self._codec.decode(to_json(row), ""))) for _ in range(2))
-        unstable = {*diff(first, second)}
+        """A row as the class stores it, and the places that may differ next time.  Those keep the given value."""
+        first, second = self._stored(row), self._stored(row)
+        unstable = {*diff(first, second), *self._computed(row, first)}
         unstable |= {
             place for at, new in diff(row, first).items() for place, one in leaves(new, at) if looks_generated(one)
         }
         return patched(first, {place: get(row, place) for place in sorted(unstable)}), unstable
+
+    def _stored(self, row: Any) -> Any:
+        return json.loads(self._codec.encode(self._codec.decode(to_json(row), "")))
+
+    def _computed(self, row: Any, stored: Any) -> set[TreePath]:
+        """The places that the class fills with a computed default, which must not get into the file."""
+        changes = diff(row, stored).items()
+        return {place for place, new in changes if self._concealer.concealed(new, row, get(row, place)) != new}
 
     def _search(self, start: Any, edits: Sequence[Edit]) -> Any:
         """A row that the class takes, without empty values if it can be; or ABSENT."""

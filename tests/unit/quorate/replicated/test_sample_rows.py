@@ -1,8 +1,9 @@
 """`check_shape` reads the sample rows of earlier versions, and finds what no type shows."""
 
 import json
+import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from secrets import token_hex
 from uuid import UUID, uuid4
@@ -258,3 +259,73 @@ def test_a_uuid_that_the_source_spells_out_is_no_random_default(file):
     first, second = UUID("9f1c2a34-5b6d-4e7f-8a9b-0c1d2e3f4a5b"), UUID("1b7e0c52-3a4d-4f60-9c8b-7d6e5f4a3b2c")
     assert not told(file, bank(), version(first), version(first))
     assert told(file, version(second)).keys() == {("users.tenant", MEANING)}
+
+
+@pytest.fixture
+def secret(monkeypatch):
+    monkeypatch.setenv("KEY", text := "7305918246")
+    return text
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "key: str = os.environ['KEY']",
+        "key: int = Field(default_factory=lambda: int(os.environ['KEY']) // 100)",
+        "key: bytes = os.environ['KEY'].encode()",
+        "key: list[str] = ['Bearer ' + os.environ['KEY']]",
+        "key: dict[str, bool] = {os.environ['KEY']: True}",
+        "key: Role = Role(token=os.environ['KEY'])",
+        "key: Annotated[str, AfterValidator(lambda s: s or os.environ['KEY'])] = Field('', validate_default=True)",
+    ],
+)
+def test_a_default_from_the_environment_is_compared_but_never_shown(file, secret, monkeypatch, line):
+    role = "pydantic.create_model('Login', token=(str, ...))"
+    assert not told(file, bank(role=role), bank(line, role=role))
+    assert secret[:8] not in file.read_text()
+    monkeypatch.setenv("KEY", secret[::-1])
+    (text,) = told(file, bank(line, role=role)).values()
+    assert re.search("<digest ....>.* now reads as .*<digest ....>", text)
+    assert secret[::-1][:8] not in text + file.read_text()
+
+
+def test_a_secret_that_is_the_only_valid_value_does_not_become_a_sample(file, secret, monkeypatch):
+    line = "key: Annotated[str, need(lambda text: text == os.environ['KEY'])] = os.environ['KEY']"
+    with pytest.warns(UserWarning, match=r"no sample of users\.key"):
+        check_shape(bank(line), file)
+    assert secret not in file.read_text()
+    monkeypatch.setenv("KEY", "another")
+    assert not told(file, bank(line))
+
+
+def test_a_file_with_a_plain_secret_passes_and_loses_it(file, secret, monkeypatch):
+    @dataclass
+    class User:
+        name: str
+        plan: str = "free"
+        key: str = field(default_factory=lambda: os.environ["KEY"][::-1])
+
+    class Bank(Replicated, name="bank"):
+        users: Table[int, User]
+
+    told(file, bank(), Bank)
+    saved = file.read_text()
+    assert '"/plan": "free"' in saved
+    # The digest is a stored format.
+    file.write_text(plain := saved.replace("<digest 1964>", secret[::-1]))
+    assert plain != saved
+    with monkeypatch.context() as patch:
+        patch.setenv("CI", "true")
+        check_shape(Bank, file)
+    check_shape(Bank, file)
+    assert file.read_text() == saved
+    file.write_text(saved.replace('"/plan": "free"', '"/plan": "trial"'))
+    assert '"trial" now reads as "free"' in told(file, Bank)["users.plan", MEANING]
+
+
+def test_a_concealed_default_may_become_a_member_or_another_kind_of_number(file):
+    role = "Enum('Role', {'FREE': 'free'})"
+    before = bank("plan: str = 'free'", "rate: int = 60 * 60", role=role)
+    after = bank("plan: Role = Role.FREE", "rate: float = 3600.0", role=role)
+    assert not told(file, bank(), before)
+    assert not [path for path, harm in told(file, after) if harm == MEANING]

@@ -1,0 +1,95 @@
+"""Keeps computed defaults out of the file, because a default from the environment may be a secret.
+
+The file has a digest in place of each default that the source of the record's module does not spell out. So the check
+still sees when such a default changes. The digest is a stored format.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from functools import cache
+from hashlib import sha256
+from typing import Any, Final
+
+from quorate.replicated.encoding.shapes import Shape
+from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.samples.meanings import is_literal, without_name
+from quorate.replicated.samples.trees import ABSENT, children, leaves, text_of
+
+_DIGITS: Final = 4
+"""So few that countless texts share each digest. A longer one would let a reader confirm the guess of a password."""
+_DIGEST: Final = re.compile(f"<digest [0-9a-f]{{{_DIGITS}}}>")
+_EMPTY_BYTES: Final = repr(b"")
+
+
+class Concealer:
+    """Replaces the computed defaults of one field's rows with digests."""
+
+    def __init__(self, codec: ValueCodec, shape: Shape) -> None:
+        self._codec = codec
+        self._field_names = {name for record in shape.records.values() for name in record.fields}
+        self._literals: set[str] = set()
+
+    def concealed(self, tree: Any, row: Any, given: Any) -> Any:
+        """What the class has made of a row, or of a part of it, with digests for what the class has filled in.
+
+        given: the row or its part. The class must be able to read the row.
+        """
+        value = cache(lambda: self._codec.decode(to_json(row), ""))
+
+        def is_public(leaf: Any) -> bool:
+            if (text := text_of(leaf)) in self._literals or leaf == _EMPTY_BYTES or _is_digest(leaf):
+                return True
+            if is_literal(leaf, value()):
+                self._literals.add(text)
+                return True
+            return any(leaf == own for _, own in leaves(row))
+
+        return self._conceal(tree, given, is_public)
+
+    def _conceal(self, tree: Any, given: Any, is_public: Callable[[Any], bool]) -> Any:
+        # `__post_init__` and validators often put a default in place of None or "".
+        is_filled_in, parts = not given or given == ABSENT, children(given)
+        if tree == given or not (is_filled_in or parts):
+            return tree
+        if isinstance(tree, list):
+            return [self._conceal(item, parts.get(step, ABSENT), is_public) for step, item in children(tree).items()]
+        if not isinstance(tree, dict):
+            return _digest(tree) if is_filled_in and not is_public(tree) else tree
+        if is_filled_in and not all(key in self._field_names or is_public(key) for key in tree):
+            return _digest(tree)  # The keys of a dict can be secret too.
+        return {key: self._conceal(item, parts.get(key, ABSENT), is_public) for key, item in tree.items()}
+
+
+def has_digests(meaning: Any) -> bool:
+    """Whether a part of a meaning is concealed."""
+    return _DIGEST.search(text_of(meaning)) is not None
+
+
+def revealed(saved: Any, meaning: Any) -> Any:
+    """A saved meaning, with the present value in place of each digest that still matches it."""
+    if _is_digest(saved):
+        return meaning if saved == _digest(meaning) else saved
+    present = children(meaning)
+    parts = {step: revealed(item, present.get(step, ABSENT)) for step, item in children(saved).items()}
+    if isinstance(saved, list):
+        return [*parts.values()]
+    return parts if isinstance(saved, dict) else saved
+
+
+def _is_digest(leaf: Any) -> bool:
+    return isinstance(leaf, str) and _DIGEST.fullmatch(leaf) is not None
+
+
+def _digest(meaning: Any) -> str:
+    # A value keeps its digest if it becomes a member of an enum, or another kind of number.
+    plain = without_name(meaning)
+    is_number = type(plain) in (int, float) or isinstance(getattr(meaning, "value", None), Decimal)
+    text = _number_text(Decimal(str(plain))) if is_number else text_of(plain)
+    return f"<digest {sha256(text.encode(errors='surrogatepass')).hexdigest()[:_DIGITS]}>"
+
+
+def _number_text(number: Decimal) -> str:
+    return str(number.as_integer_ratio() if number.is_finite() else number)

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Any, BinaryIO, Final, TypeVar
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
 import click
+import msgspec
 
 from actors.console.views import table
 from commands.common.groups import Group
@@ -28,12 +31,15 @@ from storage.kv.messages.json_codec import (
     update_report,
 )
 from storage.kv.messages.keys import key_bytes, prefix_span
-from transport.client.errors import ClientError, OutcomeUnknown
+from transport.client.errors import ClientError, NotFound, OutcomeUnknown, Refused, TooLarge
 from transport.errors import QuorateError
 from transport.frozen_texts import ETCD_STORE_PREFIX, OWN_PREFIX
 from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import LINEARIZABLE, STALE
-from transport.util.text import shell_quoted, shortened
+from transport.util.text import escaped, shell_quoted, shortened
+
+if TYPE_CHECKING:
+    from commands.exports.single_rows import SingleRows
 
 T = TypeVar("T")
 
@@ -90,8 +96,15 @@ def kv() -> None:
 @click.option("--lease", type=LEASE, metavar="ID", help="Remove KEY when this lease ends: see 'lease grant'.")
 @remote_command()
 def put(remote: Remote, key: str, value: str, lease: int | None) -> None:
-    """Set KEY to VALUE.  If VALUE is -, it is read from stdin."""
-    _change(remote, key, store.put(key, _new_value(value), lease or 0))
+    """Set KEY to VALUE.  If VALUE is -, it is read from stdin.
+
+    KEY can name a row of a table, as in replicated/CLASS/default/TABLE/7.  If the class cannot read the new value, the
+    value is written with a warning.
+    """
+    new, rows = _new_value(value), _rows_of(remote, [key])
+    key = _meant_key(remote, rows, key)
+    _change(remote, key, store.put(key, new, lease or 0))
+    _warn_of_misfits(rows, {key: new})
 
 
 @kv.command("get")
@@ -103,8 +116,17 @@ def get_key(remote: Remote, key: str, revision: int, consistency: str) -> None:
     """Print the value of KEY.
 
     A pipe or a file gets exactly its bytes.  On a terminal control characters are escaped.
+
+    KEY can name a row of a table, as in replicated/CLASS/default/TABLE/7.
     """
-    found, age = _read(remote, store.get(key, revision), consistency, store.Found)
+    try:
+        found, age = _read(remote, store.get(key, revision), consistency, store.Found)
+    except NotFound:
+        rows = _rows_of(remote, [key], consistency)
+        if not rows or (stored := rows.stored_key(key)) == key:
+            raise
+        _say_stored_key(stored)
+        found, age = _read(remote, store.get(stored, revision), consistency, store.Found)
     if remote.form == "table":
         _print_raw(found.value)
     else:
@@ -126,8 +148,14 @@ def delete_key(remote: Remote, key: str, is_prefix: bool, is_all: bool) -> None:
         raise click.UsageError("the empty prefix would remove every key: name a prefix, or add --all")
     if is_prefix:
         remote.show(_delete_prefix(remote, key), "deleted {deleted}; revision {revision}".format_map)
-    else:
+        return
+    try:
         _change(remote, key, store.delete(key))
+    except NotFound as error:
+        # It must not delete that row itself: a repeated delete of a misspelled key would then remove the real row.
+        if (rows := _rows_of(remote, [key])) and (stored := rows.stored_key(key)) != key:
+            raise NotFound(f"{error}; to delete the table's row, give its stored key {shell_quoted(stored)}") from None
+        raise
 
 
 def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
@@ -193,7 +221,10 @@ def compare_and_set(remote: Remote, key: str, values: tuple[str, ...], absent: b
     if len(values) != (1 if absent else 2):
         raise click.UsageError("write KEY OLD NEW, or --absent KEY NEW for a key that must not exist")
     old = None if absent else _bytes(values[0])
-    _change(remote, key, store.cas(key, old, _new_value(values[-1])))
+    new, rows = _new_value(values[-1]), _rows_of(remote, [key])
+    key = _meant_key(remote, rows, key)
+    _change(remote, key, store.cas(key, old, new))
+    _warn_of_misfits(rows, {key: new})
 
 
 @kv.command("txn")
@@ -223,8 +254,11 @@ def transact(remote: Remote, file: BinaryIO) -> None:
     reason = command_error(command)
     if reason is not None:
         raise QuorateError(reason.message)
+    txn = msgspec.msgpack.decode(command, type=store.Txn)
+    rows = _rows_of(remote, [*_puts(txn.then), *_puts(txn.otherwise)])
     report = answer_report(propose(remote, command, store.Answered))
     remote.show(for_format(remote, report), _txn_view)
+    _warn_of_misfits(rows, _puts(txn.then if report["succeeded"] else txn.otherwise))
     if not report["succeeded"]:
         raise click.exceptions.Exit(1)
 
@@ -272,6 +306,59 @@ def compact(remote: Remote, revision: int | None) -> None:
                 why = error.message.removeprefix(ETCD_STORE_PREFIX).removeprefix(OWN_PREFIX)
                 raise QuorateError(f"cannot compact at revision {revision}: {why}") from None
     remote.show({"revision": revision}, lambda _: f"the history before revision {revision} is compacted")
+
+
+# --- rows of replicated classes ---------------------------------------------------------------------------------------
+
+
+def _rows_of(remote: Remote, keys: Iterable[str], consistency: str = LINEARIZABLE) -> SingleRows | None:
+    """What the stored shapes say about some keys; None if no key belongs to a class."""
+    if not (keys := [key for key in keys if key.startswith("replicated/")]):
+        return None
+    # These take longer to import than a command on a plain key may run.
+    from actors.gateway.admission.permissions import missing_right
+    from commands.exports.single_rows import SingleRows
+    from transport.keys import load
+
+    grant = load(remote.key_file).grant if remote.key_file else None
+    with remote.client() as client:
+
+        def value_of(key: str) -> bytes | None:
+            # The server would log a refused read as an incident.
+            if not (grant and missing_right(grant.role, grant.prefixes, "read", [key])):
+                with suppress(NotFound, Refused, TooLarge):
+                    query = store.get(key)
+                    answer = client.read_stale(query).answer if consistency == STALE else client.read(query)
+                    return result_of(answer, store.Found).value
+            return None
+
+        return SingleRows(keys, value_of)
+
+
+def _meant_key(remote: Remote, rows: SingleRows | None, key: str) -> str:
+    """The stored key of the row that a key names.  A key that exists as it is typed means itself, as for `get`."""
+    if not rows or (stored := rows.stored_key(key)) == key:
+        return key
+    try:
+        _read(remote, store.get(key), LINEARIZABLE, store.Found)
+    except NotFound:
+        _say_stored_key(stored)
+        return stored
+    return key
+
+
+def _say_stored_key(key: str) -> None:
+    say(f"the table stores this row as {escaped(key)}", err=True)
+
+
+def _puts(operations: Iterable[store.Op]) -> dict[str, bytes]:
+    return {one.key: one.value for one in operations if isinstance(one, store.Put)}
+
+
+def _warn_of_misfits(rows: SingleRows | None, written: dict[str, bytes]) -> None:
+    for key, value in written.items():
+        if rows and (warning := rows.warning(key, value)):
+            say(f"warning: {warning}", err=True)
 
 
 # --- requests and answers ---------------------------------------------------------------------------------------------

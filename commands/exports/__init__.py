@@ -7,6 +7,8 @@
 - lines.py, database.py: the .jsonl and the .sqlite file; sql_values.py: its Decimals, times and absent fields
 - checked_file.py: the rows of a file that was read to its end
 - row_check.py: whether a class can read a row; shape_reader.py: reading it by one stored shape
+- model_values.py: the values that no Pydantic model reads
+- single_rows.py: finding and checking the rows that `kv` reads and writes
 - importer.py, unique.py: writing them beside traffic, and keeping unique values unique; store.py: their requests
 - bulk_load.py: the quick way into a table that has neither rows nor indexes
 """

@@ -29,7 +29,7 @@ from commands.exports.deleted import deleted_rows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import Line, LineError, line_of, rows_in
 from commands.exports.row_check import RowCheck
-from commands.exports.rows import ExportRow, Shapes, check_server, counts_as_row, is_passing, shape_keys
+from commands.exports.rows import ExportRow, Shapes, check_server, counts_as_row, holds_shapes, is_passing, shape_keys
 from commands.exports.source import PrefixSource
 from commands.exports.store import Store
 from quorate.errors import StoreFull
@@ -214,9 +214,14 @@ class _BackupRows:
         return BackupReader(self._backup, self._name)
 
     def lines(self) -> Iterator[bytes]:
-        """The rows as JSON lines. An import takes them all, also one that its class cannot read."""
+        """The rows as JSON lines. An import takes them all, also one that its class cannot read.
+
+        Shapes are given as text too. That tells an import that this export has marked all rows that it would refuse.
+        Release 0.6.0 marked fewer, and its import would refuse a new member of a line.
+        """
         check = RowCheck(self.shapes)
-        return (line_of(row, is_verbatim=check.is_unreadable(row)) for row in self.rows("written"))
+        for row in self.rows("written"):
+            yield line_of(row, is_verbatim=holds_shapes(row.key) or check.is_unreadable(row))
 
     def rows(self, verb: str) -> Iterator[ExportRow]:
         """One pass, which shows its progress."""
@@ -278,7 +283,7 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
             check_server(remote.ask("status"))
             client = opened.enter_context(sync_client_to(destination, remote.timeout_s))
             importer = Importer(Store(client, _grant_of(remote)), checked, source.shapes, Options(**options))
-            _warn(importer.check(looks_unedited=source.looks_unedited))
+            _warn(importer.check(looks_unedited=source.looks_unedited, older_classes=source.older_classes))
         with _failing_with("nothing was imported" if options["dry_run"] else "the rows so far stay, so run it again"):
             importer.run()
         _warn(checked.warnings())
@@ -322,6 +327,8 @@ class _Input:
         self.shapes = Shapes()
         self.looks_unedited = True
         """Whether all lines are compact, and in the order of their keys."""
+        self.older_classes: set[str] = set()
+        """The classes whose shapes the file gives as the exports up to release 0.6.0 did."""
 
     def lines(self) -> Generator[Line, None, None]:
         """Read the whole file, and yield the lines of the prefixes."""
@@ -335,7 +342,8 @@ class _Input:
             ):
                 for line in rows_in(file):
                     key, value, _ = line.row
-                    self.shapes.add(key, value)
+                    if (described := self.shapes.add(key, value)) and not line.is_verbatim:
+                        self.older_classes.add(described)
                     self.looks_unedited &= line.is_compact and (last < key or key_bytes(last) < key_bytes(key))
                     last = key
                     if key.startswith(self._prefixes or ""):

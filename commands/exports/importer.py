@@ -96,9 +96,10 @@ class Importer:
         self._new_table: str | None = None
         """Where the latest batch ended, if all its rows were added."""
 
-    def check(self, *, looks_unedited: bool) -> list[str]:
+    def check(self, *, looks_unedited: bool, older_classes: Collection[str]) -> list[str]:
         """Returns a warning for each kind of row that its class may not read.
 
+        older_classes: those whose rows an `export` up to release 0.6.0 has written.
         Raises LineError for a row that it cannot read, and Refused unless the key file allows the whole import.
         """
         # `export` gives an unreadable row as text, but that of 0.5.0 did not, and none can tell without the leeway.
@@ -121,7 +122,10 @@ class Importer:
                     raise LineError(number, refusal.message)
                 self._file.set_value(key, value)
             if (misfit := field.misfit(name, value)) and self._as_written(ExportRow(key, value)):
-                if not (doubt := misfit.doubt or self._excuse(key_path, unmarked, is_verbatim=is_verbatim)):
+                is_older = (key_path.name, key_path.field) in unmarked or (
+                    looks_unedited and key_path.name in older_classes and field.passed_in_0_6(name, value)
+                )
+                if not (doubt := misfit.doubt or self._excuse(is_verbatim=is_verbatim, is_older=is_older)):
                     advice = "correct or remove the line, or add --unreadable"
                     raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.200}; {advice}")
                 kind = key_path.name, key_path.field, path_in(misfit.why), doubt
@@ -144,11 +148,11 @@ class Importer:
                 if value:
                     self._shapes.add(key, value)
 
-    def _excuse(self, key_path: KeyPath, unmarked: Collection[tuple[str, str]], *, is_verbatim: bool) -> str:
+    def _excuse(self, *, is_verbatim: bool, is_older: bool) -> str:
         """Why a row is taken although its class cannot read it; "" if it is not."""
         if is_verbatim:
             return "the class cannot read it, but the line gives it as it was stored"
-        if (key_path.name, key_path.field) in unmarked:
+        if is_older:
             return "the class cannot read it, but the file looks like an unedited export of older data"
         return "the class cannot read it" if self._options.unreadable else ""
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set
-from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from commands.exports.lines import exact_number
 from commands.exports.rows import ExportRow, KeyPath, Shapes, key_path_of
-from commands.exports.shape_reader import ShapeReader
+from commands.exports.shape_reader import ShapeReader, Takes
 from quorate.replicated.encoding.leeway import CONVERTED, KEY, LAX, ROW, Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from transport.frozen_texts import MSGSPEC_PATH
@@ -58,12 +57,10 @@ class RowCheck:
         return self._fields[key]
 
     def is_unreadable(self, row: ExportRow) -> bool:
-        """Whether an import would refuse the row."""
-        misfit = (
-            (key_path := key_path_of(row.key))
-            and (field := self.of(key_path))
-            and field.misfit(key_path.row or "", row.value)
-        )
+        """Whether an import may refuse the row. By then the cluster may know more about the class's constraints."""
+        if not (key_path := key_path_of(row.key)) or not (field := self.of(key_path)):
+            return False
+        misfit = field.misfit(key_path.row or "", row.value, Takes.WITHIN_ALL_LIMITS)
         return bool(misfit and not misfit.doubt)
 
 
@@ -74,20 +71,32 @@ class FieldCheck:
         if leeway is None:
             leeway = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
         self._versions, self._field, self._leeway = versions, field, leeway
-        self._latest = ShapeReader(versions[0], field, leeway, is_lenient=False) if versions else None
+        self._latest = ShapeReader(versions[0], field, leeway, Takes.WRITTEN) if versions else None
+        self._lenient: dict[Takes, list[ShapeReader]] = {}
         self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
 
-    @cached_property
-    def _lenient(self) -> list[ShapeReader]:
-        return [ShapeReader(shape, self._field, self._leeway, is_lenient=True) for shape in self._versions]
+    def _readers(self, takes: Takes) -> list[ShapeReader]:
+        if takes not in self._lenient:
+            self._lenient[takes] = [ShapeReader(shape, self._field, self._leeway, takes) for shape in self._versions]
+        return self._lenient[takes]
 
-    def misfit(self, key: str, value: bytes) -> Misfit | None:
-        """None for a row that fits. key: what follows the table's prefix."""
+    def has_key(self, key: str) -> bool:
+        """Whether some release of the class spells a key so."""
+        return any(reader.has_key(key) for reader in self._readers(Takes.CONVERTIBLE))
+
+    def stored_key(self, typed: str) -> str:
+        """How the table stores a key such as 7. A text that is a stored key in some release stays as it is."""
+        if self._latest is None or self.has_key(typed):
+            return typed
+        return self._latest.stored_key(typed) or typed
+
+    def misfit(self, key: str, value: bytes, takes: Takes = Takes.CONVERTIBLE) -> Misfit | None:
+        """None for a row that fits. key: what follows the table's prefix. takes: which rows are only doubted."""
         if self._latest is None:
             return Misfit("The class has no such field", "an earlier or a later release may have it")
         if not (why := self._latest.why_not(key, value)):
             return None
-        latest, *earlier = self._lenient
+        latest, *earlier = self._readers(takes)
         if not (surely := latest.why_not(key, value)):
             return Misfit(why, "the class may convert it")
         # The first error has the plainer words, but may be about a part that the class converts.
@@ -95,6 +104,10 @@ class FieldCheck:
             why = surely
         is_earlier = any(not reader.why_not(key, value) for reader in earlier)
         return Misfit(why, "it fits another release of the class" if is_earlier else "")
+
+    def passed_in_0_6(self, key: str, value: bytes) -> bool:
+        """Whether the `export` of release 0.6.0 would have given a row without a mark."""
+        return any(not reader.why_not(key, value) for reader in self._readers(Takes.UNMARKED_BY_0_6))
 
     def with_exact_decimals(self, value: bytes) -> bytes:
         """The value with "19.90" for a Decimal's 19.90, which Pydantic would read through a float."""

@@ -112,6 +112,11 @@ def is_schema(key: str) -> bool:
     return "/~" in key and bool(_INDEX(key) or _SHAPES(key))
 
 
+def holds_shapes(key: str) -> bool:
+    """Whether a key holds the shapes of a class."""
+    return "~shape" in key and _SHAPES(key) is not None
+
+
 def is_due_time(key: str) -> bool:
     """Whether a key has the last due time of a schedule. An old one would make the schedule append again."""
     return "/~" in key and _SCHEDULE(key) is not None
@@ -175,10 +180,10 @@ class Shapes:
         self._latest: dict[tuple[str, str], Shape] = {}
         self._was_unique: defaultdict[tuple[str, str, IndexParts], bool] = defaultdict(bool)
 
-    def add(self, key: str, value: bytes) -> None:
-        """Take the shapes in a key, if it has some that this release can read."""
+    def add(self, key: str, value: bytes) -> str:
+        """Take the shapes in a key, if this release can read them. Returns their class, or "" for any other key."""
         if "~shape" not in key or not (found := _SHAPES(key)):
-            return
+            return ""
         name = found[1] or found[2]
         with suppress(*UNDECODABLE):
             for entry in msgspec.json.decode(value, type=list[MarkedShape]):
@@ -193,6 +198,7 @@ class Shapes:
                         self._unique[name, field][entry.by] = [one.parts for one in indexes if one.unique]
                         for one in indexes:
                             self._was_unique[name, field, one.parts] |= one.unique
+        return name
 
     def without_leeway(self) -> set[tuple[str, str]]:
         """The classes and fields that only programs of 0.5.0 have described."""

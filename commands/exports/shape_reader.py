@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Set
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
-from functools import reduce
+from enum import Enum, auto
+from functools import partial, reduce
 from operator import or_
 from types import GenericAlias
 from typing import Annotated, Any, ClassVar, Final, Literal, Union
@@ -20,8 +20,9 @@ from uuid import UUID
 import msgspec
 from msgspec import Meta
 
+from commands.exports import model_values
 from quorate.replicated.encoding.layout import KeyCodec
-from quorate.replicated.encoding.leeway import CONVERTED, FLAG, KEY, LAX, LIMITED, ROW, Mark
+from quorate.replicated.encoding.leeway import CONVERTED, FLAG, KEY, LAX, LIMITED, ROW, Mark, enforced
 from quorate.replicated.encoding.shapes import Shape, Type
 
 _SCALARS: Final[dict[str, Any]] = {"None": None} | {
@@ -39,7 +40,7 @@ _LAX_SCALARS: Final[dict[str, Any]] = {
     "UUID": Annotated[str, Meta(min_length=32)],
     "None": None,
 }
-"""At least all that Pydantic takes for each type, under any config."""
+"""A rough bound on what Pydantic takes for each type. model_values.py has a close one."""
 _KEY_EXAMPLES: Final = {
     "int": f"{7:020}",
     "UUID": str(UUID(int=0xABC)),
@@ -48,26 +49,39 @@ _KEY_EXAMPLES: Final = {
 }
 
 
-class ShapeReader:
-    """Reads one field of a class. is_lenient: it takes all that the class may convert, and not only what it writes."""
+class Takes(Enum):
+    """Which rows a reader takes. Each takes at least those of the one before it."""
 
-    def __init__(self, shape: Shape, field: str, leeway: Set[Mark], *, is_lenient: bool) -> None:
-        self._shape, self._field, self._leeway, self._is_lenient = shape, field, leeway, is_lenient
+    WRITTEN = auto()
+    """Those that the class itself may write."""
+    WITHIN_ALL_LIMITS = auto()
+    """Also those that the class may convert, unless they break a constraint that a model may enforce."""
+    CONVERTIBLE = auto()
+    """All that the class may read."""
+    UNMARKED_BY_0_6 = auto()
+    """All that the `export` of release 0.6.0 took for readable. It knew less about Pydantic."""
+
+
+class ShapeReader:
+    """Reads one field of a class."""
+
+    def __init__(self, shape: Shape, field: str, leeway: Set[Mark], takes: Takes) -> None:
+        self._shape, self._field, self._leeway, self._takes = shape, field, leeway, takes
+        self._is_lenient = takes is not Takes.WRITTEN
+        self._follows_models = takes in (Takes.WITHIN_ALL_LIMITS, Takes.CONVERTIBLE)
         self._records: dict[Any, Any] = {}
         *keys, row = shape.fields[field].of
-        self._read_key: Callable[[str], Any] = str
+        self._keys: KeyCodec | None = None
         self._read_value: Callable[[bytes], Any] = bytes
         # A later release may have types that this one cannot make.
         with suppress(TypeError, ValueError):
-            self._read_value = msgspec.json.Decoder(self._type(row, ROW, is_lax=False), dec_hook=_read_either).decode
+            self._read_value = msgspec.json.Decoder(self._type(row, ROW, is_lax=False), dec_hook=_read_checked).decode
         with suppress(TypeError, ValueError):
-            self._read_key = KeyCodec(self._key_type(keys[0]), field).decode if keys else str
+            self._keys = KeyCodec(self._key_type(keys[0]), field) if keys else None
 
     def why_not(self, key: str, value: bytes) -> str:
         """Why a row does not fit; "" if it does. key: what follows the table's prefix."""
-        try:
-            self._read_key(key)
-        except TypeError:
+        if not self.has_key(key):
             kind = self._shape.fields[self._field].of[0]
             return f"Expected a key of type `{kind}`, spelled like {_key_example(kind)}"
         try:
@@ -77,6 +91,22 @@ class ShapeReader:
         except RecursionError:
             return "" if self._is_lenient else "It is nested too deeply to check"
         return ""
+
+    def has_key(self, key: str) -> bool:
+        """Whether a key is spelled as the table stores its keys."""
+        try:
+            if self._keys:
+                self._keys.decode(key)
+        except TypeError:
+            return False
+        return True
+
+    def stored_key(self, typed: str) -> str | None:
+        """The stored spelling of a key as a person writes it; None if the table can have no such key."""
+        try:
+            return self._keys.encode_typed(typed) if self._keys else None
+        except (TypeError, ValueError):
+            return None
 
     def _is(self, how: str, place: str) -> bool:
         return (self._field, place, how) in self._leeway
@@ -100,7 +130,8 @@ class ShapeReader:
         shared = set.intersection(*tags) if len(tags) > 1 and not is_lax else set()
         options = [self._record(name, shared if len(shared) == 1 else (), is_lax=is_lax) for name in records]
         options += [
-            self._limited(self._plain(one, place, is_lax=is_lax), one, place, is_lax=is_lax)
+            (is_lax and self._of_model(one, place))
+            or self._limited(self._plain(one, place, is_lax=is_lax), one, place, is_lax=is_lax)
             for one in kind.options()
             if one.kind not in ("record", "member")
         ]
@@ -112,7 +143,25 @@ class ShapeReader:
         kinds = {*map(type, members)}
         if kinds == {int} and self._is(FLAG, place):
             return Annotated[int, Meta(ge=0, le=every)] if 0 <= (every := reduce(or_, members)) < 1 << 63 else int
+        if is_lax and self._follows_models and int in kinds and kinds <= {str, int}:
+            return _checked(partial(model_values.check_member, members))
         return Literal[tuple(members)] if kinds <= ({str} if is_lax and self._is_lenient else {str, int}) else Any
+
+    def _of_model(self, kind: Type, place: str) -> Any:
+        """The type for a scalar in a Pydantic model, if no type of msgspec can stand for it; else None."""
+        if self._follows_models and kind.kind in model_values.KINDS:
+            return _checked(partial(model_values.check_scalar, kind.kind, self._enforced(kind, place)))
+        if not self._is_lenient and kind.kind == "Decimal":
+            return _checked(partial(model_values.check_own_decimal, kind.limits))
+        return None
+
+    def _enforced(self, kind: Type, place: str) -> dict[str, str]:
+        """The constraints that a Pydantic model checks on a stored value."""
+        return {
+            name: text
+            for name, text in kind.limits.items()
+            if self._takes is Takes.WITHIN_ALL_LIMITS or self._is(enforced(kind.kind, name, text), place)
+        }
 
     def _plain(self, kind: Type, place: str, *, is_lax: bool) -> Any:
         parts = tuple(self._type(one, place, is_lax=is_lax) for one in kind.of)
@@ -125,12 +174,18 @@ class ShapeReader:
         return (of_model if is_lax else _SCALARS).get(kind.kind, Any)
 
     def _limited(self, plain: Any, kind: Type, place: str, *, is_lax: bool) -> Any:
-        if not kind.limits or (self._is_lenient and (is_lax or not self._is(LIMITED, place))):
+        texts = kind.limits
+        if is_lax and self._follows_models and kind.kind in ("list", "set", "dict"):
+            texts = self._enforced(kind, place)
+            if kind.kind != "list":  # Pydantic counts after it has merged equal items.
+                texts.pop("max_length", None)
+        elif self._is_lenient and (is_lax or not self._is(LIMITED, place)):
+            texts = {}
+        if not texts:
             return plain
         try:
             limits = {
-                name: text if name == "pattern" else msgspec.json.decode(text.lower())
-                for name, text in kind.limits.items()
+                name: text if name == "pattern" else msgspec.json.decode(text.lower()) for name, text in texts.items()
             }
             return msgspec.json.Decoder(Annotated[plain, Meta(**limits)]).type  # type: ignore[arg-type]
         except (TypeError, ValueError, re.error):  # Only Pydantic has this constraint.
@@ -139,7 +194,8 @@ class ShapeReader:
     def _record(self, name: str, tags: Collection[str], *, is_lax: bool) -> Any:
         if (key := (name, is_lax, *tags)) not in self._records:
             record = self._shape.records[name]
-            self._records[key] = itself = _either([])
+            itself: list[Any] = []
+            self._records[key] = _either(itself)
             names, required = record.positions or [*record.fields], {*record.required, *tags}
             fields = [
                 (
@@ -157,7 +213,7 @@ class ShapeReader:
                 array_like=record.positions is not None,
                 forbid_unknown_fields=record.forbids_unknown and not has_dropped,
             )
-            itself.options.append(self._records[key])
+            itself.append(self._records[key])
         return self._records[key]
 
 
@@ -173,14 +229,24 @@ def _key_example(kind: Type) -> str:
     return _KEY_EXAMPLES.get(kind.kind, "ann")
 
 
-class _Either:
-    """Stands for a union that msgspec refuses, or for a record within itself."""
+class _Checked:
+    """Stands for a type that msgspec lacks. `check` raises ValueError for a value that does not fit."""
 
-    options: ClassVar[list[Any]]
+    check: ClassVar[Callable[[Any], None]]
+
+
+def _checked(check: Callable[[Any], None]) -> Any:
+    return type("Checked", (_Checked,), {"check": staticmethod(check)})
+
+
+def _read_checked(kind: type[_Checked], tree: Any) -> _Checked:
+    kind.check(tree)
+    return kind()
 
 
 def _either(options: list[Any]) -> Any:
-    return type("Either", (_Either,), {"options": options})
+    """The type for a union that msgspec refuses, or for a record within itself."""
+    return _checked(partial(_check_either, options))
 
 
 def _union(options: list[Any]) -> Any:
@@ -192,13 +258,13 @@ def _union(options: list[Any]) -> Any:
         return _either(options)
 
 
-def _read_either(either: type[_Either], tree: Any) -> _Either:
+def _check_either(options: list[Any], tree: Any) -> None:
     errors = []
-    for option in either.options:
+    for option in options:
         try:
-            msgspec.convert(tree, option, str_keys=True, dec_hook=_read_either)
+            msgspec.convert(tree, option, str_keys=True, dec_hook=_read_checked)
         except msgspec.ValidationError as error:
             errors.append(str(error))
         else:
-            return either()
+            return
     raise ValueError(f"({', or '.join(dict.fromkeys(errors))})")

@@ -86,6 +86,8 @@ class ContainerField(Field):
         self._suffix = name if kind is Counter else name + "/"
         self._keys = KeyCodec(arguments[0], label) if kind is Table else None
         self._codec = _value_codec(int if kind is Counter else arguments[-1], label)
+        self._codec.key_of = self._keys.decode if self._keys else None
+        self._codec.is_queue = kind is Queue
 
     def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
         if state is None:

@@ -1,12 +1,14 @@
 """`export` and `import` on real servers."""
 
 import json
+import subprocess
 import time
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import NamedTuple
 
 import pytest
+from pydantic import BaseModel, Field
 
 from commands.backups.backup_source import ProgressLine
 from commands.exports.lines import line_of, rows_in
@@ -498,6 +500,48 @@ def test_an_export_that_marks_no_unreadable_row_comes_back_whole(server, client,
     file.write_bytes(rows + older)
     done = attempt(server, "import", file)
     assert all(server.get(key) == value and key in done.err for key, value in broken.items())
+
+
+class Item(BaseModel):
+    price: Decimal = Field(ge=0)
+
+
+class Stall(Replicated, name="stall"):
+    items: Table[int, Item]
+
+    @command
+    def stock(self):
+        self.items[1] = Item(price=Decimal(5))
+
+
+@pytest.mark.parametrize("exporter", ["this", "previous"])
+def test_unreadable_rows_of_a_model_come_back_unless_they_are_edits(server, client, file, previous, exporter):
+    def run_previous(verb):
+        line = [*previous, verb, str(file), "--address", server.address]
+        subprocess.run(line, check=True, capture_output=True, timeout=DEADLINE_S)
+
+    stall = Stall.on(client)
+    stall.stock()
+    wait_until("the shape is stored", lambda: client.kv.get("replicated/~shape.stall"))
+    items = "replicated/stall/default/items/"
+    client.kv.put_many(broken := {f"{items}{2:020}": b'{"price":"19,90"}', f"{items}{3:020}": b'{"price":"-1"}'})
+    if exporter == "previous":
+        run_previous("export")
+    else:
+        counts(server, "export", file)
+    exported = file.read_bytes()
+    delete_instance(stall)
+    # An earlier export does not show whether a wrong price is an edit, but it would have marked a missing price.
+    for edit in (b'{"price":"5,00"}', b'{"price":"-5"}', b"{}") if exporter == "this" else (b"{}",):
+        file.write_bytes(exported.replace(b'{"price":"5"}', edit))
+        assert f"the class cannot read {items}{1:020}" in attempt(server, "import", file).error
+    file.write_bytes(exported)
+    done = attempt(server, "import", file)
+    assert done.json["added"] == 3
+    assert all(server.get(key) == value for key, value in broken.items())
+    delete_instance(stall)
+    run_previous("import")
+    assert all(server.get(key) == value for key, value in broken.items())
 
 
 def write_users(file, emails):

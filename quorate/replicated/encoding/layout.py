@@ -8,6 +8,7 @@ A table's keys are written so that the store sorts them as Python does (storage/
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime
@@ -108,6 +109,12 @@ def from_json(value: Any, kind: Any) -> Any:
         return value
 
 
+def _typed(kind: Any, text: str) -> Any:
+    if base := enum_base(kind):
+        return kind(base(text))
+    return kind.fromisoformat(text) if issubclass(kind, date) else kind(text)
+
+
 class KeyCodec:
     """Turns the keys of one table into text and back.  `label` names the table in errors."""
 
@@ -163,6 +170,18 @@ class KeyCodec:
             return self.encode(from_json(key, self._types if self._is_tuple else self._types[0]))
         except TypeError as error:
             raise TypeError(f"{error}; after= needs the key of the last row") from None
+
+    def encode_typed(self, text: str) -> str:
+        """The text of a key that a person has typed, such as 7.  Raises TypeError or ValueError for no such key.
+
+        A tuple is a JSON array, or has # between its parts.
+        """
+        parts = [text]
+        if self._is_tuple:
+            is_array = text.startswith("[") and text.endswith("]")
+            parts = [*map(str, json.loads(text))] if is_array else [*map(unquote, text.split(SEPARATOR))]
+        key = tuple(_typed(kind, part) for kind, part in zip(self._types, parts, strict=True))
+        return self.encode(key if self._is_tuple else key[0])
 
     def decode(self, row: str, start: int = 0) -> Any:
         """The key whose text is `row[start:]`.  Raises TypeError if no key has exactly this text."""

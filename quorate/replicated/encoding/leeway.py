@@ -34,6 +34,15 @@ _PLAIN_SCHEMAS: Final = frozenset(
     | {"date", "time", "datetime", "timedelta", "list", "set", "frozenset", "tuple", "dict", "union", "tagged-union"}
     | {"model", "model-fields", "default", "nullable", "function-after", "definitions", "definition-ref"}
 )
+_KINDS_OF_SCHEMAS: Final = {"decimal": "Decimal", "frozenset": "set", "tuple": "list"}
+
+
+def enforced(kind: str, limit: str, value: str) -> str:
+    """The mark for a constraint that Pydantic checks before any validator can change the value.
+
+    Release 0.6.0 writes no such marks, but keeps those that it finds.
+    """
+    return f"enforces {kind} {limit}={value}"
 
 
 def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]]) -> set[Mark]:
@@ -82,6 +91,9 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     """The marks in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
     kind = schema["type"]
     known |= {one["ref"]: one for one in schema.get("definitions", ())}
+    for limit in _LIMITS:
+        if isinstance(value := schema.get(limit), int | float | str):
+            yield place, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
     if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema:
         yield place, CONVERTED
     elif kind == "enum":

@@ -24,6 +24,8 @@ import msgspec.inspect
 
 from quorate.replicated.annotations import signature_of
 from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT
+from transport.util.interrupts import is_from_signal
+from transport.util.text import shell_quoted
 
 if TYPE_CHECKING:
     from quorate.replicated.encoding.index_layout import IndexLayout
@@ -98,6 +100,9 @@ class ValueCodec:
         """The indexes of the field, if it is a table."""
         self.dropper: Callable[[bytes], bytes] | None = None
         """Takes the dropped fields out of a row, if the class has any here."""
+        self.key_of: Callable[[str], Any] | None = None
+        """Turns the end of a row's stored key into the table's key, if the field is a table."""
+        self.is_queue = False
         self._annotation = annotation
         self._unfit: set[tuple[type, str]] = set()
         """The fields whose default cannot be stored, as in `name: str = None`.  It reads back if it is left out."""
@@ -114,11 +119,30 @@ class ValueCodec:
             if self.dropper:  # The record may forbid unknown fields.
                 with suppress(msgspec.DecodeError, ValueError):
                     return self._decode(self.dropper(raw))
-            raise TypeError(
-                f"{self.label} cannot read {key!r}: {_one_line(error)}; "
-                "if a newer release has written it, read it with that one; otherwise "
-                "give a new field a default and a field with a new type a new name, or replace or delete a wrong row"
-            ) from None
+            raise TypeError(f"{self._cannot_read(key)}: {_one_line(error)}. {self._repair(key)}") from None
+        except Exception as error:  # The record's own code has raised it, and the caller may expect its class.
+            if key and not is_from_signal(error):
+                error.add_note(f"{self._cannot_read(key)}. {self._repair(key)}")
+            raise
+
+    def _cannot_read(self, key: str) -> str:
+        text = f"{self.label} cannot read {key!r}"
+        with suppress(TypeError, IndexError):
+            if self.key_of:
+                return f"{text}, the row with the key {self.key_of(key.split('/', 4)[4])!r:.200}"
+        return text
+
+    def _repair(self, key: str) -> str:
+        # A consumer moves an unreadable item to the failed ones, so a command with its key would miss it.
+        if self.is_queue or not key:
+            repair = "replace or delete it"
+        else:
+            quoted = shell_quoted(key)
+            repair = f"see it with `quorate kv get {quoted}`, and correct it with `quorate kv put {quoted} JSON`"
+        return (
+            f"If the stored value is wrong, {repair}. If a newer release has written it, read it with that release. "
+            "If you have changed the class, give a new field a default, and give a field with a new type a new name"
+        )
 
     def decode_all(self, raws: Iterable[bytes]) -> list[Any]:
         """The values of several rows.  After any exception, `decode` tells which row is wrong and why."""

@@ -146,6 +146,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
     },
     "docs/how-to/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
+    "docs/how-to/correct-a-row.md": {
+        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"]
+    },
     "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
     "docs/how-to/sql.md": {"Query with SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
     "docs/how-to/etcd.md": {"Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},

@@ -1,0 +1,40 @@
+"""Helps `kv` with the rows of replicated classes: it finds the stored key of row 7, and checks a new value."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from commands.exports.row_check import FieldCheck, RowCheck
+from commands.exports.rows import Shapes, key_path_of, shape_keys
+from transport.util.text import escaped, shell_quoted
+
+
+class SingleRows:
+    """What the stored shapes say about some keys. value_of: reads a key; None if it is missing or not allowed."""
+
+    def __init__(self, keys: Iterable[str], value_of: Callable[[str], bytes | None]) -> None:
+        shapes, folders = Shapes(), {key_path.folder for key in keys if (key_path := key_path_of(key))}
+        for key in sorted({key for folder in folders for key in shape_keys(folder)}):
+            if value := value_of(key):
+                shapes.add(key, value)
+        self._check = RowCheck(shapes)
+
+    def stored_key(self, key: str) -> str:
+        """The key of the row that a person means, as with 7 for 00000000000000000007. Any other key stays as it is."""
+        field, row = self._field_of(key)
+        return key.removesuffix(row) + field.stored_key(row) if field and row else key
+
+    def warning(self, key: str, value: bytes) -> str:
+        """The warning about a value that was written; "" if it fits, or if no shape describes its key."""
+        field, row = self._field_of(key)
+        if not field or not (misfit := field.misfit(row, value)):
+            return ""
+        why = escaped(f"{misfit.why:.300}")
+        if misfit.doubt:
+            return f"{escaped(key)} does not fit its class: {why}; {misfit.doubt}"
+        advice = "put a correct value" if field.has_key(row) else f"remove it with `kv delete {shell_quoted(key)}`"
+        return f"the class cannot read {escaped(key)}: {why}. Calls that read it will fail, so {advice}"
+
+    def _field_of(self, key: str) -> tuple[FieldCheck | None, str]:
+        key_path = key_path_of(key)
+        return (self._check.of(key_path), key_path.row or "") if key_path else (None, "")

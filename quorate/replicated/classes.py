@@ -16,7 +16,6 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.memory import client_in_real_time
-from quorate.replicated.annotations import written_annotations
 from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.containers import Table
 from quorate.replicated.encoding.dropped_fields import Dropper, check_dropped
@@ -28,6 +27,7 @@ from quorate.replicated.methods import Method
 from quorate.replicated.rows import ABSENT
 from quorate.replicated.stored_shapes import ShapeCheck
 from quorate.sync_client import AnyClient
+from transport.util.annotations import written_annotations
 
 T = TypeVar("T", bound="Replicated")
 

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from quorate.replicated.annotations import signature_of
 from quorate.replicated.encoding.values import field_names, real_class, to_json
+from transport.util.annotations import signature_of
 
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
 """The constraints on a value.  msgspec and Pydantic have the same names for them."""

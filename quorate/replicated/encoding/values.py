@@ -22,8 +22,8 @@ import attrs
 import msgspec
 import msgspec.inspect
 
-from quorate.replicated.annotations import signature_of
 from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT
+from transport.util.annotations import signature_of
 from transport.util.interrupts import is_from_signal
 from transport.util.text import shell_quoted
 

@@ -24,7 +24,6 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from quorate.client import Client
-from quorate.replicated.annotations import signature_of
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
@@ -38,6 +37,7 @@ from storage.kv.state.claims import Name
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, original, thread_starter
 from transport.telemetry import tracing
+from transport.util.annotations import signature_of
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

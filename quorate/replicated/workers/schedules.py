@@ -97,7 +97,7 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
         return submit(client, partial(_InCluster(client, self._queue, timetable).serve, stopping))
 
 
-def _checked_limit(max_late_s: float | None) -> float:
+def _checked_limit(max_late_s: object) -> float:
     if max_late_s is None:
         return inf
     if isinstance(max_late_s, bool) or not isinstance(max_late_s, int | float):

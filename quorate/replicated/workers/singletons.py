@@ -22,7 +22,6 @@ from quorate.errors import LeaseLost
 from quorate.internals import loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
-from quorate.replicated.annotations import signature_of
 from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.workers.background import Background, until_stop
@@ -31,6 +30,7 @@ from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError, Unreachable
 from transport.system.greenlets import hub_of_caller, thread_starter
 from transport.telemetry.logs import logger, with_error_texts
+from transport.util.annotations import signature_of
 
 P = ParamSpec("P")
 R = TypeVar("R")

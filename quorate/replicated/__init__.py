@@ -22,6 +22,7 @@ The files here:
 - new_keys.py: the keys that `Table.add` gives
 - queues.py: `Queue`; pickles of `FailedItem` name this module
 - indexes.py: `Index`, and the checks of unique ones
+- list_ranges.py: gives a row with a list one place in a range
 - rows.py: the decoded rows of one run
 - backends.py: sends calls to a cluster, or runs them in memory
 - shape_file.py: `check_shape`, which compares a class with a committed file

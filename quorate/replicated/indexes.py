@@ -20,6 +20,7 @@ from quorate.replicated.containers import Container, Table, check_limit, continu
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.list_ranges import ListRange
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
 from quorate.replicated.transactions.loops import Bounds
@@ -34,6 +35,8 @@ V = TypeVar("V")
 
 _Claim: TypeAlias = tuple[str, Any, Collection[str], bool]
 """A row's key, its value and entries in an index, and whether no other row has had any of those."""
+_Entry: TypeAlias = tuple[str, str, bytes]
+"""A sort key, with the key and the stored value of its row."""
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 _FEW_ROWS = 16
 
@@ -136,18 +139,42 @@ class RunIndex:
         """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
         return (item for _, item in self._with_sort_keys(span, reverse=reverse, wanted=wanted, value=value))
 
-    def _with_sort_keys(
-        self, span: Range, *, reverse: bool, wanted: int, value: Any
-    ) -> Iterator[tuple[str, tuple[Any, Any]]]:
-        rows, table = self._rows, self.stored.table
-        rows.note_scan(table, self._keys, self._codec)
+    def listed_items(self, listed: ListRange, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
+        """The same for a range over several items of a list. span: the part of it that follows a page's cursor."""
+        rows, skip = self._rows, len(self.stored.table)
+        own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
+        places = {key: listed.place(self._own.sort_keys[key]) for key in {key for _, key, _ in own}}
+        own = [row for row in own if row[0] == places[row[1]]]
+        run = rows.reader()
+        for _, key, raw in merge(listed.once(others), own, reverse=reverse):
+            is_own = rows.is_command and (rows.holds(key) or key in run.writes)
+            if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
+                continue
+            item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
+            if not rows.has_missed_rows or listed.is_on_page(span, self._sort_keys(key, item[1])):
+                yield item
+                rows.reader()
+
+    def _sort_keys(self, key: str, record: Any) -> Iterator[str]:
+        return (self.stored.sort_key(key, entry) for entry in self._entries(key, self._value_of(record)))
+
+    def _begin_loop(self, span: Range, *, reverse: bool, wanted: int) -> tuple[list[_Entry], Iterator[_Entry]]:
+        """The entries in a range as of now: those of the rows that the run holds, and those of all other rows."""
+        rows = self._rows
+        rows.note_scan(self.stored.table, self._keys, self._codec)
         if rows.is_command:
             self._follow_changes()
         ranks, held, run = self._ranks, len(self._ranks), rows.reader()
         own = [(sort_key, key, b"") for sort_key, key in self._own.between(*span, reverse=reverse)]
         stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
-        others = (row for row in stored if ranks.get(row[1], held) >= held) if held else stored
-        is_computed, skip = self.layout.is_computed and value is not ABSENT, len(table)
+        return own, (row for row in stored if ranks.get(row[1], held) >= held) if held else stored
+
+    def _with_sort_keys(
+        self, span: Range, *, reverse: bool, wanted: int, value: Any
+    ) -> Iterator[tuple[str, tuple[Any, Any]]]:
+        own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
+        rows, run = self._rows, self._rows.reader()
+        is_computed, skip = self.layout.is_computed and value is not ABSENT, len(self.stored.table)
         for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
             if self.layout.has_list:  # The row must still have this very item.
                 span = sort_key, sort_key + "\0"
@@ -201,6 +228,18 @@ class RunIndex:
             count -= self._sort_keys_before(caller).count(*span)
         count += self._own.count(*span)
         return count if limit is None else min(count, limit)
+
+    def count_listed(self, listed: ListRange, span: Range, limit: int | None) -> int:
+        """How many rows `listed_items` would yield. The servers count only entries, so this fetches the rows."""
+        if self._rows.has_missed_rows and not self._rows.is_command:
+            return sum(1 for _ in islice(self.listed_items(listed, span, reverse=False, wanted=limit or 0), limit))
+        own, others = self._begin_loop(span, reverse=False, wanted=limit or 0)
+        keys = set[str]()
+        for _, key, _ in chain(own, others) if limit != 0 else ():
+            keys.add(key)
+            if len(keys) == limit:
+                break
+        return len(keys)
 
     def _sort_keys_before(self, caller: FrameType) -> Overlay:
         run = self._rows.reader()
@@ -468,8 +507,8 @@ class RunIndex:
 class Index(Container, Generic[K, V]):
     """The rows of a table in the order of some attributes, and then of their keys.  `Table.by` returns it.
 
-    A value of an index on several attributes is a tuple.  A row with a list, a tuple or a set is in the index once
-    for each different item, and lookups take one item.
+    A value of an index on several attributes is a tuple.  A row with a list, a tuple or a set is found by each of its
+    items, and lookups take one item.  A range yields such a row once, at its lowest item in the range.
     """
 
     __slots__ = ("_index",)
@@ -504,10 +543,13 @@ class Index(Container, Generic[K, V]):
 
         start, stop: a value, or the first parts of a tuple.
         prefix: the start of a str, or the first parts of a tuple.
-        after: the value and the key of the previous page's last row.  That row may be gone.
+        after: the value and the key of the previous page's last row.  That row may be gone.  For an attribute that is
+        a list, give the row's whole list.
         reverse: begin with the highest value.
         """
         span = self._predicted_span(self._span, (start, stop, prefix), reverse, limit, after=after)
+        if span[0] < span[1] and (listed := self._list_range(start, stop, prefix)):
+            return results(self._index.listed_items(listed, span, reverse=reverse, wanted=limit or 0), limit)
         return self._items(span, reverse, limit)
 
     def count(
@@ -520,14 +562,24 @@ class Index(Container, Generic[K, V]):
         reverse: bool = False,
         limit: int | None = None,
     ) -> int:
-        """How many rows `find` would yield for a value, or else `range` for these bounds.  It fetches none of them."""
+        """How many rows `find` would yield for a value, or else `range` for these bounds.
+
+        It fetches no rows, unless the range covers several items of a list.
+        """
         if value is ...:
-            span = self._predicted_span(self._span, (start, stop, prefix), False, limit, is_count=True)
+            listed = self._list_range(start, stop, prefix)
+            span = self._predicted_span(self._span, (start, stop, prefix), False, limit, is_count=not listed)
+            if listed and span[0] < span[1]:
+                return self._index.count_listed(listed, span, limit)
         elif start is None and stop is None and prefix is None:
             span = self._predicted_span(self._span_of_value, (value,), False, limit, is_count=True)
         else:
             raise TypeError(f"{self._index.layout.label}.count takes a value or a range; name a range's start=")
         return self._index.count(span, limit, sys._getframe(1)) if span[0] < span[1] else 0
+
+    def _list_range(self, start: object, stop: object, prefix: object) -> ListRange | None:
+        index = self._index
+        return ListRange.of(index.stored, self._span(start, stop, prefix)) if index.layout.has_list else None
 
     def _predicted_span(
         self,
@@ -555,16 +607,19 @@ class Index(Container, Generic[K, V]):
     def _sort_key_of_key(self, span: Range, key: object) -> str:
         return span[0] + self._index.origin.keys.encode_cursor(key)
 
-    def _sort_key_of_pair(self, _: Range, after: object) -> str:
+    def _sort_key_of_pair(self, whole: Range, after: object) -> str:
         layout, names = self._index.layout, self._index.layout.names
         if isinstance(after, tuple | list) and len(after) == 2:
             value = layout.from_json(after[0])
             if len(names) == 1 or (isinstance(value, tuple) and len(value) == len(names)):
                 try:
-                    span = self._span_of_value(value)
+                    spans = [*map(self._index.stored.span, layout.entries(value))]
                 except TypeError as error:
                     raise TypeError(f"{error}; after= needs the value of the last row, and then its key") from None
-                return self._sort_key_of_key(span, after[1])
+                if not spans:
+                    raise ValueError(f"{layout.label}.range yields no row with an empty list; give after= the last row")
+                sort_keys = [self._sort_key_of_key(span, after[1]) for span in spans]
+                return ListRange(self._index.stored, whole).place(sort_keys) or min(sort_keys)
         form = names[0] if len(names) == 1 else f"({', '.join(names)})"
         raise TypeError(f"{layout.label}.range takes after=({form}, key) of the last row, not {after!r:.80}")
 

@@ -214,15 +214,19 @@ class Twin:
                 where(names, operator, _parts(options[option]))
         if options.get("stop") is not None and options.get("start") is None:
             conditions.append(f"{names[len(options.get('prefix', ()))]} IS NOT NULL")
+        # A row with a list counts once, at its lowest item within the bounds. The cursor applies only after that.
+        tables = " NATURAL JOIN ".join(["items", *(name for name in names if name in LISTS)])
+        rank = f"row_number() OVER (PARTITION BY id ORDER BY {', '.join(names)}) AS rank"
+        ranked = f"SELECT *, {rank} FROM {tables} WHERE {' AND '.join(conditions)}"
+        conditions[:] = ["rank = 1"]
         beyond, direction = ("<", "DESC") if options.get("reverse") else (">", "ASC")
         match options.get("after"):
             case value, key:
                 where((*names, "id"), beyond, (*_parts(value), key))
             case int(key):
                 where(("id",), beyond, (key,))
-        tables = " NATURAL JOIN ".join(["items", *(name for name in names if name in LISTS)])
         order = ", ".join(f"{name} {direction}" for name in (*names, "id"))
-        select = f"SELECT id, spelling FROM {tables} WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"
+        select = f"SELECT id, spelling FROM ({ranked}) WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"
         rows = self._database.execute(select, [*parameters, options["limit"] or -1]).fetchall()
         return len(rows) if step.method == "count" else rows
 

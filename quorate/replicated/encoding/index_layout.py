@@ -220,9 +220,14 @@ class IndexLayout:
         return self._text(self.parts(value))
 
     def from_json(self, value: Any) -> Any:
-        """The value in an `after`, which may have been to a browser and back."""
-        kinds = [one.kind for one in self._attributes]
-        return from_json(value, kinds if len(kinds) > 1 else kinds[0])
+        """The value in an `after`, which may have been to a browser and back. A list becomes a tuple."""
+        kinds, at = [one.kind for one in self._attributes], self.definition.list_at
+        if len(kinds) == 1:
+            return _items_from_json(value, kinds[0]) if self.has_list else from_json(value, kinds[0])
+        value = from_json(value, kinds)
+        if self.has_list and isinstance(value, tuple) and len(value) == len(kinds):
+            return *value[:at], _items_from_json(value[at], kinds[at]), *value[at + 1 :]
+        return value
 
     def entries(self, value: Any) -> dict[str, Any]:
         """The entries of a record's value, each with the value by which `find` gets to it."""
@@ -334,6 +339,10 @@ def _frozen(getter: Callable[[Any], Any], record: Any) -> Any:
     """A record's list as a tuple, which a later change in place leaves alone."""
     items = getter(record)
     return tuple(items) if isinstance(items, _LISTS) else items
+
+
+def _items_from_json(items: Any, kind: Any) -> Any:
+    return tuple(from_json(item, kind) for item in items) if isinstance(items, _LISTS) else from_json(items, kind)
 
 
 def _folded(attribute: _Attribute, table: str) -> _Attribute:

@@ -57,10 +57,10 @@ def test_an_int_is_compared_exactly_with_floats() -> None:
 
 
 @pytest.mark.parametrize("kind", [list[int], tuple[int, ...], tuple[int, int], set[int], frozenset[int]])
-def test_a_row_is_in_the_index_once_for_each_different_item(kind: Any) -> None:
+def test_a_row_is_found_by_each_item_and_comes_once(kind: Any) -> None:
     """A lookup takes one item."""
     site = holding(kind | None, [kind([2, 1]), kind([1, 1]), None])
-    assert site.ask(ranged, "value", {}) == [2, 0, 1, 0]
+    assert site.ask(ranged, "value", {}) == [2, 0, 1]
     assert site.ask(lambda self: self.users.by("value").count(1)) == 2
     with pytest.raises(TypeError, match="expected one item of value"):
         site.ask(found, "value", kind([1, 2]))
@@ -100,7 +100,7 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
 
     await site.change.aio(swap)
     await site.change.aio(fill, {1: Post(["c", "d"]), 2: Post(["a", "b"])})
-    assert await site.ask.aio(ranged, "tags", {}) == [2, 2, 1, 1]
+    assert await site.ask.aio(ranged, "tags", {}) == [2, 1]
     client.before_commit = lambda: kind.on(Local(client.store, level)).change.aio(put, 5, Post(["x", "Y"]))
     with pytest.raises(Duplicate, match="the row 5 has 'y'"):
         await site.change.aio(put, 6, Post(["e", "y"]))

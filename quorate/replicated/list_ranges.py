@@ -1,0 +1,57 @@
+"""`ListRange`: where a row is in a range that covers several items of an index on a list.
+
+Such a range can have several entries of one row. The row's *place* is the lowest of them, also in a reverse loop and on
+a later page. The place follows from the row and the bounds alone, so pages need no memory of earlier pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.commit_protocol import Range
+
+_FEW_ENTRIES: Final = 4
+"""The place of a row with more entries is remembered, or a long list would take quadratic time."""
+
+
+class ListRange:
+    """A range of sort keys. whole: its bounds, without the cursor of a page."""
+
+    def __init__(self, index: StoredIndex, whole: Range) -> None:
+        self._index, self._whole = index, whole
+
+    @classmethod
+    def of(cls, index: StoredIndex, whole: Range) -> ListRange | None:
+        """None if no row can have two entries in the range, because there is no list or the bounds fix its item."""
+        if not index.definition.has_list:
+            return None
+        *fixed, rest = whole[0][len(index.key) :].split("#", index.definition.list_at + 1)
+        is_one_item = len(fixed) > index.definition.list_at
+        if is_one_item and whole[1] <= prefix_end(whole[0].removesuffix(rest)):
+            return None
+        return cls(index, whole)
+
+    def place(self, sort_keys: Iterable[str]) -> str | None:
+        """The place of a row with these sort keys; None if the row is not in the range."""
+        start, end = self._whole
+        return min((one for one in sort_keys if start <= one < end), default=None)
+
+    def is_on_page(self, span: Range, sort_keys: Iterable[str]) -> bool:
+        """Whether the place of a row with these sort keys is in a part of the range."""
+        place = self.place(sort_keys)
+        return place is not None and span[0] <= place < span[1]
+
+    def once(self, entries: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, str, bytes]]:
+        """Those of the sort keys, keys and values that are at the place of their row."""
+        places: dict[str, str | None] = {}
+        for sort_key, key, raw in entries:
+            if (place := places.get(key)) is None:
+                sort_keys = self._index.sort_keys(key, raw)
+                place = self.place(sort_keys)
+                if len(sort_keys) > _FEW_ENTRIES:
+                    places[key] = place
+            if sort_key == place:
+                yield sort_key, key, raw

@@ -71,6 +71,7 @@ NEW_AT: Final = {
         "a memory budget on every machine",
         "shorter steps when indexed rows are deleted, expire or are restored",
         "restores that give no id out twice",
+        "indexes that treat composed and decomposed letters as equal when they ignore case",
     ),
 }
 """What users gain with each level, as `status` says it."""

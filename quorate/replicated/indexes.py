@@ -117,7 +117,8 @@ class RunIndex:
     )
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
-        self.layout, self.stored = layout, stored_index(layout, table)
+        self.layout = rows.reader().layout_to_use(layout, table) if layout.stand_in else layout
+        self.stored = stored_index(self.layout, table)
         self._rows, self._keys, self._codec = rows, keys, codec
         self._own = Overlay(self.stored)
         self._values: dict[str, Any] = {}

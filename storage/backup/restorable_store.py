@@ -127,7 +127,7 @@ class RestorableStore(StagingMachine):
         self._keep_counters()
         building = self._staging.building
         if building is None and self._level < SURVEY_LEVEL:
-            building = Building(self._draft.survey(b"", maxsize)[0], self._kv.revision)
+            building = Building(self._draft.survey(b"", maxsize, BUILD_LEVEL)[0], self._kv.revision)
         elif building is None or building.sent:
             building = self._with_one_more_step(building or Building(0, self._kv.revision, 0, b""))
         self._staging.building = building
@@ -139,7 +139,7 @@ class RestorableStore(StagingMachine):
         assert self._draft is not None, "each upload has a draft"
         steps, start, sent = building.steps, building.next_definition, building.sent + 1
         if start is not None and sent >= steps:
-            more, start = self._draft.survey(start, SURVEYED_KEYS_MAX)
+            more, start = self._draft.survey(start, SURVEYED_KEYS_MAX, SURVEY_LEVEL)
             steps = building.sent + max(more, 1) + (start is not None)
         return Building(steps, building.revision, sent, start)
 

@@ -27,7 +27,7 @@ from msgspec import Meta, Struct
 from msgspec.msgpack import encode
 from zstandard import FRAME_HEADER, ZstdCompressor, ZstdError, decompress, frame_content_size
 
-from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, Building, StorePlan
+from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, SURVEY_LEVEL, Building, StorePlan
 from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.etcd_protocol import TTL_MAX_S
 from storage.kv.messages.key_counters import is_ahead, is_counter
@@ -94,6 +94,7 @@ class Draft:
         """The number of keys in each part, and its TTLs."""
         self.part_bytes = 0
         self._indexes = Indexes(BUILD_LEVEL)
+        """They take the level of the first `Build`, which is replicated. The cluster's may rise during a restore."""
         self._redefined: set[bytes] = set()
         """The definitions that clients may have changed since the first `Build`."""
         self._last_key = b""
@@ -191,17 +192,18 @@ class Draft:
                 self._count(key, bool(self._seen.get(key)) - bool(before.get(key)))
             self._settle(key)
 
-    def survey(self, start: bytes, most: int) -> tuple[int, bytes | None]:
+    def survey(self, start: bytes, most: int, level: int) -> tuple[int, bytes | None]:
         """Begin the next indexes from a key on, after the last part.
 
         Returns how often `build_indexes` is needed for them, and the key with which to continue; None at the end.
         Both are replicated, so they follow from the records and not from the work that this server has done.
         """
         self._settle_all()
+        self._indexes.level = level
         keys = self._records.keys_with(DEFINITION_MARK, start, min(most + 1, maxsize))
         following = keys.pop() if len(keys) > most else None
         self._indexes.begin_all(self._records, keys)
-        rows, work = work_ahead(self._records, keys)
+        rows, work = work_ahead(self._records, keys, level)
         if following is not None:
             return steps_for(work), following
         return steps_for(work, self.size) if rows or start else 0, None
@@ -209,6 +211,7 @@ class Draft:
     def build_all_indexes(self, building: Building) -> None:
         """Do the work of all `Build` steps, as a server that has loaded a snapshot amid them."""
         self._settle_all()
+        self._indexes.level = SURVEY_LEVEL if building.sent else BUILD_LEVEL
         keys = self._records.keys_with(DEFINITION_MARK)
         self._redefined.update(key for key in keys if not self._was_defined(key, building.revision))
         for first in range(0, len(keys), INDEXES_MAX):

@@ -149,7 +149,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
     keys.cutoffs = Cutoffs(cutoffs)
     if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
-        keys.indexes = Indexes.loaded(keys.records, indexes, _PAGED_LEVEL if keys.saves_pages else None, saved)
+        keys.indexes = Indexes.loaded(keys.records, indexes, saved=saved, lowest=_PAGED_LEVEL if saved else 4)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:
         keys.history.floor, keys.history.tombstones = beginning

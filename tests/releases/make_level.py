@@ -349,6 +349,16 @@ def with_prices_and_tags(run: Callable[[int, Plain], Plain]) -> None:
         run(100, ["put", "now", b""])
 
 
+def with_composed_letters(run: Callable[[int, Plain], Plain]) -> None:
+    """An index of each kind of level 7, whose entries the snapshot keeps."""
+    scope = "replicated/l/i/"
+    texts = ["Jos\u00e9", "JOSE\u0301", "\u1e69", "S\u0307\u0323", "\u1112\u1161\u11ab", "\u1fb7", "\U000105d2\u0307"]
+    rows = [msgspec.json.encode([one]) for one in (*texts, "a" + "\u0301\u0323" * 20, texts, None, 7)]
+    run(0, ["put_many", [f"{scope}t/{row}" for row in range(len(rows))], rows])
+    for definition in (b'[[0,"caseless",null]]', b'[[0,"each:caseless",null]]'):
+        run(100, ["put", f"{scope}~index/t/{sha256(definition).hexdigest()[:16]}", definition])
+
+
 def with_due_queues(run: Callable[[int, Plain], Plain]) -> None:
     """Two queues with more due items than a step moves, and a third queue whose item falls due after them."""
     for queue, count, delay_ms in (("a", 300, 1), ("b", 300, 2), ("c", 1, 3)):
@@ -389,6 +399,7 @@ SCENARIOS = (
     (6, with_prices_and_tags),
     (7, with_indexed_steps),
     (7, with_due_queues),
+    (7, with_composed_letters),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

@@ -16,10 +16,10 @@ from quorate.replicated.transactions.index_checks import Check, check_entries, c
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, Unindexed
+from storage.kv.messages.commit_protocol import Fetch, Fetched, Unindexed
 from storage.kv.messages.index_entries import Definition, definition_in
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, Delete, List, Page, encode
-from storage.kv.state.indexes import INDEXES_MAX
+from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX
 from transport.client.errors import ClientError, NotFound, Refused
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger
@@ -36,7 +36,10 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[MethodCall],
     snapshot.unready[index.key] = 0
     for call in calls:
         call.losses = call.conflicts = 0  # A commit that needed the index has lost to no rival.
+    snapshot.stood_in_for.discard(index.key)
     if answer.state == "building":
+        if await _use_stand_in(link, snapshot, index, answer):
+            return
         if all(call.is_alone for call in calls):
             await _wait_for_build(link, calls, index, answer.done)
             return
@@ -46,14 +49,39 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[MethodCall],
         return  # The runs will show which call needs the index, and may wait to check it.
     elif not await _provide(link, calls, index, answer):
         snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
+        if await _use_stand_in(link, snapshot, index, answer):
+            return
         is_new = answer.state == "unavailable" and index.definition.level > 4
         with suppress(Refused):
             if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
                 snapshot.too_new.add(index.key)
     elif await _check(link, calls, check_first_rows(index)) and users:
+        if await _use_stand_in(link, snapshot, index, answer):
+            return
         users[0].new_index = index
         if not users[0].is_alone:
             users[0].end(error=Leave.ALONE)
+
+
+async def _use_stand_in(link: Link, snapshot: Snapshot, index: StoredIndex, answer: Unindexed) -> bool:
+    """Have the runs use an index's stand-in, if that spares them a scan or a wait; returns whether they will.
+
+    So a program that has worked at level 6 continues to work during an upgrade, and while its new index is built.
+    """
+    if (stand_in := index.stand_in) is None:
+        return False
+    try:
+        stored = await _definitions_beside(link, index)
+    except Refused:
+        return False
+    earlier = sum(one.level < index.definition.level for one in stored.values())
+    if stand_in.key not in stored and not (answer.state == "unavailable" and earlier < INDEXES_MAX):
+        return False
+    if answer.state == "missing" and await _rows_in_table(link, index) <= AT_ONCE_ROWS:
+        return False  # Nobody may ever define the index of so small a table, and a scan costs little.
+    snapshot.unready[index.key] = inf  # until the batch ends
+    snapshot.stood_in_for.add(index.key)
+    return True
 
 
 async def check_build(link: Link, call: MethodCall, index: StoredIndex) -> None:
@@ -100,10 +128,13 @@ async def _provide(link: Link, calls: list[MethodCall], index: StoredIndex, answ
 
 async def _is_needless(link: Link, calls: list[MethodCall], index: StoredIndex) -> bool:
     """Whether only queries ask, and the table is empty. They must leave no key in a misspelt or deleted instance."""
-    if not all(call.is_query for call in calls):
-        return False
-    count = Fetch([], [], [(index.table, prefix_end(index.table))])
-    return not decoded(await link.read(ForStore(encode(count))), Fetched).counts[0]
+    return all(call.is_query for call in calls) and not await _rows_in_table(link, index)
+
+
+async def _rows_in_table(link: Link, index: StoredIndex) -> int:
+    query = Fetch([], [], [(index.table, prefix_end(index.table))])
+    answer: Fetched = decoded(await link.read(ForStore(encode(query))), Fetched)
+    return answer.counts[0]
 
 
 async def _define(link: Link, index: StoredIndex) -> bool:
@@ -157,7 +188,7 @@ def _shape(definition: Definition) -> tuple[object, ...]:
 
 async def _wait_for_build(link: Link, calls: list[MethodCall], index: StoredIndex, done: int) -> None:
     """A scan would take as long, and no commit could validate it. So time counts only if the build stands still."""
-    probe, pause_s = ForStore(encode(IndexFetch([], [(*index.span(), False, 1)], []))), _POLL_MIN_S
+    probe, pause_s = ForStore(encode(index.probe())), _POLL_MIN_S
     moved_at = monotonic()
     while _is_awaited(calls):
         await link.sleep(pause_s)

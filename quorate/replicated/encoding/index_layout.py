@@ -44,6 +44,7 @@ from storage.kv.messages.index_entries import (
     has_none,
     tree_of,
 )
+from storage.kv.messages.normal_form import fold_and_compose
 from transport.client.errors import TooLarge
 from transport.telemetry.logs import logger
 from transport.util.interrupts import is_from_signal
@@ -74,6 +75,8 @@ _COLLECTIONS: Final[dict[type, type]] = {
     described.FrozenSetType: frozenset,
 }
 _LISTS: Final = (list, tuple, set, frozenset)
+_FOLDS: Final[dict[str, Callable[[str], str]]] = {"folded": fold, "caseless": fold_and_compose}
+"""The kinds that ignore case, of level 6 and of level 7."""
 _NO_HOOK: Final = getattr_static(Enum, "_missing_")
 _RECORDS: Final = (described.StructType, described.DataclassType, described.TypedDictType, described.NamedTupleType)
 
@@ -138,7 +141,14 @@ class IndexLayout:
     """One index of a table. Raises TypeError if rows of this type cannot have it. `table` names the table in errors."""
 
     def __init__(
-        self, row_type: Any, names: tuple[str, ...], table: str, *, is_unique: bool, ignore_case: Collection[str] = ()
+        self,
+        row_type: Any,
+        names: tuple[str, ...],
+        table: str,
+        *,
+        is_unique: bool,
+        ignore_case: Collection[str] = (),
+        case_kind: str = "caseless",
     ) -> None:
         self.names, self.is_unique = names, is_unique
         self.label = f"{table}.by({', '.join(map(repr, names))})"
@@ -146,7 +156,7 @@ class IndexLayout:
         self._warnings: set[str] = set()
         records = _options(described.type_info(row_type))
         attributes = [_attribute(records, name, table) for name in names]
-        attributes = [_folded(one, table) if one.name in ignore_case else one for one in attributes]
+        attributes = [_folded(one, table, case_kind) if one.name in ignore_case else one for one in attributes]
         stored = [kept for one in attributes if (kept := _as_stored(one, records[0]))]
         self.is_scanned = len(stored) < len(attributes)
         self._attributes = attributes if self.is_scanned else stored
@@ -158,6 +168,13 @@ class IndexLayout:
             self.definition = Scanned(parts, self._codec, self) if self.is_scanned else Definition(parts)
         except ValueError as error:
             raise TypeError(f"{self.label}: {error}") from None
+        self.stand_in: IndexLayout | None = None
+        """The same index as level 6 has it. Calls use it while the servers cannot answer from this one."""
+        if self.definition.level > 6 and not self.is_scanned:
+            self.stand_in = IndexLayout(
+                row_type, names, table, is_unique=is_unique, ignore_case=ignore_case, case_kind="folded"
+            )
+            self.stand_in._warnings = self._warnings
         self.is_computed = any(
             _is_computed(get_origin(record.cls) or record.cls, name) for record in records for name in names
         )
@@ -286,7 +303,7 @@ class IndexLayout:
         """The text of a range's start or stop, which may be the first parts of a tuple."""
         parts = self.parts(value, may_be_short=True)
         for one, part in zip(self._attributes, parts, strict=False):
-            if isinstance(part, str) and len(fold(part) if one.part.kind == "folded" else part) > TEXT_CHARS_MAX:
+            if isinstance(part, str) and len(_FOLDS.get(one.part.kind, str.__str__)(part)) > TEXT_CHARS_MAX:
                 raise ValueError(f"{self.label} is in order only in the first {TEXT_CHARS_MAX} characters of a text")
         return self._text(parts)
 
@@ -345,10 +362,10 @@ def _items_from_json(items: Any, kind: Any) -> Any:
     return tuple(from_json(item, kind) for item in items) if isinstance(items, _LISTS) else from_json(items, kind)
 
 
-def _folded(attribute: _Attribute, table: str) -> _Attribute:
+def _folded(attribute: _Attribute, table: str, kind: str) -> _Attribute:
     if attribute.kind is not str:
         raise TypeError(f"{table}: ignore_case is for a str, but {attribute.name} holds {attribute.kind.__name__}")
-    return attribute._replace(part=attribute.part._replace(kind="folded"))
+    return attribute._replace(part=attribute.part._replace(kind=kind))
 
 
 def _as_stored(attribute: _Attribute, record: Any) -> _Attribute | None:
@@ -359,7 +376,7 @@ def _as_stored(attribute: _Attribute, record: Any) -> _Attribute | None:
     form = item_form_of(record.cls, name, kind, collection) if collection else form_of(record.cls, name, kind)
     if form is None or (order := order_of(form, kind, usual)) is None:
         return None
-    if order != usual and usual in ("folded", "float", "decimal"):  # No other kind compares as these do.
+    if order != usual and usual in (*_FOLDS, "float", "decimal"):  # No other kind compares as these do.
         return None
     given = record.cls.model_fields[name].default
     with suppress(ValueError):  # Pydantic takes a default that its serializer refuses.

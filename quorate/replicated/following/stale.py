@@ -69,10 +69,12 @@ def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]
 def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
     copy = copies_of(client).get(prefix)
     view: CopyView = copy.view if copy else wait_for(submit(client, partial(open_view, client, prefix)))
-    restarts = 0
+    restarts, stood_in_for = 0, set[str]()
     while True:
         try:
-            return _with_age(query(_FetchingSource(client, prefix, view.excerpt).begin()), view.fresh_at)
+            return _with_age(query(_FetchingSource(client, prefix, view.excerpt, stood_in_for).begin()), view.fresh_at)
+        except _StandInFound:
+            continue
         except _FetchFailed as failure:
             if restarts == _RESTARTS or not isinstance(failure.error, Compacted | BadRequest):
                 raise failure.error from None
@@ -92,10 +94,15 @@ class _FetchFailed(BaseException):
         self.error = error
 
 
-class _FetchingSource:
-    """The whole state at an excerpt's revision."""
+class _StandInFound(BaseException):
+    """Ends a run, so that the next run uses the stand-in of an index and need not scan the table."""
 
-    def __init__(self, client: Client, prefix: str, excerpt: Excerpt) -> None:
+
+class _FetchingSource:
+    """The whole state at an excerpt's revision. stood_in_for: the keys of the indexes whose stand-ins it uses."""
+
+    def __init__(self, client: Client, prefix: str, excerpt: Excerpt, stood_in_for: set[str]) -> None:
+        self._stood_in_for = stood_in_for
         self._client = client
         self._prefix = prefix
         self._excerpt = excerpt
@@ -110,6 +117,10 @@ class _FetchingSource:
         run = Transaction(self)
         run.prefetch_hints = Guesses(self._ahead, None, is_allowed=False)
         return run
+
+    def uses_stand_in(self, index: StoredIndex) -> bool:
+        """Whether the query uses the stand-in of an index."""
+        return index.key in self._stood_in_for
 
     def require(self, keys: list[str]) -> None:
         """Fetch together those of these keys that the excerpt lacks."""
@@ -183,6 +194,9 @@ class _FetchingSource:
             if unready.answer.state == "missing" and self.count(index.table, prefix_end(index.table)):
                 # The index is for later queries: this one must not wait for a quorum.
                 submit(self._client, partial(self._client.propose, definition_put(index)))
+            if index.stand_in and index.key not in self._stood_in_for and self._is_ready(index.stand_in):
+                self._stood_in_for.add(index.key)
+                raise _StandInFound from None
             return None
         except Refused:  # Servers before 0.4.0 know no indexes. The scan meets any other refusal too.
             return None
@@ -191,6 +205,13 @@ class _FetchingSource:
                 return None  # The cluster is below level 5, or the server is behind.
             raise _FetchFailed(error) from None
         return answer
+
+    def _is_ready(self, index: StoredIndex) -> bool:
+        try:
+            decoded(wait_for(submit(self._client, partial(self._read, index.probe()))), Fetched)
+        except (IndexUnready, ClientError):
+            return False
+        return True
 
     def _fetch(self, request: Fetch) -> Fetched:
         try:

@@ -15,7 +15,7 @@ from heapq import merge
 from typing import TYPE_CHECKING, Final
 
 from quorate.replicated.encoding.index_layout import IndexLayout, Scanned
-from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, IndexFetch, Range, Rows, Write
 from storage.kv.messages.index_entries import Definition, has_none
 from storage.kv.messages.protocol import Put, encode
 from transport.client.errors import TooLarge
@@ -42,6 +42,15 @@ class StoredIndex:
 
     def __post_init__(self) -> None:
         self._marks = self.key.count("#") + len(self.definition.parts)
+
+    @property
+    def stand_in(self) -> StoredIndex | None:
+        """The same index as an earlier level has it, if that differs."""
+        return stored_index(self.layout.stand_in, self.table) if self.layout and self.layout.stand_in else None
+
+    def probe(self) -> IndexFetch:
+        """A small query that shows whether the servers can answer from it."""
+        return IndexFetch([], [(*self.span(), False, 1)], [])
 
     def span(self, text: str = "") -> Range:
         """The sort keys whose entries begin with the text of whole parts."""

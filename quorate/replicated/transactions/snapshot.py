@@ -72,6 +72,8 @@ class Snapshot:
         """The indexes that the store has lately lacked, each with the time until which runs scan its table."""
         self.too_new: set[str] = set()
         """Those of them that this batch has found to wait for a later level of the cluster."""
+        self.stood_in_for: set[str] = set()
+        """Those of them whose stand-in the runs use instead of a scan."""
         self.uncounted_until = 0.0
         """Until then, runs count the pages of an index: the cluster was below level 5."""
 
@@ -93,6 +95,10 @@ class Snapshot:
             return False
         self.indexes[index.key] = index
         return True
+
+    def uses_stand_in(self, index: StoredIndex) -> bool:
+        """Whether runs use the stand-in of an index."""
+        return index.key in self.stood_in_for and monotonic() < self.unready.get(index.key, 0)
 
     @property
     def may_count_sort_keys(self) -> bool:

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 from msgspec.structs import asdict
 
 from quorate.key_value import check_key, checked_put, refuse
-from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex, stored_index
 from quorate.results import exception_of
 from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.commit_protocol import (
@@ -258,6 +259,13 @@ class Transaction:
 
     def _has_read_key(self, key: str) -> bool:
         return key in self.read or any(start <= key < end for start, end in self.read_spans + self.counted)
+
+    def layout_to_use(self, layout: IndexLayout, table: str) -> IndexLayout:
+        """An index of the table with this prefix, or its stand-in if the source has only that."""
+        uses_stand_in = layout.stand_in and getattr(self._source, "uses_stand_in", None)
+        if layout.stand_in and uses_stand_in and uses_stand_in(stored_index(layout, table)):
+            return layout.stand_in
+        return layout
 
     def reads_of(self, index: StoredIndex) -> IndexReads:
         """Its lookups in an index."""

@@ -8,6 +8,7 @@
 - key_counters.py: the counters of `Table.add`, which a restore never lowers
 - index_entries.py: the definition of an index, and a row's entries in it
 - case_folding.py: how an index ignores case
+- normal_form.py: how it also ignores whether a letter is composed
 - json_codec.py: keys, changes and transactions as JSON
 - nesting.py: the limit on how deeply a command is nested
 """

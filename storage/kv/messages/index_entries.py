@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from storage.kv.messages.case_folding import fold
+from storage.kv.messages.normal_form import fold_and_compose
 from transport.util.decoding import UNDECODABLE
 
 MARK: Final = "/~index/"
@@ -58,11 +59,12 @@ time:FORMAT (level 5): a time in a format of `strftime`, by its instant. Any oth
 float (level 6): a number, as the nearest float.
 decimal (level 6): a number or its text, exactly.
 folded (level 6): a str, whatever its case.
-each:KIND (level 6): a list, whose items are of that kind.
+caseless (level 7): the same, whether its letters are composed or decomposed.
+each:KIND (level 6, or that of KIND): a list, whose items are of that kind.
 """
 TIME_KIND: Final = "time:"
 EACH_KIND: Final = "each:"
-NEWEST_KIND_LEVEL: Final = 6
+NEWEST_KIND_LEVEL: Final = 7
 """The last level that has brought a new kind. A rise above it begins no index."""
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
@@ -366,6 +368,10 @@ def _folded_text(value: Any) -> str | None:
     return _str_text(fold(value)) if type(value) is str else _plain_text(value)
 
 
+def _caseless_text(value: Any) -> str | None:
+    return _str_text(fold_and_compose(value)) if type(value) is str else _plain_text(value)
+
+
 def _binary_text(value: Any) -> str | None:
     """A float's bits, in the order of the numbers, with NaN last. A lookup gives a Fraction to avoid rounding."""
     rest = ""
@@ -461,6 +467,8 @@ def _natural_texts(numbers: list[int]) -> list[str]:
 def _level_of(kind: Kind) -> int:
     if kind in ("plain", "uuid", "datetime"):
         return 4
+    if kind.removeprefix(EACH_KIND) == "caseless":
+        return 7
     return 5 if kind == "json" or kind.startswith(TIME_KIND) else 6
 
 
@@ -484,4 +492,5 @@ _TEXTS: Final[dict[str, Callable[[Any], str | None]]] = {
     "float": _binary_text,
     "decimal": _decimal_text,
     "folded": _folded_text,
+    "caseless": _caseless_text,
 }

@@ -454,14 +454,20 @@ class Indexes:
 
     @classmethod
     def loaded(
-        cls, records: SortedMap, rows: Sequence[IndexRow], level: int | None = None, saved: SavedIndexes | None = None
+        cls,
+        records: SortedMap,
+        rows: Sequence[IndexRow],
+        level: int | None = None,
+        saved: SavedIndexes | None = None,
+        *,
+        lowest: int = 4,
     ) -> Indexes:
         """The indexes of a snapshot. Those that it has not `saved` are built as far as they were.
 
-        A snapshot names no level, so the lowest that fits counts.
+        A snapshot names no level, so the lowest that fits counts. lowest: the level that its format needs.
         """
         levels = (one.level for key, _ in rows if (one := _defined(key, records.get(key))))
-        made = cls(level or max(levels, default=4))
+        made = cls(level or max((lowest, *levels)))
         made._maps, sizes = saved or (made._maps, {})
         for key, next_row in rows:
             if not (table := _table_of(key)):
@@ -493,9 +499,9 @@ def highest_step_cost(key: bytes, record: bytes) -> int:
     return INDEXES_MAX * (items + len(record) // ROW_BYTES)
 
 
-def work_ahead(records: SortedMap, keys: Iterable[bytes]) -> tuple[int, int]:
+def work_ahead(records: SortedMap, keys: Iterable[bytes], level: int) -> tuple[int, int]:
     """How many rows and items the indexes of these definitions have together, and the work of building them."""
-    new = Indexes(NEWEST_KIND_LEVEL)
+    new = Indexes(level)
     new.begin_all(records, keys)
     rows = sum(len(its) * records.count(*prefix_span(table)) for table, its in new.of_table.items())
     rows += sum(_estimated_items(records, one) for one in new.building.values() if one.definition.has_list)

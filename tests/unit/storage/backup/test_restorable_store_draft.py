@@ -367,3 +367,27 @@ def test_servers_agree_on_the_indexes_however_definitions_change_amid_a_restore(
     assert {*dict(keys.indexes.rows())} == {*dict(indexes.Indexes.found_in(keys.records, 7).rows())}
     for index in map(keys.indexes.get, ready):
         assert [*dict(index.entries.freeze())] == sorted(dict(index.sort_keys(keys.pairs(prefix_span(index.table)))))
+
+
+@pytest.mark.parametrize(("first_level", "last_level"), [(6, 6), (6, 7), (7, 7)])
+def test_a_restore_builds_the_indexes_of_the_level_at_its_first_build(first_level, last_level, monkeypatch):
+    """At level 6 it takes as many steps as a server that does not know the index. The level may rise meanwhile."""
+    monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 50)
+    caseless = Definition([Attribute("a", "caseless")])
+
+    def begun(definition):
+        pairs = {f"{TABLE}{number}": b'{"a":"x"}' for number in range(100, 400)} | {caseless.key(TABLE): definition}
+        part = Records([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
+        machine, (*upload, commit) = made(first_level), steps(part)
+        return machine, int(send(machine, *upload, Build(1))), commit
+
+    machine, count, commit = begun(caseless.value)
+    assert (count == begun(b"unknown")[1]) == (first_level == 6)
+    machine.at_cluster_level(last_level)
+    other = made(last_level)
+    other.restore(machine.snapshot())
+    for server in (machine, other):
+        send(server, *[Build(1)] * count, commit)
+        index = server.inner.keyspace.indexes.get(caseless.key(TABLE).encode())
+        assert (index is not None, bool(index and index.next_row is None)) == (last_level == 7, first_level == 7)
+    assert [*other.compared_state()] == [*machine.compared_state()]

@@ -15,6 +15,7 @@ import pytest
 
 from storage.kv.messages import index_entries
 from storage.kv.messages.case_folding import fold
+from storage.kv.messages.normal_form import fold_and_compose
 from storage.kv.messages.index_entries import (
     ROW_DEPTH_MAX,
     TEXT_CHARS_MAX,
@@ -207,3 +208,19 @@ def test_the_entries_of_level_6_never_change() -> None:
     ]
     for odd in (b'[true,[1],""]', b'[1,1,""]', b'[1,["."],""]', b'[1,[[1]],""]', b'[1,["1e%s"],""]' % (b"9" * 5_000)):
         assert definition.entries(odd) is None
+
+
+@pytest.mark.slow_after(2)
+def test_the_entries_of_level_7_never_change() -> None:
+    """Python 3.11 and 3.14 give this digest, although only 3.14 knows some of the letters and marks."""
+    text = "".join(f"{chr(code)}\u0301\u0323" for code in range(0x20000)) + "".join(map(chr, range(0x30000)))
+    assert sha256(fold_and_compose(text).encode(errors="surrogatepass")).hexdigest().startswith("79900092897185b8")
+    definition = Definition([IndexPart(0, "caseless"), IndexPart(1, "each:caseless")])
+    assert definition.entries('["E\u0301", ["\u00c5", "a\u030a", "\u212b"]]'.encode()) == ["s\u00e9#s\u00e5#"]
+    assert definition.level == Definition(definition.parts[1:]).level == 7
+
+
+def test_a_long_run_of_marks_is_not_sorted() -> None:
+    """Sorting takes quadratic time, so one row could stop every server."""
+    marks = "\u0301\u0323"
+    assert fold_and_compose("x" + marks * 1_000) == "x" + "\u0323" * 15 + "\u0301" * 15 + marks * 985

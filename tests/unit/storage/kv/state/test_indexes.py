@@ -573,3 +573,22 @@ def test_a_change_with_too_many_entries_updates_its_indexes_in_its_own_entry(mon
     store.apply(encode(TimedCommit(writes={f"{TABLE}{number}": row("new") for number in range(10)})))
 
     assert not store.keyspace.indexes.postponed
+
+
+@pytest.mark.parametrize("rows", [3, 300])
+def test_an_index_of_level_7_begins_at_the_rise_and_outlasts_a_restart(rows):
+    """A snapshot names no level, and has the same format at levels 6 and 7."""
+    caseless = Definition([IndexPart("plan", "caseless")])
+    steady = store_with(rows, PLAN, caseless, level=6)
+    steady.apply(kv.put(TABLE + "new", row("E\u0301")))
+    build(steady)
+    assert state(steady, caseless) == state(restarted(steady, 6), caseless) == "unavailable"
+
+    steady.at_cluster_level(7)
+    for expected in ("building", "ready"):
+        other = restarted(steady, 7)
+        assert state(steady, caseless) == state(other, caseless) == expected
+        assert b"".join(other.compared_state()) == b"".join(steady.compared_state())
+        build(steady)
+    assert found(other, caseless, "\u00e9") == ["new"]
+    assert state(restarted(steady, 6), caseless) == "unavailable"

@@ -1,0 +1,87 @@
+"""`ignore_case` treats composed and decomposed letters as equal, from level 7 on."""
+
+from dataclasses import replace
+from typing import Any
+from unicodedata import normalize
+
+import pytest
+
+from quorate import Duplicate
+from quorate.replicated.transactions.store_source import finish_builds
+from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.protocol import Put, encode
+from tests.unit.quorate.replicated.sites import Local, OldSite, User, fill, found, people, put, ranged, site_of
+
+COMPOSED, DECOMPOSED = "j\u00fcrgen@m\u00fcnchen.de", "Ju\u0308rgen@Mu\u0308nchen.de"
+Accounts = site_of(User, unique=["email"], ignore_case=["email"])
+
+
+def duplicates(site: Any) -> list[list[int]]:
+    """The groups of rows that share an email."""
+    return [*site.users.by("email").duplicates()]
+
+
+@pytest.mark.parametrize("name", [COMPOSED, "\ud55c\uae00", "Nguy\u1ec5n", "\u1fb7", "\u304c"])
+def test_one_name_makes_one_account(name: str) -> None:
+    site, other = Accounts.in_memory(), normalize("NFD", name).upper()
+    site.change(put, 1, User(other))
+    with pytest.raises(Duplicate):
+        site.change(put, 2, User(name))
+    assert site.ask(found, "email", name) == [1]
+    assert site.ask(lambda self: self.users[1].email) == other
+
+
+def test_accents_still_count_in_values_and_prefixes() -> None:
+    site = Accounts.in_memory()
+    site.change(fill, {1: User("Jose\u0301"), 2: User("Jose"), 3: User("Josef")})
+    assert [site.ask(ranged, "email", {"prefix": one}) for one in ("jose", "JOS\u00c9", "jos")] == [
+        [2, 3],
+        [1],
+        [2, 3, 1],
+    ]
+
+
+async def test_rows_that_collide_after_the_rise_stay_usable_and_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+    client = Local(level=6)
+    await Accounts.on(client).change.aio(fill, {1: User(COMPOSED), 2: User(DECOMPOSED)})
+    assert await Accounts.on(client).ask.aio(found, "email", COMPOSED) == [1]
+
+    site = Accounts.on(Local(client.store, 7))
+    finish_builds(client.store)
+    assert await site.ask.aio(found, "email", COMPOSED) == [1, 2]
+    assert await site.ask.aio(duplicates) == [[1, 2]]
+    assert "by('email') is unique, but has duplicates" in caplog.text
+    await site.change.aio(lambda self: put(self, 1, replace(self.users[1], note="assigned")))
+    await site.change.aio(lambda self: setattr(self.users[2], "note", "in place"))
+    with pytest.raises(Duplicate):
+        await site.change.aio(put, 3, User("j\u00fcrgen@mu\u0308nchen.de"))
+    await site.change.aio(put, 2, User("other"))
+    assert await site.ask.aio(duplicates) == []
+
+
+@pytest.mark.parametrize(("level", "may_write"), [(6, True), (6, False), (7, True), (7, False)])
+async def test_the_index_of_level_6_serves_until_the_new_one_is_ready(level: int, may_write: bool) -> None:
+    """No time passes, so a call that waited for the build would never end. A scan would take more requests."""
+    client, earlier = Local(level=level), Definition([IndexPart("email", "folded")])
+    await OldSite.on(client).change.aio(fill, people(3_000))
+    client.store.apply(encode(Put(earlier.key("replicated/site/default/users/"), earlier.value)))
+    finish_builds(client.store)
+    client.ms_per_request, client.may_write, site = 0, may_write, Accounts.on(client)
+    client.store.advance = lambda _: None  # type: ignore[method-assign, assignment]
+
+    assert await site.ask.aio(found, "email", "7@X") == [7]
+    before = client.requests
+    assert await site.ask.aio(found, "email", "8@X") == [8]
+    assert client.requests == before + 1
+    if may_write:
+        await site.change.aio(put, -1, User("new@x"))
+        with pytest.raises(Duplicate):
+            await site.change.aio(put, -2, User("NEW@x"))
+
+
+async def test_a_reader_of_a_small_table_does_not_stay_with_the_index_of_level_6() -> None:
+    client, earlier = Local(level=7), Definition([IndexPart("email", "folded")])
+    await OldSite.on(client).change.aio(put, 1, User(DECOMPOSED))
+    client.store.apply(encode(Put(earlier.key("replicated/site/default/users/"), earlier.value)))
+    client.may_write = False
+    assert await Accounts.on(client).ask.aio(found, "email", COMPOSED) == [1]

@@ -7,6 +7,7 @@ private names only through this module, which is not for programs.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import Context
@@ -195,6 +196,20 @@ def feeds_of(client: Client) -> dict[str, Any]:
 def granted_prefixes(client: Client) -> tuple[str, ...]:
     """The prefixes of the keys that the client may read."""
     return client._key.grant.prefixes if client._key and client._key.grant else ("",)
+
+
+def may_write(client: Client, prefix: str) -> bool:
+    """Whether the client may change all keys with a prefix."""
+    grant = client._key and client._key.grant
+    return not grant or (grant.role != "read" and prefix.startswith(grant.prefixes))
+
+
+def is_running(client: AnyClient) -> bool:
+    """Whether the client has connected in this process.  A SyncClient does that at its first request."""
+    if not isinstance(client, SyncClient):
+        return client.is_open
+    thread = (client._shared if isinstance(client, SharingClient) else client)._current
+    return client.is_open and thread is not None and thread.pid == os.getpid()
 
 
 async def next_changes(watch: Watch) -> Changes:

@@ -27,6 +27,7 @@ The files here:
 - backends.py: sends calls to a cluster, or runs them in memory
 - shape_file.py: `check_shape`, which compares a class with a committed file
 - stored_shapes.py: warns of a class that does not fit the shapes in the store
+- early_builds.py: has the servers build indexes before a call needs them
 - query_watch.py: a query's `watch`
 - shared_watch.py: lets the loops over equal queries share their runs
 """

@@ -14,16 +14,18 @@ from weakref import ref
 
 from quorate.client import Client
 from quorate.errors import LeaseLost
-from quorate.internals import async_client
+from quorate.internals import async_client, is_running
 from quorate.memory import AsyncMemoryClient, MemoryClient, is_lost_in, memory_of
 from quorate.replicated.calls.call import CLAIM_LOST, LOCK_LOST, Outcome
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.calls.costs import is_counted
 from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
 from quorate.replicated.calls.runner import run_in_store, runner_of
+from quorate.replicated.early_builds import InstanceNotes
 from quorate.replicated.following.change_feed import until_changed
 from quorate.replicated.following.stale import read_stale, read_stale_async
 from quorate.replicated.stored_shapes import ShapeCheck, ShapeProgress
+from quorate.replicated.transactions.index_reads import stored_index
 from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient
@@ -58,6 +60,8 @@ class _Backend:
 
     shape_check: ShapeCheck | None = None
     """That of the instance's class."""
+    _joined: Mapping[ShapeCheck | None, str] = MappingProxyType({})
+    """The prefix of the latest instance of each class that its methods have called."""
 
     def __init__(self, client: AnyClient, prefix: str) -> None:
         if not isinstance(client, AnyClient):
@@ -78,8 +82,12 @@ class _Backend:
     def check_shape(self, written: Collection[str] = ()) -> None:
         """Compare the class with the stored shapes, once.  A store in memory has had no earlier release."""
 
+    def begin_builds(self) -> None:
+        """Have the servers build the indexes that a new object lacks.  A store in memory builds them at once."""
+
     def note_joined(self, other: _Backend) -> None:
         """Note that a method has called another object, whose class may have no calls of its own."""
+        self._joined = {**self._joined, other.shape_check: other.prefix}
 
     def _check_blocking(self, instead: str) -> None:
         if isinstance(self.client, Client):
@@ -90,20 +98,30 @@ class ClusterBackend(_Backend):
     """Runs calls through a client."""
 
     _progress = ShapeProgress()
-    _joined: Mapping[ShapeCheck | None, str] = MappingProxyType({})
-    """The prefix of the latest instance of each class that its methods have called."""
+    _notes = InstanceNotes()
 
     def check_shape(self, written: Collection[str] = ()) -> None:
-        """Compare the class with the stored shapes, once.  written: the keys that a call has changed."""
+        """Compare the class with the stored shapes, once, and begin the builds that are due.
+
+        written: the keys that a call has changed.
+        """
         if self.shape_check and not (self._progress.has_written if written else self._progress.has_read):
             self._progress = self.shape_check.after_call(self.client, self.prefix, written)
         for check, prefix in self._joined.items():
             if check:
                 check.after_call(self.client, prefix, written)
+                check.early_builds.note_use(self.client, prefix)
+                check.early_builds.note_writes(self.client, prefix, written)
+        if self.shape_check and self.shape_check.early_builds.tables and (written or self._notes.writes_left <= 0):
+            self._notes = self.shape_check.early_builds.note_use(self.client, self.prefix, written)
 
-    def note_joined(self, other: _Backend) -> None:
-        """Note that a method has called another object, whose class may have no calls of its own."""
-        self._joined = {**self._joined, other.shape_check: other.prefix}
+    def begin_builds(self) -> None:
+        """Have the servers build the indexes that a new object lacks.
+
+        This connects no client, because a program may make its objects on import, or before it forks.
+        """
+        if self.shape_check and self.shape_check.early_builds.tables and is_running(self.client):
+            self._notes = self.shape_check.early_builds.note_use(self.client, self.prefix)
 
     def _checked(self, outcome: Outcome[R]) -> Outcome[R]:
         self.check_shape(outcome.transaction.writes)
@@ -176,7 +194,7 @@ class MemoryBackend(_Backend):
         with self._memory.access() as store:
             self._check_fence()
             if as_client:
-                return _noted(run_in_store(store, call, self.prefix))
+                return self._with_indexes(run_in_store(store, call, self.prefix))
             with suppress(Exception):  # Only the second run counts.
                 copy_context().run(call, Transaction(self.source))
             transaction = Transaction(self.source)
@@ -190,7 +208,17 @@ class MemoryBackend(_Backend):
             return self._commit(call, transaction)
 
     def _commit(self, call: Callable[[Transaction], R], transaction: Transaction) -> Outcome[R]:
-        return _noted(Outcome(copy_context().run(call, transaction), self.source.commit(transaction), transaction))
+        value = copy_context().run(call, transaction)
+        return self._with_indexes(Outcome(value, self.source.commit(transaction), transaction))
+
+    def _with_indexes(self, outcome: Outcome[R]) -> Outcome[R]:
+        """Give large tables their indexes, so that a test meets the same costs and limits as on a cluster."""
+        run = outcome.transaction
+        for check, prefix in ((self.shape_check, self.prefix), *self._joined.items()) if run.writes else ():
+            for name, layouts in check.early_builds.tables.items() if check else ():
+                for layout in layouts:
+                    self.source.build_if_large(stored_index(layout, prefix + name))
+        return _noted(outcome)
 
     def _check_fence(self) -> None:
         """An object of `in_memory()` may serve a singleton of a real client, whose lock is in another store."""

@@ -23,7 +23,7 @@ from quorate.replicated.encoding.layout import instance_prefix, path_segment
 from quorate.replicated.encoding.leeway import leeway_of
 from quorate.replicated.encoding.shapes import Shape, describe, substitute
 from quorate.replicated.fields import Field, fields_of, make_field
-from quorate.replicated.methods import Method
+from quorate.replicated.methods import Method, is_method_running
 from quorate.replicated.rows import ABSENT
 from quorate.replicated.stored_shapes import ShapeCheck
 from quorate.sync_client import AnyClient
@@ -86,13 +86,16 @@ class Replicated:
 
     @classmethod
     def on(cls, client: AnyClient | Replicated, instance: str = "default") -> Self:
-        """The object in a client's cluster.  This makes no request, and threads and tasks can share the result.
+        """The object in a client's cluster.  This waits for no request, and threads and tasks can share the result.
 
         client: a replicated object stands for its own client, so a method can write `Room.on(self, "lobby")`.
         instance: any text, such as a tenant's name.  Each instance has its own state.
         """
         own = vars(client)["_quorate_backend"].client if isinstance(client, Replicated) else client
-        return _handle(cls, backend_for(own, _prefix(cls, instance)))
+        handle = _handle(cls, backend := backend_for(own, _prefix(cls, instance)))
+        if not is_method_running():
+            backend.begin_builds()
+        return handle
 
     @classmethod
     def in_memory(cls) -> Self:

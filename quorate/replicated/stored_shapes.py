@@ -20,6 +20,7 @@ from quorate.client import Client
 from quorate.errors import Conflict
 from quorate.internals import async_client, finish_before_close, granted_prefixes, plain_store
 from quorate.replicated.calls.client_loop import submit
+from quorate.replicated.early_builds import EarlyBuilds
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
@@ -87,6 +88,7 @@ class ShapeCheck:
     ) -> None:
         self._label, self._name, self._fields, self.shape = label, name, fields, shape
         self._leeway = leeway
+        self.early_builds = EarlyBuilds(fields)
         self._progress: WeakKeyDictionary[Client, dict[str, ShapeProgress]] = WeakKeyDictionary()
         self._told: set[Finding] = set()
         _classes.add(self)
@@ -102,7 +104,7 @@ class ShapeCheck:
             # uWSGI's master must have no thread when it forks.  Its workers do the check.
             if (progress.has_read and not has_written) or is_uwsgi_master():
                 return progress
-            future = submit(client, partial(self._check, client, key, stores=has_written))
+            future = submit(client, partial(self._check, client, prefix, key, stores=has_written))
         except Exception as error:  # The call may have committed, so nothing here may make it fail.
             if is_from_signal(error):
                 raise
@@ -120,7 +122,7 @@ class ShapeCheck:
         elif error:  # Such as a full store, or a list in the format of a later release.
             _log.debug("the shape of %s is not checked or not stored: %r", self._label, error)
 
-    async def _check(self, client: Client, key: str, *, stores: bool) -> None:
+    async def _check(self, client: Client, prefix: str, key: str, *, stores: bool) -> None:
         store, own = plain_store(client), StoredShape(self._label, self.shape())
         for table, layouts in self._fields.items():
             for layout in sorted(layouts, key=lambda one: one.names):
@@ -131,6 +133,8 @@ class ShapeCheck:
             stored = msgspec.json.decode(found.value, type=list[msgspec.Raw]) if found else []
             entries = [msgspec.json.decode(one, type=StoredShape) for one in stored]
             self._warn(_findings(entries, own))
+            if _brings_index(entries, own):
+                self.early_builds.begin_everywhere(client, prefix)
             if not stores:
                 return
             if own not in entries:
@@ -154,6 +158,12 @@ class ShapeCheck:
             self._told.update(news)
             form = "%s differs from the code that wrote its data. %s. This is logged once"
             _log.warning(form, self._label, ". ".join(map(str, news)))
+
+
+def _brings_index(entries: list[StoredShape], own: StoredShape) -> bool:
+    """Whether a class has an index that no class has had when it wrote. That is so only for a moment after a deploy."""
+    known = {(table, one.parts) for entry in entries for table, some in entry.indexes.items() for one in some}
+    return any((table, one.parts) not in known for table, some in own.indexes.items() for one in some)
 
 
 def _marked(entry: msgspec.Raw, leeway: set[Mark]) -> msgspec.Raw | None:

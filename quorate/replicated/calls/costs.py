@@ -46,6 +46,11 @@ class Cause(StrEnum):
         "it scans {rows:,} rows of {table}: declare an index with Table(index=[...]) and look rows up with "
         "by(...).find(), or give range() a limit"
     )
+    UNBUILT = (
+        "it scans {rows:,} rows of {table}, because the servers do not keep the index that it uses: if this program's "
+        "key may only read, declare the index in a program that writes too; otherwise see `quorate status` for the "
+        "cluster's level and the room in its store"
+    )
     FETCHES = (
         "it fetches its rows in many steps: read keys with get_many(keys), put the values of lookups into a list "
         "before their loop, use count() for a number, or read fewer in a call"
@@ -163,6 +168,8 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
         return None
     attempts = max(1 + call.losses, call.commits)
     if call.fetches >= MANY_FETCHES * attempts:
+        if _lacks_index(call):
+            return Cause.UNBUILT
         return Cause.SCAN if _scan_of(call).pages >= call.fetches / attempts / 2 else Cause.FETCHES
     if took_s < SLOW_S:
         return None
@@ -170,7 +177,7 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
         return Cause.BUILD
     # Decoding the rows counts as the method's own time, so this comes first.
     if _scan_of(call).rows >= _ROWS_PER_S * took_s:
-        return Cause.SCAN
+        return Cause.UNBUILT if _lacks_index(call) else Cause.SCAN
     if call.running_s > took_s / 2:
         return Cause.METHOD
     if call.conflicts:
@@ -180,6 +187,12 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
     if is_told:
         return None
     return Cause.ROWS if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s else Cause.WAITING
+
+
+def _lacks_index(call: MethodCall) -> bool:
+    """Whether the call's longest scan has taken the place of a lookup."""
+    lookups = call.transaction.indexes.values() if (key := _scan_of(call).key) else ()
+    return any(one.has_lacked_index and key.startswith(one.index.table) for one in lookups)
 
 
 def _scan_of(call: MethodCall) -> Scan:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from math import inf
@@ -153,11 +154,7 @@ async def _make_room(link: Link, index: StoredIndex) -> bool:
     and a process that still uses it defines it again. Returns whether any was dropped.
     """
     stored = await _definitions_beside(link, index)
-    variants = [one for one in stored.values() if _shape(one) == _shape(index.definition)]
-    if len(variants) > 1:
-        columns = zip(index.definition.parts, *(one.parts for one in variants), strict=True)
-        names = ", ".join(str(parts[0].name) for parts in columns if len({*parts}) > 1)
-        _warn_of_default(index.table.split("/")[-2], names)
+    has_changing_default(index, stored.values())
     stored[index.key] = index.definition
     newest = {_shape(one): key for key, one in stored.items()}
     outdated = [key for key, one in stored.items() if newest[_shape(one)] != key]
@@ -166,6 +163,16 @@ async def _make_room(link: Link, index: StoredIndex) -> bool:
         with suppress(NotFound):  # Another process has started at the same time.
             decoded(await link.propose(ForStore(encode(Delete(key)))), Changed)
     return bool(dropped)
+
+
+def has_changing_default(index: StoredIndex, others: Iterable[Definition]) -> bool:
+    """Warn if several definitions of its table differ from an index only in their defaults; returns whether they do."""
+    variants = [one for one in others if _shape(one) == _shape(index.definition)]
+    if len(variants) > 1:
+        columns = zip(index.definition.parts, *(one.parts for one in variants), strict=True)
+        names = ", ".join(str(parts[0].name) for parts in columns if len({*parts}) > 1)
+        _warn_of_default(index.table.split("/")[-2], names)
+    return len(variants) > 1
 
 
 async def _definitions_beside(link: Link, index: StoredIndex) -> dict[str, Definition]:

@@ -208,6 +208,11 @@ class IndexReads:
         """The ranges that a commit must validate, each with the number of rows that the run has seen or guessed."""
         return [one for one in self.spans if one[0] < one[1]] + [(*span, 0) for span in self._guessed]
 
+    @property
+    def has_lacked_index(self) -> bool:
+        """Whether it has scanned the table for an index that the servers could keep."""
+        return self._scanned_rows > 0 and type(self.index.definition) is not Scanned
+
     def check_scan(self) -> None:
         """Raise TooLarge if it has scanned more rows than a commit can validate. Smaller calls would not help."""
         if self._scanned_rows > ROWS_READ_MAX and (layout := self.index.layout):

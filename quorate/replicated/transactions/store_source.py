@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from itertools import islice
 
+from quorate.replicated.encoding.index_layout import Scanned
 from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
-from quorate.replicated.transactions.transaction import Transaction, encode_commit
+from quorate.replicated.transactions.transaction import Transaction, encode_commit, prefix_end
 from quorate.results import result_of
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import CountFetch, Fetched, IndexFetch, PageRequest, Range, Rows, Unindexed
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Changed, decode_result, encode
+from storage.kv.state.indexes import AT_ONCE_ROWS
 from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
@@ -55,6 +57,12 @@ class StoreSource:
         """How many places a range of an index has; None if the store cannot have this index."""
         answer = self._ask(index, encode(CountFetch([], [], [span])))
         return answer.counts[0] if answer else None
+
+    def build_if_large(self, index: StoredIndex) -> None:
+        """Build an index that is not defined yet, unless its table is small or servers cannot keep it."""
+        is_lacking = type(index.definition) is not Scanned and self.get(index.key) is None
+        if is_lacking and self.count(index.table, prefix_end(index.table)) > AT_ONCE_ROWS:
+            self._ask(index, encode(index.probe()))
 
     def _ask(self, index: StoredIndex, query: bytes) -> Fetched | None:
         answer = decode_result(self.store.read(query))

@@ -237,3 +237,11 @@ def test_a_wrong_declaration_is_refused(indexes: dict[str, Any], text: str) -> N
     """The class cannot be defined."""
     with pytest.raises(TypeError, match=text):
         site_of(Model, **indexes)
+
+
+def test_a_large_table_in_memory_has_the_limits_of_its_indexes_before_any_lookup() -> None:
+    """On a cluster the servers would keep the index by now, so a test must not pass what they would refuse."""
+    site = site_of(Post, index=["tags"]).in_memory()
+    site.change(fill, dict.fromkeys(range(200), Post()))
+    with pytest.raises(TooLarge, match="at most 20000 items"):
+        site.change(fill, wide(21))

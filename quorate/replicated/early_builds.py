@@ -1,0 +1,266 @@
+"""Has the servers build a class's indexes before any call needs them.
+
+A process *looks* at an instance when it first uses it, and again as it writes to it. A look counts the rows of the
+tables with indexes, and defines what a large table lacks. A small table gets no definition, because its index is ready
+as soon as a lookup defines it, and a scan of it costs little. The release that brings an index also looks for the large
+instances of its class.
+
+All of this runs in the background on the client's loop. If it fails, a lookup still defines the index that it needs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from math import inf
+from time import monotonic
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from quorate.client import Client
+from quorate.internals import async_client, finish_before_close, may_write, plain_store, spawn
+from quorate.replicated.calls.client_loop import submit
+from quorate.replicated.calls.index_builds import has_changing_default
+from quorate.replicated.calls.links import IndexUnready, decoded
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
+from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
+from quorate.replicated.transactions.transaction import prefix_end
+from quorate.sync_client import AnyClient
+from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Retry
+from storage.kv.messages.index_entries import definition_in
+from storage.kv.messages.protocol import Changed, encode
+from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX
+from transport.client.errors import ClientError
+from transport.protocol import ForStore
+from transport.system.forks import is_uwsgi_master
+from transport.telemetry.logs import logger
+from transport.util.interrupts import is_from_signal
+
+_INSTANCES_KEPT: Final = 4_096
+_FIRST_INSTANCES: Final = 8
+"""A process looks at so many instances at once, because a script may exit before the next round."""
+_ROUND_S: Final = 1.0
+_ROUND_TABLES: Final = 128
+"""Other looks share one request for each round. An instance that does not fit in waits for its next call."""
+_POLL_S: Final = 0.02
+_SLOWEST_POLL_S: Final = 1.0
+_LISTED_KEYS: Final = 2 * AT_ONCE_ROWS
+
+_log = logger("quorate.calls")
+
+
+@dataclass(slots=True)
+class InstanceNotes:
+    """What a client knows of one instance."""
+
+    writes_left: int = 0
+    """The next look is due after so many written keys."""
+    small_tables: tuple[str, ...] | None = None
+    """The tables that were too small at the last look; None before the first."""
+
+
+class EarlyBuilds:
+    """The early builds of one class in this process. fields: the indexes of each field, by its stored name."""
+
+    def __init__(self, fields: Mapping[str, Iterable[IndexLayout]]) -> None:
+        self.tables = {f"{name}/": layouts for name, some in fields.items() if (layouts := [*some])}
+        """The indexes of each table that has any, by what follows an instance's prefix."""
+        self._builders: WeakKeyDictionary[Client, _Builder] = WeakKeyDictionary()
+
+    def note_use(self, caller: AnyClient, prefix: str, written: Collection[str] = ()) -> InstanceNotes:
+        """Begin a look at an instance if one is due. written: the keys that a call has changed."""
+        try:
+            # uWSGI's master must have no thread when it forks.
+            if self.tables and not is_uwsgi_master():
+                client = async_client(caller)
+                return self._builder(client).note_use(client, prefix, written)
+        except Exception as error:  # The call may have committed, so nothing here may make it fail.
+            if is_from_signal(error):
+                raise
+            _log.debug("the indexes of %s are not built early: %r", prefix, error)
+        return InstanceNotes()
+
+    def note_writes(self, caller: AnyClient, prefix: str, written: Collection[str]) -> None:
+        """`note_use` for each instance of the class that has one of these keys. prefix: that of any instance."""
+        of_class, instances = _class_prefix(prefix), dict[str, list[str]]()
+        for key in written if self.tables else ():
+            if key.startswith(of_class):
+                instances.setdefault(_instance_prefix(key), []).append(key)
+        for instance, keys in instances.items():
+            self.note_use(caller, instance, keys)
+
+    def begin_everywhere(self, client: Client, prefix: str) -> None:
+        """Look at all large instances of the class, once. Call this on the client's loop."""
+        builder, of_class = self._builder(client), _class_prefix(prefix)
+        if not builder.has_listed and may_write(client, of_class):
+            builder.has_listed = True
+            spawn(client, builder.look_everywhere(client, of_class))
+
+    def _builder(self, client: Client) -> _Builder:
+        return self._builders.get(client) or self._builders.setdefault(client, _Builder(self.tables))
+
+
+class _Builder:
+    """The looks of one client. It must not refer to that client, which would then never be freed."""
+
+    def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
+        self._tables = tables
+        self._notes = lru_cache(_INSTANCES_KEPT)(lambda _prefix: InstanceNotes())
+        self._waiting: dict[str, None] = {}
+        """The instances of the next round."""
+        self._round_at = -inf
+        """When the latest round has begun or will begin."""
+        self._busy_tables: set[str] = set()
+        """The tables whose builds it is beginning or waiting for."""
+        self.has_listed = False
+
+    def note_use(self, client: Client, prefix: str, written: Collection[str]) -> InstanceNotes:
+        notes = self._notes(prefix)
+        notes.writes_left -= len(written)
+        if notes.writes_left > 0:
+            return notes
+        is_growing = any(key.startswith(notes.small_tables) for key in written) if notes.small_tables else False
+        is_early = notes.small_tables is None and self._notes.cache_info().currsize <= _FIRST_INSTANCES
+        if not may_write(client, prefix):
+            notes.writes_left = AT_ONCE_ROWS
+        elif is_growing or is_early:
+            notes.writes_left = AT_ONCE_ROWS
+            finish_before_close(client, submit(client, partial(self._look, client, [prefix])))
+        else:
+            if len(self._waiting) * len(self._tables) < _ROUND_TABLES:
+                notes.writes_left, self._waiting[prefix] = AT_ONCE_ROWS, None
+            if (now := monotonic()) >= self._round_at:
+                self._round_at = max(now, self._round_at + _ROUND_S)
+                submit(client, partial(self._round, client, self._round_at - now))
+        return notes
+
+    async def _round(self, client: Client, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        if prefixes := [self._waiting.popitem()[0] for _ in range(len(self._waiting))]:
+            await self._look(client, prefixes)
+
+    async def look_everywhere(self, client: Client, of_class: str) -> None:
+        """Take one instance after the other. Builds share the servers' time, and a call may be waiting for one."""
+        start = of_class
+        with _attempt(of_class):
+            while start:
+                page = await plain_store(client).list(of_class, start=start, limit=_LISTED_KEYS)
+                sizes, start = Counter(_instance_prefix(item.key) for item in page.items), page.next
+                if start and (cut := _instance_prefix(start)) in sizes and cut.endswith("/"):
+                    sizes[cut], start = _LISTED_KEYS, prefix_end(cut)
+                for prefix in (prefix for prefix, size in sizes.items() if size > AT_ONCE_ROWS):
+                    await self._look(client, [prefix])
+                await asyncio.sleep(_POLL_S)
+
+    async def _look(self, client: Client, prefixes: list[str]) -> None:
+        tables = [(prefix, name) for prefix in prefixes for name in self._tables]
+        spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
+        with _attempt(prefixes[0], *map(self._notes, prefixes)):
+            counts = (await _fetch(client, Fetch([], [], spans))).counts
+            large = {table: None for table, count in zip(tables, counts, strict=True) if count > AT_ONCE_ROWS}
+            for prefix in prefixes:
+                small = (prefix + name for name in self._tables if (prefix, name) not in large)
+                self._notes(prefix).small_tables = tuple(small)
+            await asyncio.gather(*(self._build(client, *table) for table in large))
+
+    async def _build(self, client: Client, prefix: str, name: str) -> None:
+        """Unique indexes go first and alone, because writes of new values have to wait for those."""
+        if (table := prefix + name) in self._busy_tables:
+            return
+        self._busy_tables.add(table)
+        try:
+            with _attempt(table, self._notes(prefix)):
+                indexes = [stored_index(layout, table) for layout in self._tables[name]]
+                lacking = await _lacking(client, indexes)
+                for is_unique in (True, False) if lacking else ():
+                    group = [one for one in indexes if one.layout and one.layout.is_unique == is_unique]
+                    await _build_together(client, group, lacking)
+        finally:
+            self._busy_tables.discard(table)
+
+
+@contextmanager
+def _attempt(what: str, *instances: InstanceNotes) -> Iterator[None]:
+    """If the cluster is away or refuses, the next call of these instances brings another look."""
+    try:
+        yield
+    except ClientError as error:
+        _log.debug("the indexes of %s are not built early: %r", what, error)
+        for notes in instances:
+            notes.writes_left, notes.small_tables = 0, ()  # That look waits for a round, which limits the attempts.
+
+
+async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredIndex]:
+    """Those indexes of a table that it lacks and has room for. Only a lookup may drop another index to make room."""
+    folder = indexes[0].key.removesuffix(indexes[0].definition.digest)
+    items = (await plain_store(client).list(folder)).items
+    stored = {item.key: one for item in items if (one := definition_in(item.value))}
+    lacking = [one for one in indexes if one.key not in stored and one.layout and not one.layout.is_scanned]
+    lacking = [one for one in lacking if not has_changing_default(one, stored.values())]
+    return lacking[: max(0, INDEXES_MAX - len(stored))]
+
+
+async def _build_together(client: Client, indexes: list[StoredIndex], lacking: list[StoredIndex]) -> None:
+    """Define what is lacking, and wait for all. The process that defines an index checks it, as a call would."""
+    defined = [one for one in indexes if one in lacking and await _define(client, one)]
+    unchecked = [one for one in defined if await _check(client, check_first_rows(one))]
+    for index in indexes:
+        if await _becomes_ready(client, index) and index in unchecked:
+            await _check(client, check_entries(index))
+
+
+async def _define(client: Client, index: StoredIndex) -> bool:
+    """Returns False if another process was first, or the table's first row has gone, as in a deleted instance."""
+    answer = await _fetch(client, Fetch([], [(index.table, prefix_end(index.table), False, 1)], []))
+    if not (rows := answer.pages[0][0]):
+        return False
+    first = rows[0][0]
+    commit = Commit(answer.revision, absent=[index.key], writes={index.key: index.definition.value})
+    commit.counts.append((first, first + "\0", 1))
+    return isinstance(decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry), Changed)
+
+
+async def _becomes_ready(client: Client, index: StoredIndex) -> bool:
+    pause_s = _POLL_S
+    while True:
+        try:
+            await _fetch(client, index.probe())
+        except IndexUnready as unready:
+            if unready.answer.state != "building":
+                return False
+        else:
+            return True
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, _SLOWEST_POLL_S)
+
+
+async def _check(client: Client, check: Check) -> bool:
+    answer = None
+    while True:
+        try:
+            answer = await _fetch(client, check.send(answer))
+        except (ClientError, IndexUnready):
+            answer = None
+        except StopIteration as end:
+            return bool(end.value)
+
+
+async def _fetch(client: Client, query: Fetch) -> Fetched:
+    """As with `plain_store`, a test that wraps the client's `read` sees only its own requests."""
+    answer: Fetched = decoded(await Client.read(client, ForStore(encode(query))), Fetched)
+    return answer
+
+
+def _class_prefix(prefix: str) -> str:
+    return prefix[: prefix.rindex("/", 0, -1) + 1]
+
+
+def _instance_prefix(key: str) -> str:
+    """The prefix of the instance that a key of a class belongs to, or the key itself if it belongs to none."""
+    parts = key.split("/", 3)
+    return key.removesuffix(parts[3]) if len(parts) == 4 else key

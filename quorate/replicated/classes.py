@@ -57,6 +57,7 @@ class Replicated:
     _quorate_stored_as: ClassVar[dict[str, str]]
     _quorate_dropped: ClassVar[list[str]]
     _quorate_check: ClassVar[ShapeCheck]
+    _quorate_unwarned: ClassVar[list[Field]]
     _quorate_rows = None
 
     def __init_subclass__(
@@ -152,6 +153,11 @@ def _complete(cls: type[Replicated]) -> None:
 
 def _handle(cls: type[T], backend: Backend) -> T:
     _complete(cls)
+    # Not at the class's definition, because a subclass may be the one that declares the indexes.
+    if fields := cls._quorate_unwarned:
+        cls._quorate_unwarned = []
+        for field in fields:
+            field.warn_of_sql_indexes()
     backend.shape_check = cls._quorate_check
     handle = object.__new__(cls)
     vars(handle).update(_quorate_backend=backend, _quorate_attributes=defaultdict(dict))
@@ -186,6 +192,7 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
         ):
             raise TypeError(f"{cls.__name__}.{name} would not be replicated; annotate it with its type, or as ClassVar")
     _add_shape(cls, fields, stored_as)
+    cls._quorate_unwarned = [*fields.values()]
     cls._quorate_is_ready = True
 
 

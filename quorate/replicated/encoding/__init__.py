@@ -3,6 +3,7 @@
 - layout.py: the format of keys
 - values.py: encodes a row as JSON, and decodes it
 - index_layout.py: turns an index's attributes into its definition
+- sql_indexes.py: finds the indexes that a SQLModel class declares in vain
 - missed_rows.py: finds the indexes that miss a row which was read
 - stored_forms.py: finds out what a Pydantic serializer makes of an indexed field
 - unknown_fields.py: keeps the fields of newer code

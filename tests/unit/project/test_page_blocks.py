@@ -51,6 +51,7 @@ REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings
 FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
 MANY_ROWS = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_shop_raises_prices_purges_and_moves"
+CASCADE = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_user_is_deleted_without_a_scan"
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_files_or_linux"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
@@ -251,7 +252,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "From PostgreSQL": [FROM_POSTGRES] * 2,
         "From CSV": [FROM_CSV] * 2,
     },
-    "docs/how-to/many-rows.md": {"Change many rows": [MANY_ROWS], "Purge, move or rewrite": [MANY_ROWS]},
+    "docs/how-to/many-rows.md": {
+        "Change many rows": [MANY_ROWS],
+        "Purge, move or rewrite": [MANY_ROWS],
+        "Delete the rows that belong to a row": [CASCADE],
+    },
     "docs/how-to/singleton.md": {
         "Run work on one replica": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,

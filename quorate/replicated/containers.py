@@ -150,8 +150,8 @@ class Table(Container, MutableMapping[K, V]):
 
     index: the attributes, or tuples of them, by which `by` finds rows.
     unique: the same, and a row is refused with Duplicate if another one has its value.
-    ignore_case: the attributes that these indexes compare whatever their case, and whether their accents are composed or
-    decomposed.  Rows keep their spelling.
+    ignore_case: the attributes that these indexes compare whatever their case.  A composed letter equals its
+    decomposed spelling too.  Rows keep their spelling.
     """
 
     __slots__ = ("_declared",)

@@ -61,6 +61,12 @@ class Site(OldSite, name="site"):
         self.users[-1 - number] = User(f"{prefix}{number}")
 
 
+class Accounts(Site, name="site"):
+    """Code that ignores case."""
+
+    users: Table[int, User] = Table(ignore_case=["email"])
+
+
 def start(server: Server) -> Server:
     server.start()
     wait_until("it is ready", lambda: server.ask("health")["ready"])
@@ -188,3 +194,28 @@ def test_counts_work_on_servers_of_0_4_0_and_after_their_upgrade(cluster: Cluste
 
         wait_until("the server counts", takes_one_request)
         check(1_502)
+
+
+@pytest.mark.long
+def test_ignoring_case_needs_no_scan_at_level_6_and_gets_its_new_rule_at_the_rise(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The table is too large for the copy of `stale`, and for the commit of a scan."""
+    cluster.program = program_of(tmp_path / "old", "0.6.0")
+    server, composed, decomposed = cluster.form(1).leader(), "jos\u00e9", "JOSE\u0301"
+    with SyncClient(server.address, timeout_s=60) as client:
+        for first in range(0, 12_000, 4_000):
+            OldSite.on(client).add({key: f"{key}@x" for key in range(first, first + 4_000)})
+        site = Accounts.on(client)
+        site.add({-1: composed, -2: decomposed})
+        with pytest.raises(Duplicate):
+            site.add({-3: "7@X"})
+        assert site.ids_of(composed) == site.ids_of.stale(composed).answer == [-1]
+
+        server.kill()
+        server.program = PROGRAM
+        server.start()
+        cluster.leader()
+        wait_until(
+            "the new rule holds", lambda: site.ids_of(composed) == site.ids_of.stale(composed).answer == [-2, -1]
+        )

@@ -49,19 +49,22 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[MethodCall],
     elif answer.state == "missing" and is_only_prefetched:
         return  # The runs will show which call needs the index, and may wait to check it.
     elif not await _provide(link, calls, index, answer):
-        snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
-        if await _use_stand_in(link, snapshot, index, answer):
-            return
-        is_new = answer.state == "unavailable" and index.definition.level > 4
-        with suppress(Refused):
-            if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
-                snapshot.too_new.add(index.key)
+        if not await _use_stand_in(link, snapshot, index, answer):
+            await _use_scan(link, snapshot, index, answer)
     elif await _check(link, calls, check_first_rows(index)) and users:
         if await _use_stand_in(link, snapshot, index, answer):
             return
         users[0].new_index = index
         if not users[0].is_alone:
             users[0].end(error=Leave.ALONE)
+
+
+async def _use_scan(link: Link, snapshot: Snapshot, index: StoredIndex, answer: Unindexed) -> None:
+    snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
+    is_new = answer.state == "unavailable" and index.definition.level > 4
+    with suppress(Refused):
+        if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
+            snapshot.too_new.add(index.key)
 
 
 async def _use_stand_in(link: Link, snapshot: Snapshot, index: StoredIndex, answer: Unindexed) -> bool:

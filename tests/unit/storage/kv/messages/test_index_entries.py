@@ -15,7 +15,6 @@ import pytest
 
 from storage.kv.messages import index_entries
 from storage.kv.messages.case_folding import fold
-from storage.kv.messages.normal_form import fold_and_compose
 from storage.kv.messages.index_entries import (
     ROW_DEPTH_MAX,
     TEXT_CHARS_MAX,
@@ -24,6 +23,7 @@ from storage.kv.messages.index_entries import (
     definition_in,
     row_key,
 )
+from storage.kv.messages.normal_form import fold_and_compose
 
 ONE = Definition([IndexPart("a")])
 

@@ -280,9 +280,10 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
             source = _Input(file, prefixes)
             with closing(source.lines()) as lines:
                 checked.add(lines)
-            check_server(remote.ask("status"))
+            check_server(status := remote.ask("status"))
             client = opened.enter_context(sync_client_to(destination, remote.timeout_s))
-            importer = Importer(Store(client, _grant_of(remote)), checked, source.shapes, Options(**options))
+            store = Store(client, _grant_of(remote), status.get("level", 1))
+            importer = Importer(store, checked, source.shapes, Options(**options))
             _warn(importer.check(looks_unedited=source.looks_unedited, older_classes=source.older_classes))
         with _failing_with("nothing was imported" if options["dry_run"] else "the rows so far stay, so run it again"):
             importer.run()

@@ -14,6 +14,7 @@ from storage.kv.messages.commit_protocol import RANGES_MAX, Fetched, IndexFetch,
 from storage.kv.messages.etcd_protocol import DeadlinesRequest, DeadlinesResponse
 from storage.kv.messages.keys import all_key_bytes
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, encode
+from storage.levels import LEVEL
 from transport.keys import KeyGrant, Role
 from transport.protocol import ForStore
 from transport.system.clock import boot_time
@@ -32,8 +33,10 @@ def range_of(folder: str) -> Range:
 class Store:
     """Each read is of the present. A commit checks that nothing has changed since a revision before them."""
 
-    def __init__(self, client: SyncClient, grant: KeyGrant | None) -> None:
+    def __init__(self, client: SyncClient, grant: KeyGrant | None, level: int = LEVEL) -> None:
         self._client, self._grant = client, grant
+        self.level = level
+        """The cluster's level when the command began."""
         self.is_limited = grant is not None
         self.revision = 0
         """That of the last commit that was made."""

@@ -152,7 +152,7 @@ class UniqueValues:
         # A stored definition also has the defaults of its parts.
         definitions = {parts: Definition([*starmap(IndexPart, parts)]) for parts in declared}
         definitions |= {parts_of(one): one for one in reversed(defined)}
-        found = []
+        found: dict[str, _Unique] = {}
         for parts, definition in definitions.items():
             label = f"{key_path.field}.{','.join(str(name) for name, _ in parts)}"
             if (
@@ -161,9 +161,11 @@ class UniqueValues:
                 or not self._shapes.may_be_unique(key_path, parts)
             ):
                 continue
-            index = StoredIndex(key_path.table, definition, definition.key(key_path.table))
-            found.append(_Unique(index, label, parts in declared))
-        return found
+            kept = _stand_in(definition) if definition.level > self._store.level else definition
+            index = StoredIndex(key_path.table, kept, kept.key(key_path.table))
+            if parts in declared or index.key not in found:
+                found[index.key] = _Unique(index, label, parts in declared)
+        return [*found.values()]
 
     def _holders(self, values: list[_Value]) -> dict[_Value, list[str]]:
         """The rows that have each value now."""
@@ -204,6 +206,11 @@ class UniqueValues:
             for key, value in self._store.scan([index.table]):
                 self._file.enter(index.key, key, unique.entries(value), replaces=False)
         return self._file.holders(index.key, entry, _HOLDERS)
+
+
+def _stand_in(definition: Definition) -> Definition:
+    """The index as level 6 has it, which programs use during an upgrade too."""
+    return Definition([part._replace(kind=part.kind.replace("caseless", "folded")) for part in definition.parts])
 
 
 def _blocked(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -211,6 +212,10 @@ def test_ignoring_case_needs_no_scan_at_level_6_and_gets_its_new_rule_at_the_ris
         with pytest.raises(Duplicate):
             site.add({-3: "7@X"})
         assert site.ids_of(composed) == site.ids_of.stale(composed).answer == [-1]
+        wait_until("the shape is stored", lambda: b"caseless" in client.kv.get("replicated/~shape.site").value)
+        row = {"key": f"replicated/site/default/users/{20_000:020}", "value": {"email": "8@X"}}
+        (file := tmp_path / "rows.jsonl").write_text(json.dumps(row))
+        assert server.cli("import", str(file), "--format=json").json["taken"] == 1
 
         server.kill()
         server.program = PROGRAM

@@ -1,4 +1,4 @@
-"""The programs of docs/how-to/move-a-table-in.md, with a PostgreSQL of the test's own."""
+"""The programs of move-a-table-in.md and the SQL of coming-from-sql.md, with a PostgreSQL of the test's own."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from bench.needs import postgres_programs
-from tests.support.pages import commands, programs
+from tests.support.pages import blocks, commands, programs
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -76,6 +76,18 @@ def test_a_table_moves_in_from_postgres_also_twice(server, terminal, database_ur
     terminal.variables["DATABASE_URL"] = database_url
     terminal.type(*commands(PAGE, "From PostgreSQL") * 2)
     assert_moved(server)
+
+
+def test_postgres_gives_the_answers_of_coming_from_sql(database_url):
+    script = "".join(one.text for one in blocks("docs/how-to/coming-from-sql.md") if one.language == "sql")
+    psql = [postgres_programs() / "psql", "-XAtq", "--set=ON_ERROR_STOP=1", database_url]
+    script += "SELECT count(*), sum(cents) FROM items;"
+    said = subprocess.run(psql, input=script, env={}, capture_output=True, text=True, check=True).stdout
+
+    assert said.splitlines() == [
+        *("Green tea|ann@example.org", "Tea pot|ann@example.org", "Teaspoon|bob@example.org"),
+        *("Tea pot", "2", "2|2350", "3|2470", "Tea pot", "Teaspoon", "Green tea", "Tea pot", "1|120"),
+    ]
 
 
 def test_a_spreadsheet_moves_in_once_its_bad_cell_is_repaired(server, terminal):

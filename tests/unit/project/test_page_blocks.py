@@ -52,6 +52,8 @@ FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
 MANY_ROWS = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_shop_raises_prices_purges_and_moves"
 CASCADE = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_user_is_deleted_without_a_scan"
+FROM_SQL = "unit/quorate/replicated/test_coming_from_sql.py::test_the_examples_do_what_the_page_says"
+SHOWN_SQL = "recipes/test_move_a_table_in.py::test_postgres_gives_the_answers_of_coming_from_sql"
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_files_or_linux"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
@@ -256,6 +258,13 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Change many rows": [MANY_ROWS],
         "Purge, move or rewrite": [MANY_ROWS],
         "Delete the rows that belong to a row": [CASCADE],
+    },
+    "docs/how-to/coming-from-sql.md": {
+        heading: [SHOWN_SQL, FROM_SQL]
+        for heading in (
+            *("Tables", "A foreign key", "A join", "Numbered pages", "Sums and counts", "Search"),
+            *("A cascading delete", "Seed data", "Retry failed jobs"),
+        )
     },
     "docs/how-to/singleton.md": {
         "Run work on one replica": [REPLICATED],

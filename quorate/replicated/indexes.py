@@ -500,8 +500,9 @@ class RunIndex:
             key = self._keys.decode(other, len(self.stored.table))
         except TypeError:
             key = other[len(self.stored.table) :]
+        case = ", ignoring case" if self.layout.stand_in else ""
         return Duplicate(
-            f"{self.layout.label} is unique, and the row {key!r:.80} has {value!r:.80}", self.layout.names, key
+            f"{self.layout.label} is unique, and the row {key!r:.80} has {value!r:.80}{case}", self.layout.names, key
         )
 
 

@@ -138,7 +138,10 @@ class ValueCodec:
             repair = "replace or delete it"
         else:
             quoted = shell_quoted(key)
-            repair = f"see it with `quorate kv get {quoted}`, and correct it with `quorate kv put {quoted} JSON`"
+            repair = (
+                f"see it with `quorate kv get {quoted}`, and correct it with `quorate kv put {quoted} JSON`, "
+                "with the whole corrected value in single quotes in place of JSON"
+            )
         return (
             f"If the stored value is wrong, {repair}. If a newer release has written it, read it with that release. "
             "If you have changed the class, give a new field a default, and give a field with a new type a new name"

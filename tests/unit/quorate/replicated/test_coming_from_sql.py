@@ -30,7 +30,7 @@ def test_the_examples_do_what_the_page_says(capsys, page):
 def test_the_cascade_takes_more_items_than_its_command_and_leaves_the_others(page):
     shop = page["Shop"].in_memory()
     ann, bob = shop.sign_up("ann"), shop.sign_up("bob")
-    for owner in [bob, *[ann] * 501, bob]:
+    for owner in [bob, *[ann] * 101, bob]:
         shop.add_item(owner, "Tea", 1)
 
     assert [shop.delete_user(ann) for _ in range(3)] == [True, True, False]

@@ -14,7 +14,8 @@ Orphaned = Literal["", "free", "taken", "recovered"]
 class Succession(Struct, frozen=True):
     """Which clusters a cluster has replaced, as its ownership lease said.
 
-    Servers of two clusters tell each other when they meet. Gossip passes it to `mark`, and a follower to its leader.
+    Servers of two clusters tell each other when they meet, and gossip passes it to `mark`. A follower asks its leader
+    with it, and gets a `LeaseStatus`.
     """
 
     cluster_id: str

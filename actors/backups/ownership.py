@@ -198,10 +198,10 @@ class Ownership:
         self._successor: OwnershipLease | None = None
         self._has_paused = True
         """Whether the verdict has run out since the target last answered."""
-        self._ticked_at, self._asks_since = -inf, inf
+        self._ticked_at, self._asks_since, self._written_at = -inf, inf, -inf
 
         self._raft = RaftStatus()
-        self.leader_address = ""
+        self._leader_address = ""
         self._rounds_without_quorum = 0
         self._round: Iterator[Request] = iter(())
 
@@ -280,18 +280,18 @@ class Ownership:
             # If this cluster takes the target back, the other is the one that was replaced.
             self._previous_owners = other.previous_owners | {other.cluster_id: None}
 
-    def met(self, other: Succession, me: Claimant, now: Time) -> bool:
-        """Take the word of a cluster that gossip has met. Returns whether it has replaced this one.
+    def met(self, other: Succession, me: Claimant, now: Time) -> str:
+        """Take the word of a cluster that gossip has met. Returns the address of the leader, if that has to judge it.
 
-        Its word counts only while the target is silent, because the target knows better.
+        A cluster that has just written the ownership lease ignores the word, because it cannot have a successor yet.
         """
-        if self._state not in (State.CUT_OFF, State.ASKING) and self._may_serve(now):
-            return False
         lease = lease_of_successor(other, self.verdict.succession, me, self._location)
-        if lease and not self._successor:
+        if lease is None or self._successor or now.boot - self._written_at < self.stale_s / 2:
+            return ""
+        if not self._leader_address:
             self._found_other_owner(me, lease, now, now)
             self.revision_read(me, None)
-        return lease is not None
+        return self._leader_address
 
     def _note_succession(self, succession: Succession | None) -> None:
         if succession:
@@ -312,20 +312,20 @@ class Ownership:
 
     def leader_changed(self, address: str) -> None:
         """Take the leader's address: "" if this server leads, or none does."""
-        self.leader_address = address
+        self._leader_address = address
 
     @property
     def _has_leader(self) -> bool:
         raft = self._raft
-        return raft.established or bool(self.leader_address and (raft.quorum or not raft.peers))
+        return raft.established or bool(self._leader_address and (raft.quorum or not raft.peers))
 
     def leader_to_ask(self) -> str:
         """The address to ask after a tick, or "".  A follower asks its leader in place of the target."""
-        return self.leader_address if self._has_paused or self._report.latest.error else ""
+        return self._leader_address if self._has_paused or self._report.latest.error else ""
 
     def leader_answered(self, address: str, answer: LeaseStatus, asked_at: Time, now: Time) -> None:
         """Take over the leader's verdict."""
-        if address != self.leader_address:
+        if address != self._leader_address:
             return
         if answer.may_serve and not answer.error:
             self._report.leader_has_no_error()
@@ -459,7 +459,7 @@ class Ownership:
 
     def written(self, me: Claimant, lease: OwnershipLease, asked_at: Time, now: Time) -> None:
         """The target has taken the put.  Servers that only plan a cluster have no term, and do not serve yet."""
-        self._previous_owners = lease.previous_owners
+        self._previous_owners, self._written_at = lease.previous_owners, asked_at.boot
         if me.term:
             self._enter(State.OWNER, Exchange(asked_at, now))
             self._has_paused = False

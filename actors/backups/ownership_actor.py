@@ -180,16 +180,14 @@ class OwnershipActor(Actor):
         self._core.leader_reported(msg, self._now())
 
     @handles(Succession)
-    async def _on_succession(self, msg: Succession, sender: Sender) -> None:
-        with suppress(AskError):  # Raft is starting, and the two clusters will meet again.
-            raft = await self._ask_raft()
-            if (
-                self._core.met(msg, self._as_member(raft), self._now())
-                and sender.is_local
-                and self._core.leader_address
-            ):
-                self.context.ref(self.context.name, self._core.leader_address).tell(msg)
-            self._flush()
+    async def _on_succession(self, msg: Succession, sender: Sender) -> LeaseStatus | None:
+        with suppress(AskError):  # The two clusters will meet again.
+            me = self._as_member(await self._ask_raft())
+            if (leader := self._core.met(msg, me, asked_at := self._now())) and sender.is_local:
+                answer = await self.context.ref(self.context.name, leader).ask(msg, timeout_s=TICK_S)
+                self._core.leader_answered(leader, answer, asked_at, self._now())
+        self._flush()
+        return None if sender.is_local else self._core.status(self._now())
 
     @handles(Tail)
     def _on_tail(self, msg: Tail, sender: Sender) -> None:

@@ -138,7 +138,7 @@ def every_member_counts_as_a_founder() -> Patch:
 @_fails("a_returning_majority_stops_when_it_meets_its_successor[all]")
 def only_the_target_ends_a_cluster() -> Patch:
     """a cluster serves beside a successor that it has met"""
-    return patch.object(Ownership, "met", return_value=False)
+    return patch.object(Ownership, "met", return_value="")
 
 
 @_fails("the_copy_stays_until_the_target_restores")

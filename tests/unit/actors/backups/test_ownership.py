@@ -108,8 +108,14 @@ TOLD = succession_of(replace(SUCCESSOR, peers=ME.peers), "there")
 def cut_off(lease=OWN):
     core = started()
     core.written(ME, lease, at(0), at(0))
-    core.renewal_failed("no answer", is_refused=False)
+    for seconds in range(40):
+        core.tick(at(seconds))
     return core
+
+
+def after_meeting(core, told, me=ME, seconds=40):
+    core.met(told, me, at(seconds))
+    return core.state(at(seconds))
 
 
 @pytest.mark.parametrize(
@@ -117,29 +123,26 @@ def cut_off(lease=OWN):
     [
         (TOLD, State.REPLACED),
         (replace(TOLD, peers=()), State.REPLACED),
-        (replace(TOLD, location="a copy of the bucket"), State.CUT_OFF),
-        (replace(TOLD, peers=("staging",)), State.CUT_OFF),
-        (replace(TOLD, previous_owners={"c" * 32: 7}), State.CUT_OFF),
+        (replace(TOLD, location="a copy of the bucket"), State.OWNER),
+        (replace(TOLD, peers=("staging",)), State.OWNER),
+        (replace(TOLD, previous_owners={"c" * 32: 7}), State.OWNER),
     ],
 )
 def test_a_cluster_that_is_cut_off_believes_only_a_successor_of_its_target_and_peers(told, state):
-    core = cut_off()
-    assert core.met(told, ME, at(1)) == (state is State.REPLACED)
-    assert core.state(at(1)) is state
+    """Its renewal hangs, so it has not even noticed that it is cut off."""
+    assert after_meeting(cut_off(), told) is state
 
 
 def test_the_owner_believes_its_target():
-    core = owner()
-    assert not core.met(TOLD, ME, at(1))
-    assert core.state(at(1)) is State.OWNER
+    assert after_meeting(owner(), TOLD, seconds=1) is State.OWNER
 
 
 def test_a_cluster_that_has_taken_the_target_back_does_not_yield_again():
     taken_back = replace(OWN, peers=ME.peers, previous_owners={ME.cluster_id: 7, OTHER.cluster_id: None})
-    assert not cut_off(taken_back).met(TOLD, ME, at(1))
+    assert after_meeting(cut_off(taken_back), TOLD) is State.OWNER
 
     given_up = evolve(ME, cluster_id=OTHER.cluster_id)
-    assert cut_off(SUCCESSOR).met(succession_of(taken_back, "there"), given_up, at(1))
+    assert after_meeting(cut_off(SUCCESSOR), succession_of(taken_back, "there"), given_up) is State.REPLACED
 
 
 def test_founders_claim_no_succession_before_they_have_restored():

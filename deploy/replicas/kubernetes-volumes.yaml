@@ -13,6 +13,9 @@
 #
 # Update:   kubectl apply -f kubernetes-volumes.yaml && STATEFULSET=bookings sh ../kubernetes/roll.sh
 # Scale:    kubectl scale statefulset bookings --replicas 7. After zero, come back with as many as there were.
+#
+# If a node stays dead, add a node and run `kubectl delete node NODE`. If the volume was on the dead node's disk, the
+# new pod stays Pending. Then delete its claim and the pod: kubectl delete pvc data-POD && kubectl delete pod POD
 
 # One name for all replicas.
 apiVersion: v1

@@ -69,6 +69,8 @@ def try_recipe(folder, name, steps):
             if not passes(name, step, result):
                 failed.append(f"{step} of {name}")
             if not result.is_finished:
+                with suppress(LabError):
+                    (lab.logs / f"{step}-state.log").write_text(recipe.describe())
                 break
         lab.clear_docker()
     return failed

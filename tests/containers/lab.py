@@ -19,7 +19,8 @@ from tests.support.releases import PREVIOUS, export
 
 CONTAINERD = "/run/lab-containerd.sock"
 CTR = f"ctr --address {CONTAINERD} --namespace k8s.io"
-NODES = {"node1": 1, "node2": 2, "node3": 3}
+NODES = {f"node{number}": number for number in range(1, 10)}
+"""The first three start with the lab. The others are spares, which replace nodes that stay dead."""
 SERVICES = "10.96.0.0/24"
 BUCKET = (
     f"AWS_ENDPOINT_URL=http://{HUB}:8333",
@@ -51,7 +52,9 @@ class Lab:
     def __init__(self, folder, logs):
         self.folder, self.logs = folder, logs
         self.hub = Machine(folder, "hub", logs)
-        self.nodes = {name: Machine(folder, name, logs) for name in NODES}
+        self._machines = [Machine(folder, name, logs) for name in NODES]
+        self.nodes = {node.name: node for node in self._machines[:3]}
+        self._spares = self._machines[3:]
 
     def __enter__(self):
         self._clean()
@@ -63,10 +66,11 @@ class Lab:
         self._clean()
 
     def _clean(self):
-        for machine in (*self.nodes.values(), self.hub):
+        for machine in (*self._machines, self.hub):
             machine.power_off()
-        for folder in (*(node.disk for node in self.nodes.values()), self.hub.disk / "var/bucket"):
+        for folder in (*(node.disk for node in self._machines), self.hub.disk / "var/bucket"):
             shutil.rmtree(folder, ignore_errors=True)
+        (self.folder / "share/images.tar").unlink(missing_ok=True)
 
     def boot_hub(self):
         self.hub.power_on()
@@ -121,14 +125,20 @@ class Lab:
         self.hub.run("docker build --quiet --tag localhost/pause -", pause)
         self.hub.run("docker save --output /lab/images.tar localhost/pause localhost/bookings")
         for_each((self._start_bucket, self._start_nodes), lambda start: start())
-        self.hub.run(f"rm /lab/images.tar; ip route add {SERVICES} dev lab")
-        # Only the guests use a service's address, and they must outlive any node. The proxy needs a node's name.
-        self.hub.start(
-            "kube-proxy --kubeconfig=/lab/kubeconfig --hostname-override=node3"
-            " --conntrack-max-per-core=0 --oom-score-adj=0"
-        )
+        self.hub.run(f"ip route add {SERVICES} dev lab")
+        # Only the guests use a service's address, and they must outlive any node.
+        self.hub.run("kubectl create --filename /lab/kit/hub.yaml")
+        self.hub.start("kube-proxy --kubeconfig=/lab/kubeconfig --conntrack-max-per-core=0 --oom-score-adj=0")
 
-    def boot_node(self, name):
+    def add_node(self):
+        """Boot a spare node, which has a new name, a new address and an empty disk. Return its name."""
+        node = self._spares.pop(0)
+        self.nodes[node.name] = node
+        self.boot_node(node.name, is_new=True)
+        self.hub.retry(f"kubectl wait --for=condition=Ready node {node.name}")
+        return node.name
+
+    def boot_node(self, name, is_new=False):
         node, number = self.nodes[name], NODES[name]
         node.power_on()
         # The kernel may not yet have removed the link of the node's last boot.
@@ -142,15 +152,16 @@ class Lab:
         network["ipam"] = {"type": "host-local", "subnet": f"10.244.{number}.0/24"}
         node.run("mkdir -p /etc/cni/net.d; cat >/etc/cni/net.d/lab.conf", json.dumps(network))
         _start_containerd(node)
+        if is_new:
+            node.run(f"{CTR} images import /lab/images.tar")
         node.start(
             f"kubelet --config=/lab/kit/kubelet.yaml --kubeconfig=/lab/kubeconfig --containerd={CONTAINERD}"
             f" --node-ip=10.77.0.1{number} --node-labels=topology.kubernetes.io/zone=z{number}"
         )
 
     def _start_nodes(self):
-        for_each(NODES, self.boot_node)
-        for_each(self.nodes.values(), lambda node: node.run(f"{CTR} images import /lab/images.tar"))
-        self.hub.retry(f"kubectl wait --for=condition=Ready node {' '.join(NODES)}")
+        for_each(self.nodes, lambda name: self.boot_node(name, is_new=True))
+        self.hub.retry(f"kubectl wait --for=condition=Ready node {' '.join(self.nodes)}")
 
     def _start_control_plane(self):
         hub, etcd = self.hub, "http://127.0.0.1:12379"

@@ -15,6 +15,10 @@ from tests.containers.machine import DOCKER_SOCKET, PATIENCE_S, LabError, Machin
 REPLICAS = 3
 BAD_ROLLOUT_S = 20
 """Kubernetes itself would give up on a rollout only after ten minutes."""
+STALLED_ROLLOUT_S = 40
+"""Within this time, a rollout on two nodes gets as far as it can."""
+EVICTION_S = 300
+"""Kubernetes evicts the pods of a dead node after this time, unless their manifest says otherwise."""
 
 
 def _folder(release):
@@ -83,6 +87,13 @@ class Compose:
     def logs(self):
         return self._compose("ps --all") + "\n" + self._compose("logs --timestamps")
 
+    def describe(self):
+        return self._hub.run("""
+            for replica in $(docker ps --all --quiet); do
+                docker inspect --format '{{.Name}} {{json .State}}' $replica
+                timeout 20 docker exec $replica quorate health 2>&1 || true
+            done""")
+
     def addresses(self):
         """Compose has no load balancer, so this asks each running replica whether it is ready."""
         with closing(HTTPConnection("docker")) as engine:
@@ -144,12 +155,31 @@ class Deployment:
 
     def lose_node(self, wait_until_served):
         """The leader's node loses power. It boots again once Kubernetes has noticed, and the others serve."""
-        pod = self._leader_first()[0]
-        node = pod["spec"]["nodeName"]
-        self._lab.nodes[node].power_off()
-        self._hub.retry(f"kubectl wait --for=condition=Ready=false pod {pod['metadata']['name']}")
+        pod = self._kill_leaders_node()
         wait_until_served()
-        self._lab.boot_node(node)
+        self._lab.boot_node(pod["spec"]["nodeName"])
+
+    def replace_node(self, wait_until_served):
+        """The leader's node stays dead, and a new node joins. A release follows as soon as three pods vote again."""
+        pod = self._kill_leaders_node()
+        wait_until_served()
+        self._add_node()
+        self._await_replacement(pod)
+        self._await_votes()
+        self.deploy(self._another_release())
+        self._remove_node(pod)
+
+    def replace_node_during_rollout(self, wait_until_served):
+        """The leader's node stays dead. A rollout has to wait for a new node, and the service has to continue."""
+        pod = self._kill_leaders_node()
+        self._apply(self._another_release())
+        roll_out = self.ROLL_OUT.format(STALLED_ROLLOUT_S)
+        _must_fail("a rollout on two nodes", lambda: self._hub.run(roll_out), "timed out|gave up")
+        wait_until_served()
+        self._add_node()
+        self._remove_node(pod)
+        self.deploy(self.release)
+        self._await_votes()
 
     def lose_power(self):
         """One node boots before the others. Its pod has no quorum, so it must be alive and not ready."""
@@ -201,8 +231,57 @@ class Deployment:
             kubectl get pods,events --output wide
             kubectl logs --selector app.kubernetes.io/name=bookings --prefix --tail=-1 --ignore-errors""")
 
+    def describe(self):
+        """What Kubernetes and each server think of the cluster."""
+        return self._hub.run("""
+            kubectl get nodes,persistentvolumes,persistentvolumeclaims,poddisruptionbudgets
+            kubectl describe pods
+            for pod in $(kubectl get pods --output name); do
+                echo "$pod"
+                timeout 20 kubectl exec $pod -- sh -c 'quorate health; quorate raft peers' 2>&1 || true
+            done""")
+
     def addresses(self):
         return [f"{self._service}:80"]
+
+    def _kill_leaders_node(self):
+        """Return the leader's pod, once Kubernetes has noticed."""
+        pod = self._leader_first()[0]
+        self._lab.nodes[pod["spec"]["nodeName"]].power_off()
+        self._hub.retry(f"kubectl wait --for=condition=Ready=false pod {pod['metadata']['name']}")
+        return pod
+
+    def _add_node(self):
+        return self._lab.add_node()
+
+    def _await_replacement(self, pod):
+        """A Deployment needs no operator. It makes a new pod when Kubernetes evicts the dead one."""
+        evicted = f"--for=jsonpath={{.metadata.deletionTimestamp}} pod {pod['metadata']['name']}"
+        self._hub.run(f"kubectl wait {evicted} --timeout={EVICTION_S + PATIENCE_S}s")
+
+    def _remove_node(self, pod):
+        """Delete the node of this pod from Kubernetes, which then removes the pod."""
+        node = pod["spec"]["nodeName"]
+        if self._lab.nodes.pop(node, None):
+            self._hub.run(f"kubectl delete node {node}")
+            self._free_claim(pod)
+
+    def _free_claim(self, pod):
+        """A Deployment has no claims."""
+
+    def _await_votes(self):
+        """The ready pods of three nodes must be the only voters, so that the cluster survives another failure."""
+
+        def have_votes():
+            ready = list(filter(_is_ready, self._pods()))
+            voters = {peer["address"] for peer in self._peers() if peer["voter"]}
+            nodes = {pod["spec"]["nodeName"] for pod in ready}
+            return len(nodes) == len(ready) == REPLICAS and voters == set(map(_address, ready))
+
+        wait_for("the ready pods of three nodes have all the votes", have_votes)
+
+    def _another_release(self):
+        return "current" if self.release == "good" else "good"
 
     def _provide(self, release):
         """Make the secrets that the manifest asks for."""
@@ -224,10 +303,12 @@ class Deployment:
     def _pods(self):
         return json.loads(self._hub.run("kubectl get --raw /api/v1/namespaces/default/pods"))["items"]
 
+    def _peers(self):
+        return json.loads(self.execute("quorate raft peers --format json"))
+
     def _leader_first(self):
-        peers = json.loads(self.execute("quorate raft peers --format json"))
-        (leader,) = (peer["address"] for peer in peers if peer["role"] == "leader")
-        return sorted(self._pods(), key=lambda pod: f"{pod['status']['podIP']}:7946" != leader)
+        (leader,) = (peer["address"] for peer in self._peers() if peer["role"] == "leader")
+        return sorted(self._pods(), key=lambda pod: _address(pod) != leader)
 
     def _signal(self, pod, name):
         container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
@@ -241,8 +322,36 @@ class StatefulSet(Deployment):
     def _provide(self, release):
         """Also give each node a local volume."""
         super()._provide(release)
-        for name, node in self._lab.nodes.items():
-            node.run(f"mkdir /var/volume; sed s/NODE/{name}/ /lab/kit/volume.yaml | kubectl apply --filename -")
+        for name in self._lab.nodes:
+            self._add_volume(name)
+
+    def _add_node(self):
+        name = super()._add_node()
+        self._add_volume(name)
+        return name
+
+    def _add_volume(self, name):
+        create = f"sed s/NODE/{name}/ /lab/kit/volume.yaml | kubectl apply --filename -"
+        self._lab.nodes[name].run(f"mkdir /var/volume; {create}")
+
+    def _await_replacement(self, pod):
+        """A StatefulSet makes no new pod while the old one may still run, so the operator has to act."""
+        self._remove_node(pod)
+
+    def _free_claim(self, pod):
+        """The new pod cannot start while its claim is bound to the dead node's disk."""
+        name = pod["metadata"]["name"]
+
+        def waits_for_volume():
+            conditions = [one for new in self._pods() for one in new["status"].get("conditions", [])]
+            return any(re.search("volume.* node affinity", one.get("message", ""), re.IGNORECASE) for one in conditions)
+
+        wait_for("the new pod waits for the dead node's volume", waits_for_volume)
+        self._hub.run(f"kubectl delete pvc data-{name}; kubectl delete pod {name}")
+
+
+def _address(pod):
+    return f"{pod['status']['podIP']}:7946"
 
 
 def _is_ready(pod):

@@ -41,6 +41,14 @@ def dead_node(recipe, guests):
     recipe.lose_node(guests.wait_until_served)
 
 
+def lost_node(recipe, guests):
+    recipe.replace_node(guests.wait_until_served)
+
+
+def lost_node_release(recipe, guests):
+    recipe.replace_node_during_rollout(guests.wait_until_served)
+
+
 def dead_pods(recipe, _guests):
     recipe.lose_two_replicas()
 
@@ -92,6 +100,9 @@ STEPS = {
     "bad-release": Step(bad_release, "a release that fails at import, and its rollback", is_seamless=True),
     "drain": Step(drain, "a drain of each node", is_seamless=True),
     "dead-node": Step(dead_node, "the leader's node dies, and boots again"),
+    "lost-node": Step(lost_node, "the leader's node stays dead, a new node joins, and a release follows"),
+    # In a full run, it also shows that the cluster survives another failure after the step before.
+    "lost-node-release": Step(lost_node_release, "the same, but the release starts before the new node joins"),
     # It looks for copies of the store, so it precedes the kills, which leave some.
     "zero": Step(zero, "down to zero replicas, and back"),
     "dead-pods": Step(dead_pods, "two replicas are killed and deleted"),
@@ -108,7 +119,8 @@ STEPS = {
 
 def applies(recipe, step):
     """Compose has only one machine. All recipes share the counters, so one control is enough."""
-    return step not in (("drain", "dead-node") if recipe == "compose" else ("control",))
+    needs_nodes = ("drain", "dead-node", "lost-node", "lost-node-release")
+    return step not in (needs_nodes if recipe == "compose" else ("control",))
 
 
 def passes(recipe, step, result):

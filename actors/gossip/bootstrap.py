@@ -370,7 +370,7 @@ class Bootstrap:
             self._answered(now, status)
         if any(seed.member_id == record.id for seed in self._seeds.values()):
             self._heard[record.id] = status
-        if not self._goes_by_name and self._lists_others(status):
+        if not self._goes_by_name and status.expect == self._expect and self._lists_others(status):
             theirs = escaped(", ".join(status.peers)[:_SHOWN_PEERS_CHARS])
             self._other_list = now, f"{record.name} at {record.address} has the peers {theirs}: {_SAME_LIST}"
         # Founders with other peers belong together only if each leads to the other.

@@ -1,4 +1,4 @@
-"""The programs of move-a-table-in.md and the SQL of coming-from-sql.md, with a PostgreSQL of the test's own."""
+"""The programs of docs/how-to/move-a-table-in.md and the SQL of "Coming from SQL", with a PostgreSQL of their own."""
 
 import os
 import shutil

@@ -40,7 +40,7 @@ class SmallServer:
         self.held_two_stores = self.was_sent_a_snapshot = False
         self._numbers = count()
         world.patch("actors.raft.headroom.memory_use", self._use)
-        world.patch("actors.raft.headroom.RESERVE_BYTES", 0)
+        world.patch("actors.raft.memory_budget.RESERVE_BYTES", 0)
         world.patch("actors.raft.headroom.trim_heap", lambda: None)
         world.patch("actors.raft.core.leader.WINDOW_BYTES", 2 * ROW_BYTES)
         world.patch("actors.raft.core.leader.BATCH_BYTES", ROW_BYTES)

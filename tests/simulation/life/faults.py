@@ -196,7 +196,8 @@ async def _replace_for_a_while(life, hosts):
         await life.after_steps(life.rng.randrange(all_are_lost.steps), limit_s=25.0)
     else:
         await until(lambda: life.judge.latest != before, 25.0)
-    if life.rng.random() < 0.7:
+    # A list does not lead the returning hosts to the new replicas, so the operator has to put them on it.
+    if life.rng.random() < 0.7 or life.habits.has_list:
         for host in hosts:
             host.listed_until = inf
 

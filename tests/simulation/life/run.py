@@ -9,6 +9,7 @@ import random
 import re
 from collections import Counter
 from contextlib import suppress
+from math import inf
 from zlib import crc32
 
 from attrs import evolve
@@ -151,13 +152,17 @@ class LifeRun(World):
 
     async def settle(self):
         """Wait until one cluster serves, all replicas are ready in it, and no server of another is ready."""
-        since = self.now
+        since, doubted_at = self.now, -inf
         while not (self.serves_since(since) and await self._is_at_rest(since)):
             if self.now > since + SETTLE_S + self._longer_wait_s():
                 violated(Invariant.READINESS, f"the replicas are not one ready cluster: {await self.why_not_ready()}")
             # For a server, an outage lasts until its lost request has timed out.
             limit_s = RETURN_S + self._longer_wait_s()
             is_late = self.now > max(since, self.unanswered_at + PATIENCE_S) + limit_s
+            # The simulated gossip probes seldom, and may need a minute to find most of a dozen members dead.
+            warnings = [host.process.node.survivor.warnings for host in self.app.replicas if cluster_of(host)]
+            doubted_at = self.now if self.has_shrunk and "gossip still takes" in str(warnings) else doubted_at
+            is_late &= self.now > doubted_at + RETURN_S - STALE_S["local"]
             if self.habits.auto_recover and is_late and not self.serves_since(since):
                 violated(Invariant.AVAILABILITY, f"nobody serves after {limit_s:g} s: {await self.why_not_ready()}")
             await asyncio.sleep(0.5)

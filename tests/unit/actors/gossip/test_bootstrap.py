@@ -125,6 +125,17 @@ def test_different_numbers_start_nothing_and_both_say_so() -> None:
     assert one.core.report.status(net.now)["mustering"] == ["b:7946: expects 3 servers, not 2"]
 
 
+def test_founders_with_different_lists_say_so() -> None:
+    net = Net(3)
+    outdated = net.add("a", peers=[*map(address, "abc")], expect=3)
+    new = [net.add(name, peers=[*map(address, "ade")], expect=3) for name in "de"]
+    net.run(20)
+
+    assert clusters([outdated, *new]) == {""}
+    for host in (outdated, *new):
+        assert "restart each server whose list is outdated" in host.core.report.status(net.now)["mustering"][0]
+
+
 @pytest.mark.parametrize("names_itself", [True, False])
 def test_more_servers_than_expected_found_one_cluster_together(names_itself: bool) -> None:
     """B3: four are named and three expected: nobody chooses three of them, so all four have to answer."""

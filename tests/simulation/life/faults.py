@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from itertools import product
 from math import inf
 
+from storage.backup.target import PATIENCE_S
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.judge import STAGING
@@ -150,12 +151,14 @@ async def _grow(life, count):
     app, end = life.app, life.now + ROLLOUT_S
     app.wanted += count
     new = [app.add() for _ in range(count)]
+    app.arriving.update(new)
     while not all([await is_ready(host) for host in app.replicas]):
         if life.now > end:
             app.wanted -= count
             await app.retire([host for host in new if host in app.replicas])
             return False
         await asyncio.sleep(1.0)
+    app.arriving.difference_update(new)
     return True
 
 
@@ -362,5 +365,6 @@ async def staging_copies_the_settings(life):
     else:
         await until(lambda: life.first in life.ended)
         await life.settle()
+        await until(lambda: life.now > life.unanswered_at + PATIENCE_S)  # Production may wait for a lost answer.
         life.deploy(STAGING)
         await asyncio.sleep(WATCH_S)

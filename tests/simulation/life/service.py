@@ -75,6 +75,8 @@ class Service:
         self.replicas, self.strays, self.wanted = [], [], habits.replicas
         self.held_down = set()
         """Hosts whose process is not restarted at present."""
+        self.arriving = set()
+        """The hosts of a scale-up that has not ended. No server can tell them from replacements."""
         self.is_written = True
         self._nodes = {}
         """The latest of each host.  Its id changes when it begins anew."""
@@ -201,6 +203,8 @@ class Service:
                 await self._replace_if_advised(host, "a replica with writes that the successor lacks")
             for host in filter(self._is_late_survivor, [*self.replicas]) if needs_help else ():
                 await self._replace_if_advised(host, "a survivor that has returned too late")
+            for host in filter(self._is_replaced_with_quorum, [*self.replicas]) if self.habits.has_list else ():
+                await self._replace_if_advised(host, "a replica of a replaced cluster")
             await self._renew_lists_if_advised()
 
     async def _renew_lists_if_advised(self):
@@ -227,6 +231,11 @@ class Service:
         judge, cluster = self.world.judge, cluster_of(host)
         is_former = has_data(host) and not judge.may_have_latest_data(cluster)
         return is_former and judge.served_at[cluster] > judge.served_from[judge.latest]
+
+    def _is_replaced_with_quorum(self, host):
+        """Its whole cluster has returned to find a successor. `--auto-recover` never ends a cluster with a leader."""
+        is_former = has_data(host) and not self.world.judge.may_have_latest_data(cluster_of(host))
+        return is_former and bool(host.process.raft.state.leader)
 
     def _is_survivor(self, host):
         if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):

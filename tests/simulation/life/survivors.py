@@ -77,7 +77,8 @@ class Survivors:
         app, majority = self._world.app, len(copy.voters) // 2 + 1
         voters = [one for one in app.hosts if (its := self.copies.get(one)) and its.server_id in copy.voters]
         voters = [one for one in voters if self.copies[one].cluster == copy.cluster]
-        if sum(one in app.replicas for one in voters) >= majority:
+        seems_replaced = len(app.arriving.intersection(app.replicas)) >= len(copy.voters) / 2
+        if sum(one in app.replicas for one in voters) >= majority and not seems_replaced:
             yield "the platform has not replaced a majority of the voters"
         for group in combinations([one for one in voters if one.process and one.process.raft], majority):
             if all(one.reaches(other) for one in group for other in group):

@@ -69,6 +69,7 @@ _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
 _DEAD_ADDRESS = "no answer yet; it may be a member of a cluster, so founders wait until it answers or leaves the name"
 _SAME_LIST = "founders need the same --peer options, so restart each server whose list is outdated with the new list"
+_REACH_OWNER = "if that cluster lives, let this server reach it by --peer"
 _SHOWN_PEERS_CHARS = 200
 _NOT_MEANT = "has called, and is not followed: this server's peers do not lead to its cluster"
 _IN_DOUBT = (
@@ -525,6 +526,8 @@ class Bootstrap:
             return [self._gate]
         heard_at, other_list = self._other_list
         lines = [other_list] if now >= self._warns_at and now - heard_at < self._config.founder_silence_s else []
+        if self._owner and now >= self._warns_at and not (self._planned or self._is_lease_free or self._goes_by_name):
+            lines.append(f"cluster {escaped(self._owner[0][:ID_CHARS_MAX])} holds the ownership lease: {_REACH_OWNER}")
         if not self._planned:
             return lines + (list(self._gaps(now)) or [*filter(None, [self._fault(self._members(now))])])
         late = self._unconfirmed_names() if self._listens_until == inf else []

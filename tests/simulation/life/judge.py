@@ -3,7 +3,8 @@
 1. No cluster takes a write after its successor has, unless it could ask neither the bucket nor that successor.
 2. Staging takes no write on production's target.
 3. An undisturbed leader ships a write within `SHIP_S`, and a shipped write is never lost.
-4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, or was silent.
+4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, was silent, or
+   took it beside its successor.
 5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order
    or a successor has restored.  With `--auto-recover` they may, unless that voter leads; then all that it has
    applied is kept.
@@ -69,6 +70,8 @@ class Judge:
         self._processes = defaultdict(list)
         self._may_lose = set()
         """Clusters whose unshipped writes may be lost."""
+        self._beside_successor = set()
+        """The writes of a replaced cluster that could not ask the bucket."""
         self.survivors = Survivors(world, self)
         self._applied = {}
         """The keys of survivors that have made way for a successor, each with a host that had it."""
@@ -132,6 +135,8 @@ class Judge:
         self.served_at[cluster] = now
         if term := _term_led(process):
             self._world.time.loop.call_later(SHIP_S, self._check_shipped, key, process, term)
+        if cluster != self.latest and any(now - one.troubled_at <= NOTICE_S for one in self._of(cluster)):
+            self._beside_successor.add(key)
         if cluster != self.latest and sent_at > self.served_from[self.latest]:
             if all(now - one.troubled_at > NOTICE_S for one in self._of(cluster)):
                 violated(Invariant.ONE_CLUSTER, f"{name} takes a write for {cluster}, which {self.latest} has replaced")
@@ -225,7 +230,8 @@ class Judge:
         if lost := min(self._applied.keys() - keys, default=""):
             violated(Invariant.NO_WRITE_LOST, f"the survivor {self._applied[lost]} had applied {lost}, which is lost")
         for key, write in writes.items():
-            if key not in keys and (write.cluster == self.latest or write.cluster not in self._may_lose):
+            may_be_lost = write.cluster in self._may_lose or key in self._beside_successor
+            if key not in keys and (write.cluster == self.latest or not may_be_lost):
                 violated(Invariant.NO_WRITE_LOST, f"{key} of {write.cluster} is lost without a cause")
         self._world.counts["a write that was never shipped is lost"] = len(writes.keys() - keys)
         return await self._why_target_differs(keys)

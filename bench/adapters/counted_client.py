@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cached_property
@@ -228,6 +229,9 @@ class Calls:
         _last_job_runs.clear()
         with consume(self._service.jobs, handler, concurrency=concurrency):
             _last_job_runs.wait()
+            # Jobs that run side by side end in any order, and a stop would put the unfinished ones back.
+            while self._service.jobs_left():
+                time.sleep(0.05)
         _expect(self._service.jobs_left() == 0, "an empty queue")
 
 

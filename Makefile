@@ -162,7 +162,8 @@ laptop-tests: $(READY)
 	@$(RUN) -m pytest tests/laptops -m laptops -n 3 --dist loadfile
 	@$(PRETEND)darwin $(RUN) -m pytest $(AS_BOTH) $(AS_MACOS)
 	@mkdir -p build
-	@$(PRETEND)win32 $(RUN) -m pytest $(AS_BOTH) --basetemp build/as-windows
+	@# Other suites install platformdirs, whose plugin cannot load on the pretended system.
+	@$(PRETEND)win32 $(RUN) -m pytest -p no:platformdirs $(AS_BOTH) --basetemp build/as-windows
 
 workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (micromamba)
 	@$(ACTIONLINT) .github/workflows/*.yml

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 RESTART_S: Final = {"local": 25.0, "lan": 120.0, "wan": 120.0}
 """How long a survivor waits for voters that nobody has replaced and that have left the DNS name, by timing profile."""
 LISTED_FACTOR: Final = 5
-"""It waits so many times as long for voters that its peers may still lead to, because they may be rebooting."""
+"""The wait is this many times longer for voters that the peers may still lead to, because those may be rebooting."""
 _TELLS_SETTINGS_FROM_LEVEL: Final = 7
 
 

@@ -42,7 +42,7 @@ from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
 from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
 from storage.kv.messages.index_entries import ROW_ITEMS_MAX, table_of
-from storage.kv.messages.key_counters import counter_value
+from storage.kv.messages.key_counters import counter_value, is_ahead
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
 from storage.kv.state.claims import Name, state_prefix
@@ -365,7 +365,7 @@ class Importer:
         if value == row.value and abs(deadline - row.deadline) <= _SAME_DEADLINE_MS:
             return "unchanged"
         if blocks_of(row.key):
-            return "overwritten" if (counter_value(row.value) or 0) > (counter_value(value) or 0) else "kept"
+            return "overwritten" if is_ahead(row.value, value) else "kept"
         if is_due_time(row.key):
             return "kept"
         return "overwritten" if self._options.overwrite and not is_schema(row.key) else "kept"

@@ -37,7 +37,7 @@ class Follower:
         self._clocks = clocks
         self.is_paused = False
         self.room_bytes = inf
-        """How much of the log it takes until the driver measures its memory again. The driver sets both (intake.py)."""
+        """How much of the log this follower takes before the next measurement. The driver sets both (intake.py)."""
         self._foreign_level = 0
         self._said_loading = False
         self._heard_commit = 0, 0

@@ -27,6 +27,6 @@ def counter_value(stored: bytes) -> int | None:
     return int(digits) if digits.isdigit() and len(digits) <= 20 else None
 
 
-def is_ahead(stored: bytes, restored: bytes | None) -> bool:
-    """Whether the store's counter has to stay. restored: the backup's counter, or None if the backup has none."""
-    return (counter_value(stored) or 0) > (counter_value(restored or b"") or 0)
+def is_ahead(counter: bytes, other: bytes | None) -> bool:
+    """Whether a counter is higher than another. A missing or damaged counter counts as 0."""
+    return (counter_value(counter) or 0) > (counter_value(other or b"") or 0)

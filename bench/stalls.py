@@ -1,13 +1,17 @@
 """The longest turn of a server's event loop during each operation whose cost grows with the data.
 
-    python -m bench.stalls [--rows 1000000] [--instances 100000] [--stacks] [--out docs/results] [OPERATION ...]
+    python -m bench.stalls [--rows N] [--instances N] [--small-budgets] [--stacks] [--out DIR] [OPERATION ...]
 
 The operations (workloads/large_operations.py) run on two stores: one table with three indexes, and many instances that
 have one row and three indexes each. A size of 0 leaves that store out. Each store is filled once, and each operation
 gets a new server with a copy of the data. A turn is measured in processor time, so the machine may be busy.
 
-The exit code is 1 if an operation that works in steps has a turn of more than 0.25 s. To see whether a turn grows with
-the data, compare with `--rows 100000 --instances 10000`. `--stacks` shows where each longest turn spends its time.
+The exit code is 1 if an operation that works in steps has a turn of more than 0.25 s. `--stacks` shows where each
+longest turn spends its time.
+
+To see whether a turn grows with the data, compare with `--rows 100000 --instances 10000`, and give both runs
+`--small-budgets`. A server packs rows and drops history only once its budgets for them are used up, and with the usual
+budgets the smaller store never gets there.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from bench.workloads.large_operations import FILLING, NOT_IN_STEPS, OPERATIONS
 
 LIMIT_MS: Final = 250
 _ROOT: Final = f"{Path(__file__).resolve().parents[1]}/"
+_SERVER_FLAGS: Final = "--small-budgets", "--stacks"
 _NO_STALL: Final = Stall(0, 0, 0, 0)
 
 Turns = dict[str, dict[str, float]]
@@ -90,7 +95,8 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="OPERATION", default=known, help=", ".join(known))
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--instances", type=int, default=100_000)
-    parser.add_argument("--stacks", action="store_true")
+    for flag in _SERVER_FLAGS:
+        parser.add_argument(flag, dest="flags", action="append_const", const=flag, default=[])
     parser.add_argument("--out", type=Path)
     given = parser.parse_args()
     if unknown := set(given.names) - set(known):
@@ -101,7 +107,7 @@ def main() -> int:
     turns: Turns = defaultdict(dict)
     for title, (rows, instances) in sizes.items():
         with tempfile.TemporaryDirectory(prefix="quorate-stalls-") as folder:
-            store = FilledStore(Path(folder), rows, instances, *(["--stacks"] if given.stacks else []))
+            store = FilledStore(Path(folder), rows, instances, *given.flags)
             with closing(store.cluster):
                 began = time.monotonic()
                 for name, stall in measure(store, given.names):

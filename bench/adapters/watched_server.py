@@ -13,11 +13,16 @@ import gc
 import signal
 import sys
 from pathlib import Path
+from typing import Final
 
-from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
+from actors.config import HISTORY_SIZE_DEFAULT, VOTERS_MAX_DEFAULT, NodeConfig
 from actors.server.process import run
 from bench.harness.stalls import StallProbe
 from quorate.settings.log_setup import configure_logs
+from storage.kv.state.sorted_map import Budget, SortedMap
+
+SMALL_HOT_BYTES: Final = 4 << 20
+SMALL_HISTORY_BYTES: Final = 8 << 20
 
 
 def main() -> None:
@@ -29,7 +34,10 @@ def main() -> None:
     parser.add_argument("--backup-to", default="")
     parser.add_argument("--max-voters", type=int, default=VOTERS_MAX_DEFAULT)
     parser.add_argument("--stacks", action="store_true")
+    parser.add_argument("--small-budgets", action="store_true")
     given = parser.parse_args()
+    if given.small_budgets:
+        SortedMap.budget = Budget(SMALL_HOT_BYTES, SMALL_HOT_BYTES // 2)
     gc.set_threshold(10_000, 50, 100)  # as in cli.py
     config = NodeConfig(
         given.data_dir,
@@ -38,6 +46,7 @@ def main() -> None:
         peers=tuple(given.peer),
         backup_to=given.backup_to,
         max_voters=given.max_voters,
+        history_size=SMALL_HISTORY_BYTES if given.small_budgets else HISTORY_SIZE_DEFAULT,
         fault_hooks=True,
     )
     configure_logs(config.log_level, config.log_format)

@@ -17,12 +17,15 @@ from uuid import UUID
 
 from msgspec import json
 
+from actors.config import HISTORY_SIZE_DEFAULT
 from bench.adapters.watched_cluster import WatchedCluster
+from bench.adapters.watched_server import SMALL_HISTORY_BYTES
 from bench.harness.stalls import Stall
 from bench.harness.usage import cpu_s
 from quorate import Replicated, SyncClient, Table, query
 from storage.kv.messages.commit_protocol import Fetch, Fetched
 from storage.kv.messages.protocol import TXN_OPS_MAX, decode_result, encode
+from storage.kv.state.history import ROOM_PER_CHANGE
 from storage.levels import LEVEL
 from tests.support.command import PROGRAM
 from tests.support.process import wait_for
@@ -77,6 +80,9 @@ class FilledStore:
         self._kept = folder / "kept"
         # With one voter, no stall causes an election that would make the operation fail before it is measured.
         self._options = ("--max-voters=1", *options)
+        history_bytes = SMALL_HISTORY_BYTES if "--small-budgets" in options else HISTORY_SIZE_DEFAULT
+        self.history_changes = history_bytes // ROOM_PER_CHANGE
+        """How many changes a server's history keeps."""
         self.random = random.Random(1)
         self.instances = [f"i{number:07}" for number in range(instances)]
         self.keys = self.new_keys(rows)

@@ -17,19 +17,16 @@ from typing import Final
 
 from msgspec import json
 
-from actors.config import HISTORY_SIZE_DEFAULT
 from bench.workloads.filled_store import CLASS, PATIENCE_S, FilledStore, Site, batches
 from quorate import Client, Put, delete_instance, list_instances
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TimedCommit, Write
 from storage.kv.messages.protocol import Changed, ChangesIn, decode_result, encode
 from storage.kv.state.claims import state_prefix
-from storage.kv.state.history import ROOM_PER_CHANGE
 from storage.kv.state.keyspace import CHECKED_KEYS_MAX
 from storage.kv.state.leases import LEASES_MAX
 
 _PART: Final = 10
 """An operation that has to write its rows first takes one row in so many, to keep the run short."""
-_HISTORY_CHANGES: Final = HISTORY_SIZE_DEFAULT // ROOM_PER_CHANGE
 
 
 def fill(store: FilledStore) -> None:
@@ -202,7 +199,7 @@ def browse(store: FilledStore) -> None:
 
 def watch_from_the_past(store: FilledStore) -> None:
     """Continue a watch of as many keys as a server checks, from a revision that the history has dropped."""
-    revision = _write_plain_keys(store, _HISTORY_CHANGES + _HISTORY_CHANGES // _PART)
+    revision = _write_plain_keys(store, store.history_changes + store.history_changes // _PART)
     keys_per_row = store.count(CLASS) // len(store.keys)
     span = store.keys[0].encode(), store.keys[min(len(store.keys) - 1, CHECKED_KEYS_MAX // keys_per_row - 1)].encode()
     with store.measured():
@@ -210,8 +207,8 @@ def watch_from_the_past(store: FilledStore) -> None:
 
 
 def list_in_the_past(store: FilledStore) -> None:
-    """List a prefix as it was before all its keys were written."""
-    revision = _write_plain_keys(store, min(len(store.keys) // _PART, _HISTORY_CHANGES // 2))
+    """List a prefix as it was before all its keys were written. They fill half of the history."""
+    revision = _write_plain_keys(store, store.history_changes // 2)
     with store.measured():
         assert not store.client.kv.list("plain/", revision=revision).items
 

@@ -15,7 +15,11 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.cluster
 
 CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--kill-child", "--mount-proc")
-BUSY_MACHINE = re.compile(r"took \d+ ms|has been handling|has been blocked|disk is slow|target has not answered yet")
+BUSY_MACHINE = re.compile(
+    r"took \d+ ms|has been handling|has been blocked|disk is slow|target has not answered yet"
+    # The first founder names the others after three seconds, and a busy machine may take longer to start them.
+    r"|starting no cluster yet: \S+: no answer yet"
+)
 ASK = "from transport.system.processes import shell_that_drops_sigterm as ask; print(ask())"
 WAITING_INIT = """
 import signal, subprocess, sys

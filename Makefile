@@ -304,10 +304,10 @@ bench-serf: $(READY) ## Membership of ten servers beside Serf's (4 minutes; Debi
 	@$(RUN) -m bench.serf --sizes 10 --repeats 3 --idle-seconds 20 $(PUBLISH)
 
 ##@ Benchmarks that fail above 1.05 times the instructions of the release before
-bench-before: $(READY) ## Calls, jobs and packed rows; ROWS="aio gRPC", or ROWS="--before COMMIT" (10 minutes; Debian: valgrind, gcc)
+bench-before: $(BENCH_READY) ## Calls, jobs and packed rows; ROWS="aio gRPC", or ROWS="--before COMMIT" (10 minutes; Debian: valgrind, gcc)
 	@$(RUN) -m bench.before $(ROWS)
 
-bench-work-before: $(READY) ## Only its jobs and packed rows; USERS=10000 is the size of the table (7 minutes; Debian: valgrind, gcc)
+bench-work-before: $(BENCH_READY) ## Only its jobs and packed rows; USERS=10000 is the size of the table (7 minutes; Debian: valgrind, gcc)
 	@$(RUN) -m bench.before --work $(if $(USERS),--users $(USERS)) $(ROWS)
 
 # What the targets install.

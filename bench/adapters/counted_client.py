@@ -40,6 +40,7 @@ class _User:
     team: int
     token: str
     visits: int
+    credit: int = 1_000
 
 
 def _user(key: int, visits: int = 0) -> _User:
@@ -48,8 +49,11 @@ def _user(key: int, visits: int = 0) -> _User:
     return _User(f"{digest[:12]}@example.org", int(digest[12:20], 16) % 5_000, digest[32:], visits)
 
 
-class _Site(Replicated, name="site"):
+class Site(Replicated, name="site"):
+    """The packed table."""
+
     users: Table[int, _User] = Table(index=["email", "token", ("team", "visits")])
+    orders: Table[str, int]
 
     @command
     def put(self, users: dict[int, _User]) -> None:
@@ -61,9 +65,20 @@ class _Site(Replicated, name="site"):
         user.visits += 1
         return user.visits
 
+    @command
+    def buy(self, name: str, key: int) -> _User:
+        user = self.users[key]
+        user.credit -= 1
+        self.orders[name] = key
+        return user
+
     @query
     def user(self, key: int) -> _User:
         return self.users[key]
+
+    @query
+    def shelf(self, start: int) -> list[_User]:
+        return [user for _, user in self.users.range(start, limit=PAGE_ROWS)]
 
     @query
     def page(self, start: str, rows: int) -> list[_User]:
@@ -123,7 +138,7 @@ class Calls:
     def __init__(self, address: str, key_file: str, users: int) -> None:
         self._address, self._key_file, self._users = address, key_file, users
         self._client = SyncClient(address, key=key_file, timeout_s=TIMEOUT_S)
-        self._site, self._leaving_site = _Site.on(self._client, "staying"), _Site.on(self._client, "leaving")
+        self._site, self._leaving_site = Site.on(self._client, "staying"), Site.on(self._client, "leaving")
         self._service = _Service.on(self._client)
         self._runner = asyncio.Runner()
         self._random = Random(0)
@@ -182,6 +197,10 @@ class Calls:
     def lookup(self, calls: int) -> None:
         for key in self._keys(calls):
             self._site.user(key)
+
+    def stale_lookup(self, calls: int) -> None:
+        for key in self._keys(calls):
+            self._site.user.stale(key)
 
     def lookup_by_index(self, calls: int) -> None:
         self._pages(calls, 1)

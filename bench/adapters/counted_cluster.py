@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
+from random import Random
 from typing import Final, NamedTuple
 
+from bench.adapters.counted_client import PAGE_ROWS
 from bench.adapters.port_clients import PORTS, Connection, Json, ask, report, wait_until_ready
 from bench.adapters.secured_server import SecuredServer, secured_server, write_users
+from bench.adapters.web_shop import THREADS, WORKERS, Visitors
 from bench.harness.idle_clock import IdleClock
 from bench.needs import MODULES
-from bench.workloads.counted_loads import LONG_REST_S, CountedLoad
+from bench.workloads.counted_loads import LONG_REST_S, WEB, CountedLoad
+from bench.workloads.shop import AsyncCaller
 from tests.ports import HOST, free_ports
+from tests.support.process import Process
 from transport import keys
 from transport.client.one_server import OneServerClient
 
@@ -27,6 +36,8 @@ _START_S: Final = 1_200
 _SETTLING_S: Final = 3.0
 """After an election, the servers compare their stores and spread gossip for a while."""
 _VALUE: Final = b"x" * 100
+_VISITORS: Final = 8
+_VISITS: Final = "buy", "article", "article", "shelf", "article", "article", "article", "article", "shelf", "article"
 
 
 class Count(NamedTuple):
@@ -51,6 +62,7 @@ class CountedCluster:
         self._servers: list[SecuredServer] = []
         """Once they run under valgrind, the leader comes first."""
         self._processes = ExitStack()
+        self._random = Random(0)
         folder.mkdir()
         write_users(folder)
 
@@ -72,7 +84,9 @@ class CountedCluster:
         """Start the filled cluster under valgrind. The client is given the address of a follower."""
         self._clock = clock = IdleClock(self._folder)
         variables = [f"{name}={value}" for name, value in clock.variables.items()]
-        program = self._program(*variables, *_VALGRIND, f"--cachegrind-out-file={self._folder}/%p.out")
+        program = self._counted_program = self._program(
+            *variables, *_VALGRIND, f"--cachegrind-out-file={self._folder}/%p.out"
+        )
         self._start_servers(program)
         clock.pids += [server.pid for server in self._servers]
         clock.during(self._wait_until_ready)
@@ -88,19 +102,17 @@ class CountedCluster:
 
     def measure(self, load: CountedLoad, rounds: int) -> list[Count]:
         """Warm up with one round of a load, and return the count of each further round."""
-        with self._connection(load.port) as connection:
-            work = partial(_ask_port, connection, load) if connection else partial(self._call, load.method, load.calls)
+        with self._work_of(load) as (work, clients):
             self._clock.advance(LONG_REST_S)
             if load.is_repeatable:
                 self._clock.during(work)
                 self._clock.advance(load.rest_s)
-            counts, before = [], self._instructions()
+            counts, before = [], self._instructions(clients)
             for _ in range(rounds if load.is_repeatable else 1):
                 self._clock.during(work)
                 self._clock.advance(load.rest_s)
-                after = self._instructions()
-                *servers, client = ((end - start) / load.calls for start, end in zip(before, after, strict=True))
-                counts.append(Count(0 if connection else client, sum(servers)))
+                after = self._instructions(clients)
+                counts.append(Count(*((end - start) / load.calls for start, end in zip(before, after, strict=True))))
                 before = after
         return counts
 
@@ -143,17 +155,53 @@ class CountedCluster:
             raise SystemExit(f"the client of {self._checkout} has exited during the load {method!r}")
 
     @contextmanager
-    def _connection(self, port: str) -> Iterator[Connection | None]:
-        if not port:
-            yield None
-            return
-        with closing(PORTS[port](self._servers[0], "admin")) as connection:
-            self._clock.during(partial(ask, connection, connection.put("port", _VALUE)))
-            yield connection
+    def _work_of(self, load: CountedLoad) -> Iterator[tuple[Callable[[], None], list[int]]]:
+        """One round of a load, and the processes that count as its client."""
+        if load.port == WEB:
+            with self._web_application() as (port, workers):
+                yield lambda: asyncio.run(self._visit(port, load.calls)), workers
+        elif load.port:
+            with closing(PORTS[load.port](self._servers[0], "admin")) as connection:
+                self._clock.during(partial(ask, connection, connection.put("port", _VALUE)))
+                yield partial(_ask_port, connection, load), []
+        else:
+            yield partial(self._call, load.method, load.calls), [self._client.pid]
 
-    def _instructions(self) -> list[int]:
-        """The instructions of each server and of the client so far."""
-        return [*(self._count_of(server.pid) for server in self._servers), self._count_of(self._client.pid)]
+    @contextmanager
+    def _web_application(self) -> Iterator[tuple[int, list[int]]]:
+        """Run gunicorn beside the follower, and yield its port and its workers."""
+        port = free_ports(1)
+        line = [*self._counted_program, str(_HERE / "counted_web.py"), self._servers[1].address, str(self._key_file)]
+        line += [f"{HOST}:{port}", str(WORKERS), str(THREADS), str(self._folder)]
+
+        def workers() -> list[int]:
+            return [int(file.stem) for file in self._folder.glob("*.ready")]
+
+        with Process(self._folder, "gunicorn", *line, cwd=self._checkout) as gunicorn, ExitStack() as stack:
+            self._clock.pids.append(gunicorn.pid)
+            while len(workers()) < WORKERS:
+                gunicorn.check_running()
+                self._clock.advance(0.01)  # Gunicorn sleeps after it has started a worker.
+            for pid in workers():
+                self._clock.pids.append(pid)
+                stack.callback(os.kill, pid, signal.SIGKILL)
+            self._clock.during(lambda: asyncio.run(self._visit(port, 10 * _VISITORS)))  # Every thread connects.
+            yield port, workers()
+
+    async def _visit(self, port: int, requests: int) -> None:
+        methods = islice(cycle(_VISITS), requests)
+
+        async def visitor(call: AsyncCaller) -> None:
+            for method in methods:
+                order = [f"{self._random.getrandbits(128):x}"] if method == "buy" else []
+                await call(method, *order, self._random.randrange(self._users - PAGE_ROWS))
+
+        async with AsyncExitStack() as stack:
+            await asyncio.gather(*(visitor(Visitors([port]).visitor(stack)) for _ in range(_VISITORS)))
+
+    def _instructions(self, clients: Sequence[int]) -> Count:
+        """The instructions so far."""
+        return Count(sum(map(self._count_of, clients)), sum(self._count_of(server.pid) for server in self._servers))
 
     def _count_of(self, pid: int) -> int:
         with suppress(ConnectionError, ValueError), socket.socket(socket.AF_UNIX) as connection:

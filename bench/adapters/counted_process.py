@@ -76,7 +76,12 @@ def main() -> None:
     """Run the script of the command line."""
     _, folder, *sys.argv = sys.argv
     sys.path[0] = str(Path.cwd())
-    threading.Thread(target=serve_counts, args=[Path(folder)], daemon=True).start()
+
+    def start_serving() -> None:
+        threading.Thread(target=serve_counts, args=[Path(folder)], daemon=True).start()
+
+    start_serving()
+    os.register_at_fork(after_in_child=start_serving)  # for the workers of gunicorn
     if sys.argv[0] == "cli.py":
         prepare_server()
     runpy.run_path(sys.argv[0], run_name="__main__")

@@ -73,9 +73,10 @@ class Visitors(NamedTuple):
 
     async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
         """A connection to each host for each visitor."""
-        return [self._visitor(stack) for _ in range(load.tasks)]
+        return [self.visitor(stack) for _ in range(load.tasks)]
 
-    def _visitor(self, stack: AsyncExitStack) -> AsyncCaller:
+    def visitor(self, stack: AsyncExitStack) -> AsyncCaller:
+        """The requests of one visitor."""
         connections = [*map(_Connection, self.ports)]
         for connection in connections:
             stack.callback(connection.close)

@@ -7,6 +7,8 @@ from typing import Final
 
 from bench.adapters.counted_client import DELETED_ROWS
 
+WEB: Final = "web"
+"""The port of bench/adapters/counted_web.py. Its workers are counted as the client."""
 LONG_REST_S: Final = 0.4
 """Two heartbeats fit into this time, so every follower has applied the last entry."""
 
@@ -59,8 +61,11 @@ def work_loads() -> list[CountedLoad]:
         CountedLoad("packed: a lookup by index", "lookup_by_index", 40),
         CountedLoad("packed: a page of 20 rows by index", "page", 30),
         CountedLoad("packed: a change by key", "change", 20),
+        CountedLoad("packed: a request to Flask, 8 visitors, 90 % reads", "visit", 200, WEB),
         CountedLoad("packed: random updates in one command, for each row", "update", 100, rest_s=LONG_REST_S),
         CountedLoad(
             "packed: a large delete, for each row", "delete", DELETED_ROWS, rest_s=LONG_REST_S, is_repeatable=False
         ),
+        # This comes last, because the client's copy goes on following the table and would add to every later count.
+        CountedLoad("packed: a stale lookup by key", "stale_lookup", 50),
     ]

@@ -28,6 +28,7 @@ from transport.client.errors import Unreachable
 from transport.client.held_key import HeldKey
 from transport.client.meant_cluster import MeantCluster
 from transport.client.own_server import OWN
+from transport.protocol import STALE
 from transport.system.forks import notice_fork
 
 T = TypeVar("T")
@@ -64,7 +65,10 @@ def is_own_server_a_detour(client: AnyClient) -> bool:
     That server asks the leader, which asks further voters unless the two are a majority.  A client asks a majority
     at once (transport/client/quorum_reads.py).
     """
-    client = async_client(client)
+    return _is_detour(async_client(client))
+
+
+def _is_detour(client: Client) -> bool:
     own, followers = client._own_reads.address, client._followers
     is_majority = len(followers) <= 2 and own in followers
     return not is_majority and own not in ("", client._leader)
@@ -87,6 +91,19 @@ def read_own_blocking(
 def has_local_socket(client: SyncClient) -> bool:
     """Whether threads reach this host's server by themselves now.  If not, the client prepares that for later calls."""
     return client._thread().has_local_socket()
+
+
+def read_nearest(client: SyncClient, query: bytes) -> bytes:
+    """The answer of one server's own copy, however old that is.  It comes by the local socket if there is one."""
+    thread = client._thread()
+    answer: bytes | None = thread.read_own(query, STALE, None) if thread.has_local_socket() else None
+    return answer or thread.ask(STALE, query, None).answer
+
+
+def local_reader_of(client: SyncClient) -> Callable[[bytes, str, None], bytes | None] | None:
+    """`read_own_blocking` for one request; None unless the local socket is the shortest way to a linearizable read."""
+    thread = client._thread()
+    return thread.read_own if thread.has_local_socket() and not _is_detour(thread.client) else None
 
 
 async def propose_own(client: Client, command: bytes, *, timeout_s: float | None = None) -> bytes:

@@ -82,9 +82,9 @@ class Mailbox:
         False when that lane is full. An `owed` reply is always accepted: admission already bounds their number.
         """
         lane = self._control if urgent else self._data
-        size = len(frame)
+        depth, size = lane.depth + 1, lane.bytes + len(frame)
         # A lone frame always fits: its size was already limited where it came from.
-        if not owed and (lane.depth >= lane.limit or (lane.depth and lane.bytes + size > lane.limit_bytes)):
+        if depth > 1 and not owed and (depth > lane.limit or size > lane.limit_bytes):
             lane.refused += 1
             return False
         try:
@@ -93,11 +93,11 @@ class Mailbox:
             lane.refused += 1
             return False
         self.depth += 1
-        lane.depth += 1
-        lane.bytes += size
+        lane.depth = depth
+        lane.bytes = size
         lane.put_total += 1
-        if lane.depth > lane.depth_max:
-            lane.depth_max = lane.depth
+        if depth > lane.depth_max:
+            lane.depth_max = depth
         return True
 
     def take(self) -> bytes:

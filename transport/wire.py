@@ -93,6 +93,7 @@ class _MessageKind(msgspec.Struct, frozen=True):
     urgent: bool
     retry: bool
     owed: bool
+    lazy: bool
 
 
 _kinds: dict[str, _MessageKind] = {}
@@ -103,19 +104,22 @@ _decode_header = msgspec.msgpack.Decoder(Header).decode
 _decode_any = msgspec.msgpack.Decoder().decode
 
 
-def message(kind: str, *, urgent: bool = False, retry: bool = True, owed: bool = False) -> Callable[[type[T]], type[T]]:
+def message(
+    kind: str, *, urgent: bool = False, retry: bool = True, owed: bool = False, lazy: bool = False
+) -> Callable[[type[T]], type[T]]:
     """Register a frozen class, a msgspec Struct as a rule, as the message behind `kind`.
 
     `urgent` messages take the control lane of a mailbox and the urgent lane between servers. `retry` says whether a
     message whose handler crashed is handed once more to the next incarnation of the actor. `owed` messages answer a
     request that was let in, and an actor of the same server waits for them: a full mailbox takes them too.
+    A `lazy` message gives its actor no turn, and so is handled with the next other message.
     Raises ValueError when `kind` is taken.
     """
 
     def register(cls: type[T]) -> type[T]:
         if kind in _kinds:
             raise ValueError(f"message kind {kind!r} is registered twice: {_kinds[kind].type!r} and {cls!r}")
-        _kinds[kind] = _MessageKind(kind, cls, urgent, retry, owed)
+        _kinds[kind] = _MessageKind(kind, cls, urgent, retry, owed, lazy)
         _names[cls] = kind
         return cls
 
@@ -146,6 +150,12 @@ def is_owed(kind: str) -> bool:
     """Whether an actor waits for messages of this kind, so that none may be refused; False for an unknown kind."""
     known = _kinds.get(kind)
     return known is not None and known.owed
+
+
+def is_lazy(kind: str) -> bool:
+    """Whether a message of this kind waits for its actor's next turn; False for an unknown kind."""
+    known = _kinds.get(kind)
+    return known is not None and known.lazy
 
 
 encode_body: Callable[[object], bytes] = _encode

@@ -22,8 +22,8 @@ from attrs import frozen
 from msgspec.msgpack import encode
 
 from actors.app import STORE
+from actors.gateway.admission.calls import READ
 from actors.gateway.data.local_client import Requests
-from actors.gateway.data.requests import READ
 from actors.identity import Identity
 from actors.raft.core.messages import BackupRequest, RaftStatusRequest
 from actors.raft.status import RaftStatus

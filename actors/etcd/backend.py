@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import EtcdStore
+from actors.gateway.admission.calls import READ
 from actors.gateway.data.messages import LocalRequest
-from actors.gateway.data.requests import READ
 from actors.gateway.data.watches import WATCH
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES
 from actors.runtime.actor import AskError, MailboxFull

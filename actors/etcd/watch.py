@@ -25,8 +25,8 @@ from actors.etcd.feed import RECORDS_BYTES_MAX, Options, Watcher, WatchFeed
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.etcd.pipeline import Pipeline
 from actors.gateway.admission.budget import FREE_BYTES, Slots
+from actors.gateway.admission.calls import SMALL_ANSWER_BYTES
 from actors.gateway.admission.memory import Reservation
-from actors.gateway.data.requests import SMALL_ANSWER_BYTES
 from storage.kv.messages.etcd_protocol import RangeWatch, ResponseHeader, Revisions
 from storage.kv.messages.keys import span_of
 

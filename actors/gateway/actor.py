@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.gateway.admission.admission import Admission, Denied, Reason
+from actors.gateway.admission.admission import INVALID_KEY_FILE, Admission
+from actors.gateway.admission.calls import NOT_LEADER, SMALL_ANSWER_BYTES, STOPPING, UNREAD, ClientCalls, refusal
 from actors.gateway.admission.pacing import DecodeThrottle, ThrottledWork
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
@@ -32,16 +33,7 @@ from actors.gateway.data.messages import (
     OperatorRequest,
     Resume,
 )
-from actors.gateway.data.requests import (
-    NOT_LEADER,
-    SMALL_ANSWER_BYTES,
-    UNREAD,
-    AnswerClient,
-    Effect,
-    GatewayCore,
-    ToRaft,
-    refusal,
-)
+from actors.gateway.data.requests import AnswerClient, Effect, GatewayCore, ToRaft
 from actors.gateway.data.watches import WATCH_KEYS_FROM, Watches
 from actors.gateway.operations.audit import details_of, log_answer, only_stages
 from actors.gateway.operations.metrics import gateway_samples
@@ -50,7 +42,6 @@ from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict
-from transport.frozen_texts import NOTHING_CHANGED
 from transport.local_socket import TICKET, SocketTicket
 from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response, encode_payload
@@ -63,11 +54,9 @@ from transport.wire import Json
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from actors.gateway.admission.store_filter import StoreFilter
     from actors.gateway.operations.metrics import Samples
     from actors.gateway.operations.server_interface import Server
 
-_STOPPING: Final = f"the server is stopping: ask another one{NOTHING_CHANGED}"
 _FOR_RAFT: Final = frozenset(name for name, row in OPERATIONS.items() if row.answered_by == "raft")
 _NO_LEADER: Final = Code.NO_LEADER.value
 """Every answer is compared with it, and a member of an enum is slow to look up."""
@@ -87,7 +76,7 @@ class Gateway(Actor):
         server: Server,
         limits: GatewayLimits | None = None,
         admission: Admission | None = None,
-        store_filter: StoreFilter | None = None,
+        calls: ClientCalls | None = None,
         *,
         ticket: Callable[[Sender], SocketTicket | None] = lambda _: None,
     ) -> None:
@@ -95,9 +84,10 @@ class Gateway(Actor):
         self._ticket = ticket
         self._admission = admission or Admission(identity=server.identity)
         self._server = server
-        self._store_filter = store_filter
         self._app = server.identity.app
         self._limits = limits or GatewayLimits()
+        self._calls = calls or ClientCalls(self._limits, self._admission)
+        self._calls.is_stopping = False
         first_key = context.incarnation << _KEYS_PER_INCARNATION_BITS
         epoch = server.identity.boot
         make_core: Callable[..., GatewayCore] = GatewayCore
@@ -106,7 +96,7 @@ class Gateway(Actor):
 
             make_core = partial(TracedCore, server.identity.name)
         self._core = make_core(
-            self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, rate=self._admission.rate
+            self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, calls=self._calls
         )
         self._watches = Watches(self._limits, first_key)
         self._leaderless = Leaderless(
@@ -158,11 +148,11 @@ class Gateway(Actor):
     @handles(LimitedRequest)
     def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
         """Handle a request from a client with a limited key file."""
-        sender = replace(sender, key_file=self._admission.key_file_name(msg.grant))
+        sender = self._calls.named(sender, msg)
         if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.queues:
-            self._throttle(msg.request, sender, partial(self._take_limited, msg, sender))
+            self._throttle(msg.request, sender, partial(self._take, msg, sender))
         else:
-            self._take_limited(msg, sender)
+            self._take(msg, sender)
 
     @handles(Resume)
     def on_resume(self, msg: Resume, sender: Sender) -> None:
@@ -197,34 +187,23 @@ class Gateway(Actor):
         else:
             take()
 
-    def _take(self, msg: Request, sender: Sender, role: str = "all") -> None:
-        if self._stopping.is_set():
-            log_answer(self._change_of(msg, sender, role), NO_GATEWAY)
-            self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
-        elif self._store_filter and self._store_filter.refuses(msg):
-            self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._store_filter.why))
-        elif msg.op in _FOR_RAFT:
-            if msg.op == RESTORE_STEP and not only_stages(msg.payload):
-                self._commits[sender, msg.id] = self._change_of(msg, sender, role)
-            self._core.request(self.context.boot_now(), sender, msg)
-        elif operation(msg.op).answered_by == "watches":
-            self._watches.request(self.context.boot_now(), sender, msg)
-        elif msg.op == TICKET:
-            self.context.reply(sender, Response(msg.id, Code.OK, encode_payload(self._ticket(sender))))
+    def _take(self, msg: Request | LimitedRequest, sender: Sender) -> None:
+        request = self._calls.admit(msg)
+        if isinstance(request, Response):
+            if change := self._change_of(msg, sender):
+                change.log(DENIED) if request.code == Code.REFUSED else log_answer(change, request.code)
+            self.context.reply(sender, request)
+        elif request.op in _FOR_RAFT:
+            if request.op == RESTORE_STEP and not only_stages(request.payload):
+                self._commits[sender, request.id] = self._change_of(msg, sender)
+            self._core.request(self.context.boot_now(), sender, request)
+        elif operation(request.op).answered_by == "watches":
+            self._watches.request(self.context.boot_now(), sender, request)
+        elif request.op == TICKET:
+            self.context.reply(sender, Response(request.id, Code.OK, encode_payload(self._ticket(sender))))
         else:
-            request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
-            self._operate(request, sender, msg.id, self._change_of(msg, sender, role))
-
-    def _take_limited(self, msg: LimitedRequest, sender: Sender) -> None:
-        try:
-            request = self._admission.admit_key_file(msg)
-        except Denied as denied:
-            role = msg.grant.role if denied.reason is Reason.FORBIDDEN else "invalid"
-            if change := self._change_of(msg.request, sender, role):
-                change.log(DENIED)
-            self.context.reply(sender, Response(msg.request.id, Code.REFUSED, b"", str(denied)))
-        else:
-            self._take(request, sender, msg.grant.role)
+            asked = OperatorRequest(request.op, request.payload, request.timeout_ms, is_audited=True)
+            self._operate(asked, sender, request.id, self._change_of(msg, sender))
 
     @handles(Forward)
     def on_forward(self, msg: Forward, sender: Sender) -> None:
@@ -291,6 +270,7 @@ class Gateway(Actor):
     @handles(Finish)
     def on_finish(self, msg: Finish, sender: Sender) -> None:
         """The server stops: take no new requests of clients.  Other gateways are answered until the end."""
+        self._calls.is_stopping = True
         self._stopping.set()
         self._backlog.resume(everything=True)
         self._finishing.append(sender)
@@ -364,13 +344,14 @@ class Gateway(Actor):
             change = Change(msg.op, ANONYMOUS, via, sender.address, details_of(msg.payload))
         self._operate(replace(msg, is_audited=True), sender, 0, change)
 
-    def _change_of(self, request: Request, sender: Sender, role: str) -> Change | None:
+    def _change_of(self, msg: Request | LimitedRequest, sender: Sender) -> Change | None:
         """What the audit says of a request; None if it needs no line, or an actor of this server writes it."""
+        request, role = (msg.request, msg.grant.role) if isinstance(msg, LimitedRequest) else (msg, "all")
         if not operation(request.op).is_audited:
             return None
         if isinstance(request, LocalRequest) and request.is_audited and sender.is_local:
             return None
-        who = self._admission.key_holder(role)
+        who = self._admission.key_holder("invalid" if sender.key_file == INVALID_KEY_FILE else role)
         host = self._server.client_host(sender.routing_id) if sender.routing_id else ""
         details = {"user": request.user, **details_of(request.payload)}
         return Change(request.op, who, sender.actor or "port", host, details)
@@ -414,7 +395,7 @@ class Gateway(Actor):
         stopping = asyncio.ensure_future(self._stopping.wait())
         try:
             await asyncio.wait({answering, stopping}, return_when=asyncio.FIRST_COMPLETED)
-            return answering.result() if answering.done() else Response(0, NO_GATEWAY, b"", _STOPPING)
+            return answering.result() if answering.done() else Response(0, NO_GATEWAY, b"", STOPPING)
         finally:
             answering.cancel()
             stopping.cancel()

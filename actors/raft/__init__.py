@@ -2,7 +2,7 @@
 
 - actor.py: the actor; turn.py: what it does after each batch of messages
 - wall_clock.py: real time in the log, by which keys expire
-- proposals.py: what clients propose
+- proposals.py: what clients propose; local_reads.py: the reads that come by the local socket
 - memory_guard.py: refusing growth before memory runs out; memory_budget.py: its rules
 - headroom.py: how near this server is to its memory limit; snapshot_fit.py: refusing a snapshot that does not fit
 - disk.py: the log's way to the disk

@@ -17,6 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from actors.config import NodeConfig
+from actors.gateway.admission.calls import ClientCalls
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
@@ -74,6 +75,7 @@ from actors.raft.core.messages import (
 )
 from actors.raft.disk import RETRY_S, Disk
 from actors.raft.headroom import Headroom
+from actors.raft.local_reads import LocalReads
 from actors.raft.memory_budget import MemoryReport
 from actors.raft.memory_guard import MemoryGuard
 from actors.raft.proposals import Proposals, Repeats
@@ -100,7 +102,7 @@ from storage.kv.store import KeyValueStore
 from storage.quota import Quota, with_quota, without_additions
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
-from transport.protocol import AGE_UNKNOWN_MS, LOCAL
+from transport.protocol import AGE_UNKNOWN_MS, LOCAL, LimitedRequest, Request
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -133,6 +135,7 @@ class RaftActor(Actor):
     """Raft for one server.
 
     found_cluster: with an empty data directory it starts a cluster of one, instead of waiting to be added to another.
+    calls: admits the reads of the local socket.
     replays: what has failed in earlier incarnations. mark: only for a program's own state machine.
     """
 
@@ -162,6 +165,7 @@ class RaftActor(Actor):
         config: NodeConfig,
         machine: Callable[[], StateMachine],
         found_cluster: bool,
+        calls: ClientCalls,
         replays: Replays | None = None,
         mark: EntryMark | None = None,
     ) -> None:
@@ -183,7 +187,7 @@ class RaftActor(Actor):
         self._preloader, self._packer = Preloader(context, self._go_on), Packer(context)
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on, is_guarded=config.memory_guard)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
-        self._gateway = context.ref("gateway")
+        self._gateway, self._local_reads = context.ref("gateway"), LocalReads(context, calls)
         self._evidence: list[str] = []
         """The folders with the files of stores that differed, as of the start."""
         self._peers: dict[str, Ref] = {}
@@ -377,6 +381,13 @@ class RaftActor(Actor):
             self._read_token += 1
             self._reads[self._read_token] = linearizable
             self._core.read(self.context.now(), self._read_token)
+
+    @handles(Request, LimitedRequest)
+    def _on_local_read(self, msg: Request | LimitedRequest, sender: Sender) -> None:
+        if sender.routing_id and (
+            read := self._local_reads.take(msg, sender, is_leader=self._core.state.engine.is_leader)
+        ):
+            self._on_read(read, sender)
 
     def _answer_local(self, read: Read) -> list[Query]:
         if not self._restoring.is_over and self._restoring.refuses_clients():
@@ -698,7 +709,7 @@ class RaftActor(Actor):
             self._proposals.awaits_apply = False
             self._go_on()
         self._snapshots.make_if_due()
-        self._packer.begin_if_due(self._keyspace())
+        self._packer.begin_if_due(self._applier.store)
 
     def _begin_restore(self) -> None:
         if self._snapshots.in_progress is not None:
@@ -778,11 +789,7 @@ class RaftActor(Actor):
             _log.error("%s", self._replays.found_damage(applier.applied, self.context.now()))
             raise StartAnew("its state was dropped for a damaged page")
         if applier.answers:
-            age_ms = self._age_ms() if applier.needs_age else AGE_UNKNOWN_MS
-            answers = applier.take_answers()
-            if self._restoring.askers:
-                answers = self._restoring.answer(answers)
-            self._gateway.tell(Results(answers, applier.applied, age_ms))
+            self._send_answers()
         if applier.has_due and not self._is_turn_for_reads_due:
             # By a timer: a message to oneself would overtake what sockets have brought meanwhile.
             self._is_turn_for_reads_due = True
@@ -793,6 +800,16 @@ class RaftActor(Actor):
             self._gateway.tell(AppliedUpTo(applier.applied))
         if self._handing_over and not core.handover.is_under_way:
             self._answer_transfer()
+
+    def _send_answers(self) -> None:
+        applier = self._applier
+        needs_age, answers = applier.needs_age, applier.take_answers()
+        if self._local_reads.open:
+            answers = self._local_reads.answer(answers, applier.applied)
+        if self._restoring.askers:
+            answers = self._restoring.answer(answers)
+        if answers:
+            self._gateway.tell(Results(answers, applier.applied, self._age_ms() if needs_age else AGE_UNKNOWN_MS))
 
     def _wake(self, *, everybody: bool) -> None:
         now, applied = self.context.now(), self._applier.applied

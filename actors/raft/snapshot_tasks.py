@@ -34,7 +34,7 @@ from storage.disk.raft_messages import (
     SnapshotStaged,
 )
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.store import unlink
+from storage.kv.store import KeyValueStore, unlink
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.system.freeing import free_in_steps
 from transport.system.memory import memory_limit, trim_heap
@@ -203,9 +203,9 @@ class Packer:
         self._context = context
         self._is_under_way = False
 
-    def begin_if_due(self, keys: Keyspace | None) -> None:
+    def begin_if_due(self, store: KeyValueStore | None) -> None:
         """Call this after entries were applied."""
-        if keys is not None and keys.has_postponed_work and not self._is_under_way:
+        if store is not None and (keys := store.keyspace).has_postponed_work and not self._is_under_way:
             self._is_under_way = True
             self._context.spawn(self._pack(keys), name="pack")
 
@@ -277,8 +277,6 @@ class SnapshotMaker:
         if self._requests:
             self._serve()
         last, timing, headroom = self._core.state.snapshot, self._timing, self._headroom
-        if self._is_replaying():
-            return
         entries = self._applier.applied - (last.index if last else 0)
         size = self._applier.bytes_since_snapshot
         now = self._context.now()
@@ -290,7 +288,8 @@ class SnapshotMaker:
                 return
             if self._is_mostly_staged(log_bytes):
                 return
-        self.make()
+        if not self._is_replaying():
+            self.make()
 
     def _is_replaying(self) -> bool:
         state = self._core.state

@@ -429,6 +429,10 @@ class Context:
         """Answer an ask whose handler has returned None, or will.  Nothing is sent to a sender that did not ask."""
         self._life.reply(sender, msg)
 
+    def pass_on(self, actor: str, msg: object, sender: Sender) -> None:
+        """Give a client's request to another actor of this server, which then answers the client."""
+        self._life.pass_on(actor, msg, sender)
+
     def is_full(self, sender: Sender) -> bool:
         """Whether the sender is a client with so much left to read that it should get short answers only."""
         return self._life.system.is_full(sender)

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from actors.runtime.actor import Sender
-from transport.wire import is_owed, is_urgent
+from transport.wire import is_lazy, is_owed, is_urgent
 
 _PREFIX: Final = struct.Struct(">QI")
 
@@ -46,6 +46,7 @@ class Route(Struct, frozen=True, gc=False):
     """All that comes before the body in the frame of a tell."""
     urgent: bool
     owed: bool
+    wakes: bool
 
     def asked(self, ask: int) -> bytes:
         """All that comes before the body in the frame of this ask."""
@@ -57,7 +58,8 @@ def route_of(head: FrameHead) -> Route:
     kind = head.kind
     is_local = not head.address and head.routing_id is None
     packed = msgspec.msgpack.encode(head)
-    return Route(head, packed, _PREFIX.pack(0, len(packed)) + packed, is_urgent(kind), is_local and is_owed(kind))
+    told = _PREFIX.pack(0, len(packed)) + packed
+    return Route(head, packed, told, is_urgent(kind), is_local and is_owed(kind), not (is_local and is_lazy(kind)))
 
 
 read_head: Final = msgspec.msgpack.Decoder(FrameHead).decode

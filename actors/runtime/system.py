@@ -31,7 +31,9 @@ from transport.system.clock import boot_time
 from transport.telemetry.logs import describe_error, logger
 from transport.util.decoding import UNDECODABLE, Decode
 from transport.wire import (
+    CLIENT,
     NO_ACTOR,
+    PROTOCOL_VERSION,
     ErrorReply,
     Header,
     Letter,
@@ -290,6 +292,12 @@ class Life:
             self.system.answer(sender, msg, actor=self.name)
         # Last: an answer that cannot be sent is a crash, and `end` tells the sender of it.
         self._unanswered.pop(sender, None)
+
+    def pass_on(self, actor: str, msg: object, sender: Sender) -> None:
+        """Deliver a client's request to another actor, as if the client had sent it there."""
+        self._unanswered.pop(sender, None)
+        header = Header(PROTOCOL_VERSION, actor, kind_of(msg), "", 0, sender.ask, None)
+        self.system.deliver(header, CLIENT, encode_body(msg), sender.routing_id)
 
 
 _Known = tuple[str, Sender, Decode[Any]]
@@ -825,7 +833,7 @@ class System:
         if cell is not None and cell.accepts:
             frame = route.asked(ask) + body if ask else route.told + body
             if cell.inbox.mailbox.put(frame, route.urgent, route.owed):
-                if cell.is_running:
+                if cell.is_running and route.wakes:
                     self.scheduler.add(cell)
                 return True
         reason = "the mailbox is full" if self.serves(name) else "there is no such actor"

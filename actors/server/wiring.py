@@ -29,13 +29,14 @@ from actors.persistence import PersistenceActor
 from actors.runtime.supervisor import ChildSpec, Strategy, Supervisor
 from transport.errors import KeyFileError
 from transport.keys import ClusterKey
+from transport.telemetry import tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import ModuleType
 
     from actors.gateway.admission.admission import Admission
-    from actors.gateway.admission.store_filter import StoreFilter
+    from actors.gateway.admission.calls import ClientCalls
     from actors.gateway.operations.server_interface import Server
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
@@ -205,6 +206,7 @@ class Wiring:
             identity=self.server.identity,
             config=self.server.config,
             machine=OwnMachines(self.machine) if self.machine else lambda: RestorableStore(KeyValueStore()),
+            calls=self._calls,
             replays=self.replays,
             mark=mark,
             found_cluster=found_cluster,
@@ -279,9 +281,7 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(
-            context, server=self.server, admission=self._admission, store_filter=self._store_filter, ticket=self._ticket
-        )
+        return Gateway(context, server=self.server, admission=self._admission, calls=self._calls, ticket=self._ticket)
 
     def _ticket(self, sender: Sender) -> SocketTicket | None:
         """A ticket for the local socket, for a client of the port."""
@@ -300,11 +300,18 @@ class Wiring:
         return Admission(server.tokens, rate, server.identity, self.keyring, is_closed=bool(config.closed))
 
     @cached_property
-    def _store_filter(self) -> StoreFilter | None:
+    def _calls(self) -> ClientCalls:
         """Made once, before Raft starts: a program may take the last object of its factory for the one in use."""
+        from actors.gateway.admission.calls import ClientCalls
+        from actors.gateway.admission.request_limits import GatewayLimits
         from actors.gateway.admission.store_filter import filter_for
 
-        return filter_for(self.machine()) if self.machine else None
+        arguments = GatewayLimits(), self._admission, filter_for(self.machine()) if self.machine else None
+        if not tracing.is_on():
+            return ClientCalls(*arguments)
+        from actors.gateway.data.traced import TracedCalls
+
+        return TracedCalls(self.server.identity.name, *arguments)
 
     def _http(self, context: Context, *, address: str) -> Actor:
         from actors.http.actor import HttpActor

@@ -34,7 +34,7 @@ _HERE: Final = Path(__file__).resolve().parent
 _VALGRIND: Final = ("valgrind", "-q", "--tool=cachegrind", "--cache-sim=no", "--log-file=/dev/null")
 _START_S: Final = 1_200
 _SETTLING_S: Final = 3.0
-"""After an election, the servers compare their stores and spread gossip for a while."""
+"""After an election, the servers spread gossip for a while."""
 _VALUE: Final = b"x" * 100
 _VISITORS: Final = 8
 _VISITS: Final = "buy", "article", "article", "shelf", "article", "article", "article", "article", "shelf", "article"

@@ -18,7 +18,6 @@ from typing import Final
 
 HOT_BYTES: Final = 1 << 20
 """The budget for rows that are not packed. It is so small that a small table is packed as a large table usually is."""
-_NEVER_S: Final = 1e9
 _SUMMARY_BYTES: Final = 100
 
 
@@ -47,8 +46,9 @@ def prepare_server() -> None:
     from actors.raft.apply import comparison
     from storage.disk.disk_thread import CommitLatency
 
-    # A comparison of the whole state would be added to whichever load happens to run.
-    _replace(comparison, "STATE_S", _NEVER_S)
+    # A comparison of the whole state would be added to whichever load happens to run. After an election, that of a
+    # large store outlasts several loads.
+    _replace(comparison.Comparison, "_is_state_due", lambda *_: False)
     # The server commits as it does under steady writes to a fast disk, also after a pause between two rounds.
     _replace(CommitLatency, "needs_thread", lambda *_: False)
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import runpy
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
 from flask import Flask
-from gunicorn.app.wsgiapp import run
 
 from quorate import SyncClient
 
@@ -40,4 +40,4 @@ if __name__ == "__main__":
     _, server, key, bind, workers, threads, ready_folder = sys.argv
     sys.argv[1:] = f"--bind={bind}", f"--workers={workers}", f"--threads={threads}", "--timeout=0", "--keep-alive=600"
     sys.argv += "--no-control-socket", "--log-level=error", f"__main__:application{(server, key, ready_folder)!r}"
-    run()
+    import_module("gunicorn.app.wsgiapp").run()

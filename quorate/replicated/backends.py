@@ -9,7 +9,7 @@ from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, cast
 from weakref import ref
 
 from quorate.client import Client
@@ -28,7 +28,7 @@ from quorate.replicated.stored_shapes import ShapeCheck, ShapeProgress
 from quorate.replicated.transactions.index_reads import stored_index
 from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
-from quorate.sync_client import AnyClient
+from quorate.sync_client import AnyClient, SyncClient
 from transport.client.blocking import CLOSED
 from transport.client.errors import ClientError, OutcomeUnknown, TooLarge, Unreachable
 from transport.protocol import Stale
@@ -159,7 +159,7 @@ class ClusterBackend(_Backend):
         """Run a query on the local copy."""
         self._check_blocking("`await method.stale_aio(...)`")
         current_guard()
-        answer = read_stale(async_client(self.client), self.prefix, query)
+        answer = read_stale(cast("SyncClient", self.client), self.prefix, query)
         self.check_shape()
         return answer
 

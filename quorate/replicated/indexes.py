@@ -140,6 +140,19 @@ class RunIndex:
         """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
         return (item for _, item in self._with_sort_keys(span, reverse=reverse, wanted=wanted, value=value))
 
+    def page(self, span: Range, limit: int, *, reverse: bool) -> Iterator[tuple[Any, Any]]:
+        """`items` for a query that takes at most `limit` rows.  Decoding them together is quicker."""
+        rows, table = self._rows, self.stored.table
+        rows.note_scan(table, self._keys, self._codec)
+        stored = rows.reader().first_found(self.stored, span, limit, reverse=reverse)
+        decoded = None if stored is None else rows.load_all(stored, self._codec, self._keys, len(table))
+        if decoded is None or rows.has_missed_rows:
+            decoded = self.items(span, reverse=reverse, wanted=limit)
+        for item in decoded:
+            yield item
+            if not rows.is_open:
+                rows.reader()
+
     def listed_items(self, listed: ListRange, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
         """The same for a range over several items of a list. span: the part of it that follows a page's cursor."""
         rows, skip = self._rows, len(self.stored.table)
@@ -657,6 +670,9 @@ class Index(Container, Generic[K, V]):
     def _items(self, span: Range, reverse: bool, limit: int | None, value: Any = ABSENT) -> Iterator[tuple[K, V]]:
         if span[0] >= span[1]:
             return results(())
+        layout = self._index.layout
+        if limit and not (self._rows.is_command or layout.has_list or layout.is_scanned or layout.is_computed):
+            return results(self._index.page(span, limit, reverse=reverse), limit)
         return results(self._index.items(span, reverse=reverse, wanted=limit or 0, value=value), limit)
 
 

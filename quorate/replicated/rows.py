@@ -85,6 +85,7 @@ class Rows:
         self.refusal: TypeError | None = None
         """Why the run must write nothing, even if its method catches the error."""
         self.is_command = query is None
+        transaction.is_query = query is not None
         self._transaction = transaction
         self._rows: dict[str, _DecodedRow] = {}
         self._assigned: dict[str, _DecodedRow] = {}
@@ -206,7 +207,7 @@ class Rows:
     ) -> Iterator[tuple[Any, Any]]:
         """`items` for a query that takes at most `limit` rows.  Decoding them together is quicker."""
         stored = self.reader().first_rows(start, end, reverse, limit)
-        decoded = None if stored is None else self._load_all(stored, codec, keys, skip)
+        decoded = None if stored is None else self.load_all(stored, codec, keys, skip)
         for item in decoded or self.items(start, end, codec, reverse, keys, skip, limit):
             yield item
             if not self.is_open:
@@ -363,7 +364,7 @@ class Rows:
             self.has_missed_rows = True
         return value
 
-    def _load_all(
+    def load_all(
         self, stored: dict[str, bytes], codec: ValueCodec, keys: KeyCodec, skip: int
     ) -> Iterator[tuple[Any, Any]] | None:
         """A query's keys and values; None if it has one of these rows already, or one cannot be read."""

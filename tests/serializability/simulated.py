@@ -20,9 +20,9 @@ from quorate.replicated.calls import call as calls
 from quorate.replicated.calls import runner
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher
-from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
 from quorate.replicated.calls.links import LoopLink
+from quorate.replicated.calls.single_fetch import SingleFetch
 from quorate.replicated.workers import failures, renewals
 from quorate.sync_client import run_at_once
 from storage.kv.messages.protocol import Changes, decode_result
@@ -179,9 +179,6 @@ class _LockstepLink(LoopLink):
         self.asked = SimpleQueue[Awaitable[Any] | None]()
         self.answered = SimpleQueue[tuple[Any, BaseException | None]]()
 
-    def read_direct(self, query: bytes) -> bytes | None:
-        return None if self.is_own_server_a_detour() else run_at_once(self.read_own(query, LINEARIZABLE))
-
     async def _send(self, request: Any, body: bytes, timeout_s: float, /) -> Any:
         return self._wait(request(body, timeout_s=timeout_s))
 
@@ -210,9 +207,21 @@ async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> N
     link: Any = _LockstepLink(client, call)
     caches = vars(batcher).setdefault("direct_caches", [])
     link.is_local, cache = True, caches.pop() if caches else Cache(batcher._scope)
-    settle = DirectQuery(link, cache, call).settle if call.is_query else Batch(link, cache, [call]).settle_direct
-    await _in_lockstep(link, settle)
+    if call.is_query and not call.guard and not link.is_own_server_a_detour():
+        await _in_lockstep(link, lambda: _run_short(link, call))
+    if call.ending is None:
+        await _in_lockstep(link, Batch(link, cache, [call]).settle_direct)
     caches.append(cache)
+
+
+def _run_short(link: _LockstepLink, call: Any) -> None:
+    short = SingleFetch(call.method, lambda *request: run_at_once(link.read_own(*request[:2])), call.pid)
+    try:
+        if outcome := call.context.run(short.run):
+            call.value, call.transaction = outcome.value, outcome.transaction
+            call.end(outcome.revision)
+    except Exception as error:
+        call.end(error=error)
 
 
 async def _in_lockstep(link: _LockstepLink, settle: Callable[[], None]) -> None:

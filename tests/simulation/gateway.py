@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from actors.gateway.admission.calls import NOT_LEADER
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forward, Forwarded
-from actors.gateway.data.requests import NOT_LEADER, AnswerClient, GatewayCore, ToRaft
+from actors.gateway.data.requests import AnswerClient, GatewayCore, ToRaft
 from actors.gateway.data.watches import WATCH
 from actors.runtime.actor import Sender
 from tests.simulation.watching import SimWatches

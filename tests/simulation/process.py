@@ -12,8 +12,8 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from actors.gateway.admission.calls import PROPOSE, READ
 from actors.gateway.data.messages import Forward, Forwarded
-from actors.gateway.data.requests import PROPOSE, READ
 from actors.raft.apply.replays import StateLostError
 from actors.raft.core.messages import Configure, Expect, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.disk import RETRY_S, Disk

@@ -12,7 +12,7 @@ import pytest
 from attrs import evolve
 from msgspec.structs import replace
 
-from actors.gateway.data.requests import PROPOSE
+from actors.gateway.admission.calls import PROPOSE
 from actors.gossip.member import Status
 from actors.raft.apply import comparison, differences
 from actors.raft.apply.applier import Applier

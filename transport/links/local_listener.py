@@ -1,8 +1,8 @@
 """The server's side of the local socket (transport/local_socket.py).
 
 Each `Listener` has one, which opens with its first ticket.  So the tickets and connections of a key end with that key.
-A request reaches the gateway under the routing id of its ticket's holder.  The number of its ask names the local
-connection, and leads the answer back here.
+A read goes to Raft's mailbox, and any other request to the gateway's.  It arrives under the routing id of its ticket's
+holder.  The number of its ask names the local connection, and leads the answer back here.
 
 A client does without a connection that ends.  So closing one is the answer to every limit and every error.
 """
@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 
 _ACCEPT_PAUSE_S: Final = 1.0
 _DROPPED: Final = "local connection"
+_RAFT: Final = "raft"
+_READ: Final = encode_payload([0, "read"])[1:]
+"""The id and the operation of a read.  They follow the head of one array, or of two for a limited key file."""
 
 
 class _Connection:
@@ -48,6 +51,7 @@ class _Connection:
         self.ask = ask
         self.nonce = os.urandom(NONCE_BYTES)
         self.header: Header | None = None
+        self.read_header: Header
         self.routing_id = b""
         self.cluster_id = ""
         self.is_asking = False
@@ -132,7 +136,7 @@ class LocalListener:
         if letter.kind == RESPONSE:
             self._send(connection, letter.body)
         else:
-            self._close(connection)  # The gateway has died, or its mailbox is full.
+            self._close(connection)  # The actor has died, or its mailbox is full.
         return True
 
     # --- receiving ---
@@ -191,7 +195,8 @@ class LocalListener:
         else:
             self.requests += 1
             connection.is_asking = True
-            self._arrived.append((connection.header, CLIENT, body, connection.routing_id))
+            header = connection.read_header if body.find(_READ, 1, 2 + len(_READ)) > 0 else connection.header
+            self._arrived.append((header, CLIENT, body, connection.routing_id))
             # A lone caller is served at once.  Several share a turn of the actors, and so an entry and a sync.
             if connection.ask == self._last_ask:
                 self._hand_over()
@@ -213,6 +218,7 @@ class LocalListener:
             return
         connection.routing_id, kind, connection.cluster_id = decode_payload(holder)
         connection.header = Header(PROTOCOL_VERSION, GATEWAY, kind, "", 0, connection.ask, None)
+        connection.read_header = Header(PROTOCOL_VERSION, _RAFT, kind, "", 0, connection.ask, None)
         self._set_timer(connection, None)
         self._send(connection, proof(secret, b"server", nonces))
 

@@ -28,10 +28,10 @@ def is_thrown_in(error: BaseException) -> bool:
     return opmap["RAISE_VARARGS"] not in place.tb_frame.f_code.co_code[place.tb_lasti :][:1]
 
 
-def has_interrupted(code: CodeType) -> bool:
-    """Whether the caller is part of a signal's handler that began inside the innermost run of this code."""
+def has_interrupted(*codes: CodeType) -> bool:
+    """Whether the caller is part of a signal's handler that began inside the innermost run of one of these codes."""
     frame = inspect.currentframe()
-    while frame and frame.f_code is not code:
+    while frame and frame.f_code not in codes:
         if _is_handler(frame):
             return True
         frame = frame.f_back

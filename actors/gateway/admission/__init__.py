@@ -1,6 +1,7 @@
 """Who calls, and what each client may do and use, at every port.
 
 - admission.py: the caller, its rights, and how often and how long it may call
+- calls.py: a request at Quorate's own port, from its admission to its response; histogram.py: its latency
 - permissions.py: the operations and keys that a client's role allows; tokens.py: the file of bearer tokens
 - lease_rights.py: sends a client's rights to the store with its requests about leases
 - store_filter.py: refusing the store's requests where a program's own state machine runs

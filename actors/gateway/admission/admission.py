@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_INVALID_KEY_FILE: Final = "key:invalid"
+INVALID_KEY_FILE: Final = "key:invalid"
 """All false grants are one client: they gain no share, and use up none of a true key file's."""
 
 
@@ -109,23 +109,22 @@ class Admission:
         name = self._proven.get(grant)
         if name is None:
             if not self._keyring.has_granted(grant):
-                return _INVALID_KEY_FILE
+                return INVALID_KEY_FILE
             name = self._proven[grant] = f"{rights_of(grant.prefixes).client}:{grant.role}"
         return name
 
-    def admit_key_file(self, limited: LimitedRequest) -> Request:
-        """Check a request at Quorate's own port, and return it as the store gets it.  Raises Denied."""
+    def admit_key_file(self, limited: LimitedRequest) -> Request | str:
+        """Check a request at Quorate's own port. Returns it as the store gets it, or else why it is refused."""
         assert self.identity is not None, "a gateway's admission has one"
         request, grant = limited.request, limited.grant
-        if self.key_file_name(grant) == _INVALID_KEY_FILE:
-            why = "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
-            raise Denied(Reason.UNKNOWN_TOKEN, why)
+        if self.key_file_name(grant) == INVALID_KEY_FILE:
+            return "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
         if why := why_refused(grant.role, grant.prefixes, request, self.identity.app):
-            raise Denied(Reason.FORBIDDEN, f"this key file {why}")
+            return f"this key file {why}"
         try:
             return with_rights(request, rights_of(grant.prefixes), self.identity)
         except NoLeasesError as error:
-            raise Denied(Reason.FORBIDDEN, str(error)) from None
+            return str(error)
 
     def key_holder(self, role: str) -> str:
         """The name in the audit log of a client whose key file has this role."""

@@ -6,5 +6,5 @@
 - leaderless.py: the reason why no leader can be reached
 - local_client.py: requests from within the server, or from the program that embeds it
 - compactor.py: --compact-after
-- traced.py, histogram.py: the spans and the latencies of requests
+- traced.py: the spans of requests
 """

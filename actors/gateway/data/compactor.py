@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec import convert
 
+from actors.gateway.admission.calls import PROPOSE, READ
 from actors.gateway.data.local_client import Requests
-from actors.gateway.data.requests import PROPOSE, READ
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context
 from storage.kv.messages.etcd_protocol import CompactionRequest

@@ -20,101 +20,49 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from enum import Enum, auto
 from itertools import islice
 from typing import TYPE_CHECKING, ClassVar, Final
 
-import msgspec
-from attrs import define
 from msgspec import Struct
-from msgspec.structs import replace
 
 from actors.gateway.admission.budget import Slots
+from actors.gateway.admission.calls import (
+    OK,
+    SMALL_ANSWER_BYTES,
+    UNREAD,
+    ClientCall,
+    ClientCalls,
+    Phase,
+    RequestKind,
+    no_frame_for,
+    timeout_s,
+)
 from actors.gateway.admission.fair_queue import FairQueue
-from actors.gateway.data.histogram import Histogram
 from actors.gateway.data.messages import Forward, Forwarded, LocalRequest
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES, WriteWindow
 from actors.raft.core.messages import APPLIED_HERE, Expect, LeaderChanged, Propose, Read, Results
-from storage.backup.staging import decode_step
-from storage.envelope import (
-    ENVELOPE_BYTES_MAX,
-    EXPIRED,
-    OPEN,
-    OWNER_BYTES,
-    RAW,
-    RESTORE,
-    SESSION,
-    is_long_read,
-    wrap_queries,
-)
-from transport.frozen_texts import NOTHING_CHANGED
+from storage.envelope import is_long_read
 from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import (
-    ATTESTED,
     LINEARIZABLE,
-    LOCAL,
-    NONCE_BYTES,
-    NOT_NOW,
-    OVER_RATE,
-    RESTORE_STEP,
-    SESSION_OPEN,
-    SESSION_PROPOSE,
-    STALE,
     Code,
     Request,
     Response,
-    SessionCommands,
-    decode_outcomes,
-    encode_payload,
     numbers_of,
 )
-from transport.util.decoding import UNDECODABLE
 
 if TYPE_CHECKING:
-    from actors.gateway.admission.rate_limit import RateLimit
     from actors.gateway.admission.request_limits import GatewayLimits
     from actors.runtime.actor import Sender
 
 
-PROPOSE: Final = "propose"
-READ: Final = "read"
-
-OK: Final = Code.OK.value
-"""As a plain string, which is quicker to compare and to encode."""
-NOT_LEADER: Final = "not_leader"
-"""Between servers only: no client hears it."""
-
-TRY_ELSEWHERE: Final = frozenset({NOT_LEADER, Code.NO_LEADER})
-"""Certainly not applied; another server may do it, or this one later."""
-
-NOT_APPLIED: Final = TRY_ELSEWHERE | {Code.OVERLOADED, Code.TOO_LARGE}
-"""Certainly not applied."""
-
-UNREAD: Final = "answers that were asked for before are not read yet: read them, then ask again"
-"""Told to a client that reads slowly, instead of a large answer."""
-
-SMALL_ANSWER_BYTES: Final = 4 << 10
-"""Answers up to this size go to slow readers too: ZeroMQ keeps at most a thousand frames for a client."""
-
-_NO_LEADER_TEXT: Final = "no leader answered in time"
-_TEXTS: Final[dict[str, str]] = {
-    Code.NO_LEADER: f"{_NO_LEADER_TEXT}{NOTHING_CHANGED}",
-    Code.OVERLOADED: f"too many requests are in progress{NOTHING_CHANGED}, try again later",
-    Code.TOO_LARGE: f"a command over 1 MiB needs a cluster at level 3: upgrade every server{NOTHING_CHANGED}",
-    Code.SESSION_EXPIRED: "the session has expired, nothing was applied this time",
-}
-
 _BYTES_PER_COMMAND: Final = 16
 """What a command costs in a frame besides itself: its key and lengths."""
 
-_Result = tuple[int, str, bytes]  # key, code, result
+# Every request meets these, and a member of an enum is slow to look up.
+_LOCAL, _FORWARDED = Phase.LOCAL, Phase.FORWARDED
 
-_decode_commands = msgspec.msgpack.Decoder(list[bytes]).decode
-_SESSION_HEAD = encode_payload(SessionCommands(b"", 1, 1, []))[0]
-"""The byte that says how many fields follow."""
-_decode_session = msgspec.msgpack.Decoder(SessionCommands).decode
-_decode_query = msgspec.msgpack.Decoder(tuple[bytes | list[bytes], str]).decode
-_decode_nonce = msgspec.msgpack.Decoder(bytes).decode
+_Result = tuple[int, str, bytes]  # key, code, result
 
 
 class AnswerClient(Struct, frozen=True):
@@ -140,280 +88,6 @@ class ToGateway(Struct, frozen=True):
 Effect = AnswerClient | ToRaft | ToGateway
 
 
-@define
-class GatewayStats:
-    """Counters since the start of this incarnation of the gateway."""
-
-    requests: int = 0
-    forwards: int = 0
-    """Frames from other gateways."""
-    refused: int = 0
-    """Requests turned away by a limit."""
-    retried: int = 0
-    unknown_outcomes: int = 0
-    late_answers: int = 0
-    """Answers to attempts that nobody waits for any more."""
-    follower_answers: int = 0
-    """Forwarded requests that this server applied before the leader's answer came."""
-
-
-class Phase(Enum):
-    """Where a client's request is."""
-
-    WAITING = auto()
-    """This gateway, until a leader is known, a pause is over or it leaves a queue."""
-    LOCAL = auto()
-    """This server's Raft."""
-    FORWARDED = auto()
-    """The leader's gateway."""
-
-
-class RequestKind(Enum):
-    """What a client asks for.  It decides how the answer is encoded."""
-
-    RAW = auto()
-    """Commands, each in an envelope of its own."""
-    SESSION = auto()
-    """Commands of a session, all in one envelope."""
-    OPEN = auto()
-    """A new session."""
-    RESTORE = auto()
-    """A step of a restore, which may be applied twice."""
-    QUERY = auto()
-    QUERIES = auto()
-    """Several queries in one envelope."""
-
-
-# Every request meets these, and a member of an enum is slow to look up.
-_LOCAL, _FORWARDED, _RAW, _QUERY = Phase.LOCAL, Phase.FORWARDED, RequestKind.RAW, RequestKind.QUERY
-
-
-def refusal(request_id: int, code: str, why: str = "") -> Response:
-    """The answer to a request that failed.  Only servers use `not_leader`; a client is told `no_leader`."""
-    code = Code.NO_LEADER if code == NOT_LEADER else code
-    return Response(request_id, code, b"", why or _TEXTS.get(code, ""))
-
-
-def _timeout_s(asked_ms: int, limits: GatewayLimits) -> float:
-    asked_s = asked_ms / 1000 if asked_ms > 0 else 0.001
-    return asked_s if asked_s < limits.timeout_max_s else limits.timeout_max_s
-
-
-class ClientCall:
-    """A client's request: its commands or its query, and the answers so far."""
-
-    # Defaults in the class, so that most requests need not set them.
-    reason = ""
-    """The text of a refusal, such as the state machine's error or Raft's report of a divergence."""
-    may_be_applied = False
-    """Whether an attempt may have applied a command without an answer."""
-    is_retry = False
-    """Whether an attempt has failed.  A query then goes to the leader's gateway."""
-    phase = Phase.WAITING
-    is_in_window = False
-    """Whether it is a write that goes through the WriteWindow."""
-    is_ordered = False
-    """Whether it must not overtake its sender's writes in the WriteWindow, although it came by no connection."""
-    leader = ""
-    """Id of the leader when the present attempt began."""
-    target = ""
-    """Address of the gateway that it was forwarded to."""
-    give_up_at: float | None = None
-    """When to stop waiting for a server that leads no more, or is gone."""
-    base = 0
-    """Key of the first command of the present attempt; the others' count up from it."""
-    outstanding = 0
-    """How many commands of the present attempt have no answer."""
-    put_off: tuple[int, int] | None = None
-    """How many of the client's commands or queries a rate limit has left out, before and after the others."""
-
-    def __init__(self, sender: Sender, request: Request, now: float, limits: GatewayLimits) -> None:
-        """Raises TooLargeError, or one of UNDECODABLE for a request that makes no sense."""
-        self.sender = sender
-        self.id = request.id
-        self.began = now
-        self.deadline = now + _timeout_s(request.timeout_ms, limits)
-        self.kind, self.commands, self.parts, self.consistency = _PARSERS[request.op](request.payload)
-        self.count = len(self.parts)
-        self.size = len(request.payload)
-        if self.count > limits.commands_per_request_max or self.size > limits.command_bytes_max:
-            _check_sizes(self.kind, self.commands, self.parts, limits)
-        self.reads = bool(self.consistency)
-        self.is_long = self.reads and is_long_read(self.commands[0])
-        """Whether it is a long read, of which only a few run at a time (LongReads)."""
-        self.sent = self.commands
-        """The commands of the present attempt."""
-        self.positions: Sequence[int] = range(len(self.commands))
-        """The position in `commands` of each one in `sent`."""
-        self.results: dict[int, bytes] = {}
-        """The results, by the position of their command."""
-        self.failures: dict[int, str] = {}
-        """Position -> code of each command whose last answer was no result."""
-
-    def apply_rate_limit(self, rate: RateLimit) -> bool:
-        """Leave out what is over the client's rate; False if that is everything."""
-        share = rate.share(self.sender.client, self.parts, whole=self.kind is RequestKind.RAW)
-        if 0 < len(share) < self.count:
-            parts = self.parts[share.start : share.stop]
-            if self.reads:
-                envelope = wrap_queries(parts)
-            else:
-                batch = _decode_session(self.commands[0][1:])
-                envelope = SESSION + encode_payload(replace(batch, first=batch.first + share.start, commands=parts))
-            self.sent = self.commands = [envelope]
-            self.put_off, self.count = (share.start, self.count - share.stop), len(share)
-        return len(share) == self.count
-
-    def _padded(self, outcomes: bytes, before: int, after: int) -> bytes:
-        return encode_payload([NOT_NOW] * before + decode_outcomes(outcomes) + [NOT_NOW] * after)
-
-    def record(self, key: int, code: str, result: bytes) -> None:
-        """Note the answer to one command of the present attempt."""
-        position = self.positions[key - self.base]
-        self.outstanding -= 1
-        if code == OK:
-            self.results[position] = result
-            return
-        self.failures[position] = code
-        if code == Code.OUTCOME_UNKNOWN:
-            self.may_be_applied = True
-        elif code in (Code.FAILED, Code.DIVERGED):
-            self.reason = result.decode(errors="replace")
-
-    def abandon(self, code: str) -> None:
-        """End the present attempt: `code` is the answer to every command that has none."""
-        for position in self.positions:
-            if position not in self.results:
-                self.failures.setdefault(position, code)
-        self.outstanding = 0
-        self.may_be_applied = self.may_be_applied or code == Code.OUTCOME_UNKNOWN
-
-    def prepare_retry(self) -> bool:
-        """Prepare another attempt at what failed; False if that could apply a command twice, or would not help."""
-        repeatable = TRY_ELSEWHERE if self.kind is RequestKind.RAW else TRY_ELSEWHERE | {Code.OUTCOME_UNKNOWN}
-        if not repeatable.issuperset(self.failures.values()):
-            return False
-        self.positions = sorted(self.failures)
-        self.sent = [self.commands[position] for position in self.positions]
-        self.failures = {}
-        self.phase = Phase.WAITING
-        self.is_retry = True
-        self.give_up_at = None
-        return True
-
-    def response(self, watermark: tuple[int, int]) -> Response:
-        """The answer to the client.  watermark: applied index and age in ms of the state that answered a query."""
-        if self.failures:
-            return self._refusal()
-        if self.kind is _RAW:
-            results = [self.results[position][1:] for position in range(len(self.commands))]
-            return Response(self.id, OK, encode_payload(results))
-        result = self.results[0]
-        if self.kind is _QUERY:
-            return Response(self.id, OK, encode_payload([result, *watermark]))
-        if self.kind is RequestKind.QUERIES:
-            result = self._padded(result, *self.put_off) if self.put_off else result
-            return Response(self.id, OK, encode_payload([msgspec.Raw(result), *watermark]))
-        envelope, content = result[:1], result[1:]
-        if envelope == SESSION:
-            return Response(self.id, OK, self._padded(content, *self.put_off) if self.put_off else content)
-        if envelope == OPEN:
-            return Response(self.id, OK, encode_payload(content))
-        if envelope == RESTORE:
-            if content.isdigit():  # how many keys the commit has deleted
-                return Response(self.id, OK, encode_payload(int(content)))
-            why = f"{content.decode()}; nothing was restored"
-            return refusal(self.id, Code.REFUSED, why) if content else Response(self.id, OK, encode_payload(None))
-        if envelope != EXPIRED:
-            return refusal(self.id, Code.BAD_REQUEST, content.decode(errors="replace"))
-        if self.may_be_applied:
-            why = "the session has expired: it may or may not have been applied before that"
-            return refusal(self.id, Code.OUTCOME_UNKNOWN, why)
-        return refusal(self.id, Code.SESSION_EXPIRED)
-
-    def _refusal(self) -> Response:
-        """The answer when some commands have no result."""
-        codes = set(self.failures.values())
-        if self.reads:
-            code = codes.pop()
-            if code == Code.OUTCOME_UNKNOWN or code in TRY_ELSEWHERE:
-                return refusal(self.id, Code.NO_LEADER, _NO_LEADER_TEXT)
-            return refusal(self.id, code, self.reason)
-        applied = len(self.commands) - len(self.failures)
-        if not applied and not self.may_be_applied:
-            if codes <= NOT_APPLIED:
-                return refusal(self.id, min(codes))
-            if codes == {Code.FAILED}:
-                return refusal(self.id, Code.FAILED, self.reason)
-        many = f"; {applied} of the {len(self.commands)} commands sent together were" if len(self.commands) > 1 else ""
-        return refusal(self.id, Code.OUTCOME_UNKNOWN, f"no answer from the leader: it may or may not be applied{many}")
-
-
-_Parsed = tuple[RequestKind, Sequence[bytes], Sequence[bytes], str]
-"""Commands or queries in their envelopes, the client's without them, and the consistency of a read, else ""."""
-
-
-def _parse_raw(payload: bytes) -> _Parsed:
-    commands = _decode_commands(payload)
-    return RequestKind.RAW, [RAW + command for command in commands], commands, ""
-
-
-def _parse_session(payload: bytes) -> _Parsed:
-    batch = _decode_session(payload)
-    # Unknown fields stay out of the log: they may nest too deeply for another server (storage/kv/messages/nesting.py).
-    known = payload if payload[0] == _SESSION_HEAD else encode_payload(batch)
-    return RequestKind.SESSION, [SESSION + known], batch.commands, ""
-
-
-def _parse_open(payload: bytes) -> _Parsed:
-    nonce = _decode_nonce(payload)
-    if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + OWNER_BYTES):
-        raise ValueError(f"a session is opened with {NONCE_BYTES} random bytes, not {len(nonce)}")
-    return RequestKind.OPEN, [OPEN + nonce], [nonce], ""
-
-
-def _parse_restore(payload: bytes) -> _Parsed:
-    decode_step(payload)
-    return RequestKind.RESTORE, [RESTORE + payload], [payload], ""
-
-
-def _parse_read(payload: bytes) -> _Parsed:
-    asked, consistency = _decode_query(payload)
-    if consistency not in (LINEARIZABLE, STALE, ATTESTED, LOCAL):
-        raise ValueError(f"the consistency is {LINEARIZABLE}, {STALE}, {ATTESTED} or {LOCAL}, not {consistency!r}")
-    if isinstance(asked, bytes):
-        return _QUERY, [RAW + asked], [asked], consistency
-    if consistency == ATTESTED:
-        raise ValueError(f"an {ATTESTED} read is one query, not several")
-    return RequestKind.QUERIES, [wrap_queries(asked)], asked, consistency
-
-
-_PARSERS: Final[dict[str, Callable[[bytes], _Parsed]]] = {
-    PROPOSE: _parse_raw,
-    READ: _parse_read,
-    RESTORE_STEP: _parse_restore,
-    SESSION_OPEN: _parse_open,
-    SESSION_PROPOSE: _parse_session,
-}
-
-
-class TooLargeError(Exception):
-    """A request exceeds a limit; the text says which."""
-
-
-def _check_sizes(kind: RequestKind, commands: Sequence[bytes], parts: Sequence[bytes], limits: GatewayLimits) -> None:
-    largest, bytes_max = max(map(len, parts), default=0), limits.command_bytes_max
-    if len(parts) > limits.commands_per_request_max:
-        raise TooLargeError(
-            f"{len(parts)} commands in one request are over the limit of {limits.commands_per_request_max}"
-        )
-    if largest > bytes_max:
-        raise TooLargeError(f"a command of {largest} bytes is over the limit of {bytes_max}")
-    if kind is RequestKind.SESSION and len(commands[0]) > bytes_max + ENVELOPE_BYTES_MAX:
-        size = sum(map(len, parts))
-        raise TooLargeError(f"{size} bytes of a session's commands in one request are over the limit of {bytes_max}")
-
-
 class PeerCall:
     """The commands or queries that another gateway forwarded in one frame.  They are tried once."""
 
@@ -430,7 +104,7 @@ class PeerCall:
         self.sent = [command for _, command in msg.batch]
         self.count = len(self.sent)
         self.size = sum(map(len, self.sent))
-        self.deadline = now + _timeout_s(msg.timeout_ms, limits)
+        self.deadline = now + timeout_s(msg.timeout_ms, limits)
 
 
 class LongReads:
@@ -487,9 +161,10 @@ class GatewayCore:
         epoch: int,
         first_key: int,
         is_full: Callable[[Sender], bool] = lambda _: False,
-        rate: RateLimit | None = None,
+        calls: ClientCalls | None = None,
     ) -> None:
-        self.rate = rate
+        self.calls = calls or ClientCalls(limits)
+        self.stats = self.calls.stats
         self._limits = limits
         self._is_full = is_full
         self._long_reads = LongReads(limits.long_reads_max)
@@ -524,9 +199,6 @@ class GatewayCore:
         self._watermark = (0, 0)
         self._settling_s = 2 * limits.tick_s
         """How long to wait for answers of a server or an actor that is gone: some may be in the mailbox already."""
-        self.stats = GatewayStats()
-        self.writes = Histogram()
-        self.reads = Histogram()
 
     @property
     def pending(self) -> int:
@@ -542,31 +214,18 @@ class GatewayCore:
 
     def request(self, now: float, sender: Sender, request: Request) -> None:
         """A client proposes commands or asks a query."""
-        self.stats.requests += 1
-        try:
-            call = ClientCall(sender, request, now, self._limits)
-        except TooLargeError as error:
-            self._refuse(sender, request.id, Code.TOO_LARGE, str(error))
-            return
-        except UNDECODABLE as error:
-            self._refuse(sender, request.id, Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}")
-            return
-        if not call.commands:
-            self._effects.append(AnswerClient(sender, call.response(self._watermark)))
-        elif (
-            self.rate
-            and sender.routing_id
-            and call.kind is not RequestKind.OPEN
-            and not call.apply_rate_limit(self.rate)
-        ):
-            # Only clients of the links: HTTP and etcd's API count their own.
-            self._effects.append(AnswerClient(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
+        call = self.calls.begin(now, sender, request, is_leader=self.leader.is_me)
+        if isinstance(call, Response):
+            self._effects.append(AnswerClient(sender, call))
         elif not self._admit(call):
-            self._refuse(sender, request.id, Code.OVERLOADED)
+            self.stats.refused += 1
+            call.abandon(Code.OVERLOADED)
+            self._effects.append(AnswerClient(sender, self.calls.end(now, call, self._watermark, self._is_full)))
         elif not call.reads and (call.size > SMALL_WRITE_BYTES or self._window.queues):
             call.is_ordered = isinstance(request, LocalRequest) and request.is_ordered
             self._queue_write(call)
         else:
+            call.is_long = call.reads and is_long_read(call.commands[0])
             self._ready.append(call)
 
     def _queue_write(self, call: ClientCall) -> None:
@@ -848,16 +507,7 @@ class GatewayCore:
         self._finish(now, call)
 
     def _finish(self, now: float, call: ClientCall) -> None:
-        response = call.response(self._watermark)
-        if call.reads and len(response.payload) > SMALL_ANSWER_BYTES and self._is_full(call.sender):
-            response = refusal(response.id, Code.OVERLOADED, UNREAD)
-        if len(response.payload) > PAYLOAD_BYTES_MAX:
-            response = refusal(response.id, Code.FAILED, _no_frame_for(len(response.payload)))
-        if response.code == OK:
-            (self.reads if call.reads else self.writes).add(now - call.began, call.count)
-        elif response.code == Code.OUTCOME_UNKNOWN:
-            self.stats.unknown_outcomes += 1
-        self._effects.append(AnswerClient(call.sender, response))
+        self._effects.append(AnswerClient(call.sender, self.calls.end(now, call, self._watermark, self._is_full)))
         if call.is_in_window:
             self._window.end(call)
         self._close(call)
@@ -883,10 +533,6 @@ class GatewayCore:
         self._pending.release(client, call.count)
         self._pending_bytes.release(client, call.size)
 
-    def _refuse(self, sender: Sender, request_id: int, code: str, why: str = "") -> None:
-        self.stats.refused += 1
-        self._effects.append(AnswerClient(sender, refusal(request_id, code, why)))
-
 
 def _expected(call: ClientCall) -> tuple[int, bytes, int, int]:
     numbers = numbers_of(memoryview(call.commands[0])[1:])
@@ -900,7 +546,7 @@ def _frames_of(results: list[_Result]) -> Iterator[list[_Result]]:
     for key, code, result in results:
         cost = len(result) + _BYTES_PER_COMMAND
         if cost > PAYLOAD_BYTES_MAX:
-            code, result = Code.FAILED, _no_frame_for(len(result)).encode()
+            code, result = Code.FAILED, no_frame_for(len(result)).encode()
             cost = len(result) + _BYTES_PER_COMMAND
         if size + cost > PAYLOAD_BYTES_MAX:
             yield part
@@ -908,7 +554,3 @@ def _frames_of(results: list[_Result]) -> Iterator[list[_Result]]:
         part.append((key, code, result))
         size += cost
     yield part
-
-
-def _no_frame_for(size: int) -> str:
-    return f"it was done, but the answer has {size} bytes; the limit is {PAYLOAD_BYTES_MAX}"

@@ -1,15 +1,16 @@
-"""The gateway's core with spans, for a server that traces: one for each parent of a request, until its answer."""
+"""Requests with spans, for a server that traces: one span for each parent of a request, until its answer."""
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from actors.gateway.admission.calls import OK, READ, ClientCall, ClientCalls
 from actors.gateway.data.messages import Forward
-from actors.gateway.data.requests import OK, READ, AnswerClient, ClientCall, Effect, GatewayCore, PeerCall, ToGateway
-from transport.protocol import SESSION_OPEN, Code, Request
+from actors.gateway.data.requests import Effect, GatewayCore, PeerCall, ToGateway
+from transport.protocol import SESSION_OPEN, Code, Request, Response
 from transport.telemetry.spans import as_parents, begin, fail
 from transport.telemetry.tracing import Parents, chosen
 
@@ -24,44 +25,67 @@ FORWARDED_MAX: Final = 256
 """Traced requests in one frame, which has to hold the bytes of their parents too."""
 
 
+class TracedCalls(ClientCalls):
+    """Records a span for each request of a client.  server: this server's name."""
+
+    def __init__(self, server: str, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._server = server
+
+    def begin(self, now: float, sender: Sender, request: Request, *, is_leader: bool) -> ClientCall | Response:
+        """A request of a client that does not trace begins a trace.  Those of this server's own actors do not."""
+        spans: Sequence[Span] = ()
+        if request.op != SESSION_OPEN and (request.traces or sender.routing_id):
+            name = "gateway read" if request.op == READ else "gateway write"
+            spans = _begin(name, request.traces or ("",), self._server, is_leader=is_leader)
+        call = super().begin(now, sender, request, is_leader=is_leader)
+        if isinstance(call, Response):
+            _end(spans, call.code)
+        else:
+            call.spans = spans
+        return call
+
+    def end(
+        self, now: float, call: ClientCall, watermark: tuple[int, int], is_full: Callable[[Sender], bool]
+    ) -> Response:
+        """End the call's spans with its response."""
+        response = super().end(now, call, watermark, is_full)
+        _end(call.spans, response.code)
+        return response
+
+
 class TracedCore(GatewayCore):
-    """A core that records spans for its events and effects.  server: this server's name."""
+    """A core that carries traces from one gateway to the next.  server: this server's name."""
 
     def __init__(self, server: str, limits: GatewayLimits, **arguments: Any) -> None:
         super().__init__(limits, **arguments)
         self._server = server
         self._spans: dict[Hashable, list[Span]] = {}
-        """By a client's sender and id, or by another gateway's address, epoch and key."""
+        """By another gateway's address, epoch and key."""
         self._closed: list[PeerCall] = []
-
-    def request(self, now: float, sender: Sender, request: Request) -> None:
-        """A request of a client that does not trace begins a trace.  Those of this server's own actors do not."""
-        if request.op != SESSION_OPEN and (request.traces or sender.routing_id):
-            name = "gateway read" if request.op == READ else "gateway write"
-            self._begin((sender, request.id), name, request.traces or ("",))
-        super().request(now, sender, request)
 
     def forward(self, now: float, sender: Sender, msg: Forward) -> None:
         """Go on with the traces of another gateway."""
         for key, parents in msg.traces:
-            self._begin((sender.address, msg.epoch, key), "leader read" if msg.reads else "leader write", parents)
+            name = "leader read" if msg.reads else "leader write"
+            self._spans[sender.address, msg.epoch, key] = _begin(
+                name, parents, self._server, is_leader=self.leader.is_me
+            )
         super().forward(now, sender, msg)
 
     def flush(self, now: float) -> list[Effect]:
         """End the spans of what is answered, and add the parents to what is forwarded."""
         effects = super().flush(now)
         for index, effect in enumerate(effects):
-            if isinstance(effect, AnswerClient):
-                self._end((effect.sender, effect.response.id), effect.response.code)
-            elif isinstance(effect, ToGateway):
+            if isinstance(effect, ToGateway):
                 if isinstance(effect.message, Forward):
                     effects[index] = ToGateway(effect.address, self._with_parents(effect.message, effect.address))
                 else:
                     for key, code, _ in effect.message.results:
-                        self._end((effect.address, effect.message.epoch, key), code)
+                        _end(self._spans.pop((effect.address, effect.message.epoch, key), ()), code)
         for call in self._closed:
             for key in call.keys:
-                self._end((call.sender.address, call.epoch, key), Code.TIMEOUT)
+                _end(self._spans.pop((call.sender.address, call.epoch, key), ()), Code.TIMEOUT)
         self._closed.clear()
         return effects
 
@@ -75,7 +99,7 @@ class TracedCore(GatewayCore):
         for key, _ in msg.batch:
             call = self._by_key[key]
             if isinstance(call, ClientCall) and key == call.base:
-                spans = [span for span in self._spans.get((call.sender, call.id), ()) if span.is_recording()]
+                spans = [span for span in call.spans if span.is_recording()]
                 for span in spans:
                     span.add_event("forwarded", {"quorate.leader": leader})
                 parents = as_parents(*spans)
@@ -84,12 +108,14 @@ class TracedCore(GatewayCore):
                     traces.append((key, parents))
         return replace(msg, traces=tuple(traces[:FORWARDED_MAX]))
 
-    def _begin(self, key: Hashable, name: str, parents: Parents) -> None:
-        attributes = {"quorate.server": self._server, "quorate.role": "leader" if self.leader.is_me else "follower"}
-        self._spans[key] = [begin(name, parent, attributes) for parent in chosen(parents)]
 
-    def _end(self, key: Hashable, code: str) -> None:
-        for span in self._spans.pop(key, ()):
-            if code != OK:
-                fail(span, str(code))
-            span.end()
+def _begin(name: str, parents: Parents, server: str, *, is_leader: bool) -> list[Span]:
+    attributes = {"quorate.server": server, "quorate.role": "leader" if is_leader else "follower"}
+    return [begin(name, parent, attributes) for parent in chosen(parents)]
+
+
+def _end(spans: Sequence[Span], code: str) -> None:
+    for span in spans:
+        if code != OK:
+            fail(span, str(code))
+        span.end()

@@ -35,8 +35,9 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from actors.gateway.admission.budget import SMALL_BYTES, Slots
+from actors.gateway.admission.calls import refusal
 from actors.gateway.data.pending_watches import ChangesFor, PendingWatch, PendingWatches
-from actors.gateway.data.requests import AnswerClient, refusal
+from actors.gateway.data.requests import AnswerClient
 from actors.raft.core.messages import Follow, Read
 from storage.envelope import RAW
 from storage.kv.messages.etcd_protocol import RangeWatch

@@ -20,7 +20,7 @@ from storage.envelope import SESSION
 from transport.protocol import numbers_of
 
 if TYPE_CHECKING:
-    from actors.gateway.data.requests import ClientCall
+    from actors.gateway.admission.calls import ClientCall
 
 SMALL_WRITE_BYTES: Final = 16 << 10
 

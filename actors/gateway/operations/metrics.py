@@ -15,7 +15,7 @@ from attrs import asdict
 from msgspec import Struct
 
 from actors.backups.messages import BackupStatus
-from actors.gateway.data.histogram import BOUNDS_S, Histogram
+from actors.gateway.admission.histogram import BOUNDS_S, Histogram
 from actors.gateway.data.requests import GatewayCore
 from actors.raft.status import RaftStatus
 
@@ -249,10 +249,13 @@ def gateway_samples(core: GatewayCore, watches: int, local_requests: int = 0) ->
     """The gateway's own samples."""
     return {
         **{f"gateway_{name}": _one(count) for name, count in asdict(core.stats).items()},
-        "rate_limited": _one(core.rate.refused if core.rate else 0),
+        "rate_limited": _one(core.calls.rate.refused if core.calls.rate else 0),
         "local_socket_requests": _one(local_requests),
         "gateway_pending": _one(core.pending),
-        "gateway_request_seconds": [(["read"], _durations(core.reads)), (["write"], _durations(core.writes))],
+        "gateway_request_seconds": [
+            (["read"], _durations(core.calls.reads)),
+            (["write"], _durations(core.calls.writes)),
+        ],
         "gateway_watches": _one(watches),
     }
 

@@ -14,7 +14,7 @@ from attrs import asdict
 from msgspec import structs
 
 from actors.backups.messages import BackupStatus
-from actors.gateway.data.histogram import BOUNDS_S
+from actors.gateway.admission.histogram import BOUNDS_S
 from actors.gateway.data.leaderless import ASKS_TARGET, SEALED, why_no_quorum, why_unjoined
 from actors.gateway.operations.status import ServerStatus, TlsStatus
 from actors.gossip.member import Status
@@ -388,8 +388,8 @@ def requests_report(core: GatewayCore) -> Json:
         "in_progress": core.pending,
         **{name: value for name, value in asdict(core.stats).items() if name != "requests"},
         "bounds_s": BOUNDS_S,
-        "writes": core.writes.report(),
-        "reads": core.reads.report(),
+        "writes": core.calls.writes.report(),
+        "reads": core.calls.reads.report(),
     }
 
 

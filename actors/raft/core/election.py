@@ -52,7 +52,7 @@ class Election:
     def due_at(self) -> float:
         """When this server asks for pre-votes, unless it hears a leader before."""
         state = self._state
-        if state.leader is None or state.leader_gone_until > -inf:
+        if not state.long_entries.latest or state.leader is None or state.leader_gone_until > -inf:
             return self.deadline
         return self.deadline + max(state.long_entries.busy_s(self._reset_at), state.leader_allowance_s())
 

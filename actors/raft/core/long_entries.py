@@ -32,17 +32,17 @@ class LongEntries:
     """The latest entries that took this server long to apply."""
 
     def __init__(self) -> None:
-        self._latest: deque[_LongEntry] = deque(maxlen=_KEPT)
+        self.latest: deque[_LongEntry] = deque(maxlen=_KEPT)
         """The newest entry comes first."""
 
     def add(self, now: float, index: int, took_s: float) -> None:
         """Record a long entry that has just been applied."""
-        self._latest.appendleft(_LongEntry(index, now, took_s))
+        self.latest.appendleft(_LongEntry(index, now, took_s))
 
     def busy_s(self, since: float) -> float:
         """How much time this server has spent on long entries since that moment (rule 2)."""
         busy_s = 0.0
-        for entry in self._latest:
+        for entry in self.latest:
             if entry.ended_at <= since:
                 break
             busy_s += entry.took_s
@@ -51,7 +51,7 @@ class LongEntries:
     def allowance_s(self, applied: int) -> float:
         """The extra time for a server that has reported that it has applied the log up to this index (rule 3)."""
         longest_s = 0.0
-        for entry in self._latest:
+        for entry in self.latest:
             if entry.log_index <= applied:
                 break
             longest_s = max(longest_s, entry.took_s)

@@ -232,11 +232,12 @@ class Propose(Struct, frozen=True, array_like=True):
     batch: list[tuple[int, bytes]]
 
 
-@message("raft.expect", retry=False)
+@message("raft.expect", retry=False, lazy=True)
 class Expect(Struct, frozen=True, array_like=True):
     """From the gateway: commands of sessions that it has forwarded, as (key, session, first sequence, count).
 
     A follower that applies one answers it with the code APPLIED_HERE. It owes no answer, since the leader gives one.
+    It needs no turn of its own, because nothing can be applied before the leader's next message.
     """
 
     batch: list[tuple[int, bytes, int, int]]

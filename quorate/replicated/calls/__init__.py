@@ -4,7 +4,7 @@
 - call.py: the state of one call
 - batchers.py: gathers the calls of one instance into batches
 - batch.py: runs and commits one batch
-- direct_query.py: answers a query beside its server, mostly without a batch
+- single_fetch.py: answers a query that needs one fetch, without a batch
 - fetcher.py: where and when a batch fetches rows
 - contention.py: when a call that has lost a conflict tries again
 - frozen_view.py: keeps a long call's revision readable

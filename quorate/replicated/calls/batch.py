@@ -42,8 +42,6 @@ _FETCHES: Final = 16
 """A call that needs more fetches is long: restarting it for each would take quadratic time."""
 _VAIN_FETCHES: Final = 8
 """After so many fetches a direct call is examined for keys that it makes up."""
-_PASSING: Final = Compacted, CountsRefused, IndexUnready, BadRequest, Refused, TooLarge
-"""The errors of a fetch that a further attempt may get around. It meets them again if they last."""
 _DELETION_POLL_S: Final = 0.05
 
 
@@ -86,27 +84,11 @@ class Batch:
             await self._fetcher.view.close()
 
     def settle_direct(self, meets_others: Callable[[MethodCall], bool] | None = None) -> None:
-        """As `settle`, for one command beside its server. The cache must hold no rows, and is left without any.
+        """As `settle`, for one call beside its server. The cache must hold no rows, and is left without any.
 
         meets_others: is asked before a commit and after a loss. If true, the call is left open, for a shared batch.
         """
         self._timed_fetches, self._snapshot.is_near, self._meets_others = _FETCHES, True, meets_others
-        self._settle_waiting()
-
-    def take_query(self, *, is_fresh: bool) -> None:
-        """Make the further fetches of a direct query that has begun to run. `settle_taken` follows that run."""
-        self._fetcher.begin_attempt(self._calls)
-        self._fetcher.is_fresh, self._must_refresh = is_fresh, True
-        self._timed_fetches, self._snapshot.on_miss = _FETCHES, self._fetch_now
-
-    def settle_taken(self, *, has_finished: bool) -> None:
-        """Answer that query, or go on as after a run of the batch's own."""
-        if has_finished and self._fetcher.is_fresh and not self._fetch_error:
-            self._calls[0].end(self._snapshot.revision)
-        elif (error := self._fetch_error) and not isinstance(error, _PASSING):
-            if not isinstance(error, ClientError):
-                raise error
-            self._fail(error)
         self._settle_waiting()
 
     def settle_long(self) -> None:

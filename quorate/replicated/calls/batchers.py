@@ -30,9 +30,9 @@ from typing import Any, Final
 from quorate.internals import has_local_socket
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Clock, Leave, MethodCall, Outcome
-from quorate.replicated.calls.direct_query import DirectQuery
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LocalLink, LoopLink, blocking_link
+from quorate.replicated.calls.single_fetch import SingleFetch
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.system.greenlets import stay_in_process, wait_in_process
@@ -108,12 +108,23 @@ class ThreadBatcher(_Batcher):
         super().__init__(scope, timeout_s)
         self._hub, self._pid = hub, os.getpid()
         self._lone_caller = 0
-        self._under_way: set[MethodCall] = set()
-        """The calls that have found a local socket, direct or not."""
+        self._under_way: set[Any] = set()
+        """The calls that have found a local socket, direct or not. Each is a MethodCall or a SingleFetch."""
         self._direct_caches: list[Cache] = []
         self._crowded_until = 0.0
         self._contested_until: dict[str, float] = {}
         """By the label of a method."""
+
+    def run_short(self, query: SingleFetch, now: float) -> Outcome[Any] | None:
+        """Run a query on the short path, unless so many threads call that they had better share a batch."""
+        if len(self._under_way) >= DIRECT_CALLS_MAX or now < self._crowded_until:
+            return None
+        try:
+            self._under_way.add(query)
+            return query.run()
+        finally:
+            query.is_over = True
+            self._under_way.discard(query)
 
     def settle(self, client: SyncClient, call: MethodCall) -> None:
         """Block until the call has an ending."""
@@ -145,10 +156,7 @@ class ThreadBatcher(_Batcher):
         except IndexError:
             cache = Cache(self._scope)
         calls = [call]
-        if call.is_query:
-            DirectQuery(LocalLink(client, calls), cache, call).settle()
-        else:
-            Batch(LocalLink(client, calls), cache, calls).settle_direct(self._meets_others)
+        Batch(LocalLink(client, calls), cache, calls).settle_direct(None if call.is_query else self._meets_others)
         self._direct_caches.append(cache)
 
     def _meets_others(self, call: MethodCall) -> bool:

@@ -111,6 +111,18 @@ def is_counted() -> bool:
     return any(_counts.get())
 
 
+def is_observed() -> bool:
+    """Whether a call needs a `Meter`, because it is counted or traced."""
+    return any(_counts.get()) or tracing.is_on()
+
+
+def check_short_query(label: str, took_s: float, waited_s: float) -> None:
+    """Warn of a slow query on the short path, which has no `Meter`. waited_s: how long its one fetch took."""
+    if took_s >= SLOW_S:
+        cause = Cause.METHOD if waited_s < took_s / 2 else Cause.WAITING
+        _warn_once(label, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
+
+
 class Meter:
     """Surrounds one call in its caller, and shows its cost at the end. call: set it when a copy goes on."""
 
@@ -205,13 +217,16 @@ def _rows_of(call: MethodCall) -> int:
 
 
 def _warn(call: MethodCall, took_s: float, cause: Cause) -> None:
+    scan, counts = _scan_of(call), (call.runs, call.fetches, call.losses)
+    field, table = (_field_of(key) or "its instance" for key in (call.contested, scan.key))
+    _warn_once(call.label, cause, took_s, counts, field=field, table=table, rows=scan.rows, running_s=call.running_s)
+
+
+def _warn_once(label: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object) -> None:
     first = object()
-    if _warned.setdefault((call.label, cause), first) is first:
-        scan = _scan_of(call)
-        field, table = (_field_of(key) or "its instance" for key in (call.contested, scan.key))
-        why = cause.format(field=field, table=table, rows=scan.rows, running_s=call.running_s)
+    if _warned.setdefault((label, cause), first) is first:
         form = "%s took %.2f s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
-        _log.warning(form, call.label, took_s, call.runs, call.fetches, call.losses, why)
+        _log.warning(form, label, took_s, *counts, cause.format(**details))
 
 
 def _field_of(key: str) -> str:

@@ -10,7 +10,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from quorate.client import Client
 from quorate.internals import (
@@ -22,7 +22,6 @@ from quorate.internals import (
     propose_own_blocking,
     read_own,
     read_own_blocking,
-    thread_of,
 )
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.client_loop import submit
@@ -34,7 +33,6 @@ from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused, Unreachable
 from transport.frozen_texts import NOT_A_COMMAND
-from transport.protocol import LINEARIZABLE
 from transport.system.greenlets import sleep_in_process, stay_in_process
 
 _REQUEST_MIN_S: Final = 0.1
@@ -49,6 +47,12 @@ NO_DEADLINES: Final = (
     "a table's add, a ttl_s or a delay_s needs a cluster of level 4: upgrade every server, then see `quorate status`; "
     "nothing was written"
 )
+
+
+def refuse_in_child(pid: int) -> NoReturn:
+    """End a call that began in another process, before a fork."""
+    stay_in_process(pid)
+    raise Unreachable("this call began before a fork, and goes on in the parent only: do not repeat it here")
 
 
 class Link(ABC):
@@ -92,8 +96,7 @@ class Link(ABC):
     def _begin_request(self) -> float:
         """Count a request for each call; returns how long it may take."""
         if (pid := self._calls[0].pid) != os.getpid():
-            stay_in_process(pid)
-            raise Unreachable("this call began before a fork, and goes on in the parent only: do not repeat it here")
+            refuse_in_child(pid)
         for call in self._calls:
             call.requests += 1
         return self._timeout_s()
@@ -163,14 +166,6 @@ class LocalLink(BlockingLink):
     async def read_own(self, query: bytes, consistency: str) -> bytes | None:
         """The answer of that server; None if it gives none soon."""
         return read_own_blocking(self._client, query, consistency, self._begin_request())
-
-    def read_direct(self, query: bytes) -> bytes | None:
-        """The linearizable answer of that server; None if it gives none soon, or is a detour."""
-        thread = thread_of(self._client)
-        if is_own_server_a_detour(thread.client):
-            return None
-        answer: bytes | None = thread.read_own(query, LINEARIZABLE, self._begin_request())
-        return answer
 
     async def propose(self, command: bytes) -> bytes:
         """The result of a command."""

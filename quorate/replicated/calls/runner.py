@@ -1,8 +1,8 @@
 """`Runner`: takes a call from a thread or a task to its outcome.
 
-A call first goes through its instance's batcher (batchers.py), where it shares a batch with others. If it is long, or
-others hold it up, it comes back unanswered and goes on alone. No method runs on a SyncClient's own thread, where it
-would hold up the renewal of leases.
+A blocking query first tries the short path (single_fetch.py). Any other call goes through its instance's batcher
+(batchers.py), where it shares a batch with others. If it is long, or others hold it up, it comes back unanswered and
+continues alone. No method runs on a SyncClient's own thread, where it would hold up the renewal of leases.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from functools import lru_cache
 from math import inf
+from time import monotonic
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
-from quorate.internals import connection_of, timeout_of
+from quorate.internals import connection_of, local_reader_of, timeout_of
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher, ThreadBatcher
-from quorate.replicated.calls.call import Clock, Guard, Leave, MethodCall, Outcome, is_in_method
-from quorate.replicated.calls.costs import Meter, is_counted
+from quorate.replicated.calls.call import Clock, Guard, Invocation, Leave, MethodCall, Outcome, is_in_method
+from quorate.replicated.calls.costs import Meter, check_short_query, is_counted, is_observed
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, blocking_link
+from quorate.replicated.calls.single_fetch import SingleFetch
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
@@ -58,7 +60,7 @@ _batchers: WeakKeyDictionary[AnyClient, _Batchers] = WeakKeyDictionary()
 
 def runner_of(client: AnyClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
-    if is_in_method.get() and not has_interrupted(MethodCall.run.__code__):
+    if is_in_method.get() and not has_interrupted(MethodCall.run.__code__, SingleFetch.run.__code__):
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
     pid, connection = os.getpid(), connection_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
@@ -79,9 +81,21 @@ class Runner(Struct):
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
         client = self._client
         assert isinstance(client, SyncClient), "the backend has refused a Client"
-        call, hub = MethodCall(method, guard, timeout_of(client), Clock(), self._batchers.pid), hub_of_caller()
-        batcher_of = self._batchers.of_queries if call.is_query else self._batchers.of_commands
-        batcher: ThreadBatcher = batcher_of(ThreadBatcher, scope, hub)
+        hub, waited_s = hub_of_caller(), 0.0
+        if isinstance(method, Invocation) and method.is_query:
+            batcher: ThreadBatcher = self._batchers.of_queries(ThreadBatcher, scope, hub)
+            if method.habits.batched_calls > 0:
+                method.habits.batched_calls -= 1
+            elif guard is None and not is_observed() and (read := local_reader_of(client)):
+                short = SingleFetch(method, read, self._batchers.pid)
+                if (outcome := self._run_short(batcher, short, hub)) is not None:
+                    return outcome
+                waited_s = short.waited_s
+        else:
+            batcher = self._batchers.of_commands(ThreadBatcher, scope, hub)
+        call = MethodCall(method, guard, timeout_of(client), Clock(), self._batchers.pid)
+        if waited_s:
+            call.count_wait(waited_s)
         with Meter(call) as meter:
             try:
                 batcher.settle(client, call)
@@ -95,6 +109,15 @@ class Runner(Struct):
                 if hub is not None:
                     stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
             return call.outcome()
+
+    def _run_short(self, batcher: ThreadBatcher, short: SingleFetch, hub: object) -> Outcome[Any] | None:
+        began = monotonic()
+        try:
+            return batcher.run_short(short, began)
+        finally:
+            if hub is not None:
+                stay_in_process(self._batchers.pid)
+            check_short_query(short.label, monotonic() - began, short.waited_s)
 
     async def run_async(
         self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None

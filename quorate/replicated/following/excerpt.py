@@ -1,8 +1,8 @@
 """`Excerpt`, the part of the store that a local copy knows, at one revision.
 
 It knows rows, absent keys, whole spans and counts, and keeps them true as changes are applied.  For anything else it
-raises `Miss`.  An excerpt that queries can see is never changed: its successor is made from a `copy`, which shares
-most of its memory.  So queries need no lock.
+raises `Miss`.  An excerpt that queries can see only gains `answers`, which hold at its revision.  Its successor is
+made from a `copy`, which shares most of its memory.  So queries need no lock.
 """
 
 from __future__ import annotations
@@ -11,15 +11,18 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from copy import copy
 from itertools import chain, islice
-from typing import Final
+from typing import Any, Final
 
 from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.snapshot import Question
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import PageRequest, Range, Rows
+from storage.kv.messages.commit_protocol import Fetch, Fetched, PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange
 from storage.kv.state.records import deadline_of, value_of
 from storage.kv.state.sorted_map import HotMap
+
+ANSWERED_BYTES_MAX: Final = 256 << 10
 
 _ENTRY_BYTES: Final = 120
 """About what a key takes in memory beside its own bytes and its value's."""
@@ -30,6 +33,9 @@ _COUNTS_KEPT: Final = 64
 class Miss(BaseException):
     """The excerpt does not know the answer.  It is no Exception, so that a query's own `except` lets it pass."""
 
+    def __init__(self, question: Question) -> None:
+        self.question = question
+
 
 class Excerpt:
     """A source for a transaction.  size: about how many bytes it takes."""
@@ -37,6 +43,9 @@ class Excerpt:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.size = 0
+        self.answers: dict[Question, Any] = {}
+        """What queries have fetched lately.  Adding it to the rows at once would cost more than the fetch."""
+        self.answered_bytes = 0
         self._rows = HotMap()
         self._absent = HotMap()
         self._edges: list[bytes] = []
@@ -52,30 +61,32 @@ class Excerpt:
         made = copy(self)
         made._rows, made._absent = self._rows.copy(), self._absent.copy()
         made._edges, made._counts = self._edges.copy(), self._counts.copy()
-        made._sort_keys = {}
+        made._sort_keys, made.answers, made.answered_bytes = {}, {}, 0
         return made
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def knows(self, key: str) -> bool:
         """Whether `get` has an answer."""
-        return self._knows(key_bytes(key))
+        return key in self.answers or self._knows(key_bytes(key))
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None if it does not exist."""
         raw = key_bytes(key)
         value = self._rows.get(raw)
         if value is None and not self._knows(raw):
-            raise Miss
+            value = self._answer(key)[0]
         return value
 
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> tuple[list[tuple[str, bytes]], bool]:
         """The first rows of a span, and whether there may be more."""
         span = key_bytes(start), key_bytes(end)
-        known = self._known_part(span, reverse=reverse)
-        rows = [(key_text(key), value) for key, value in islice(self._rows.pairs(*known, reverse=reverse), limit + 1)]
+        known = None if (start, end, reverse, limit) in self.answers else self._known_part(span, reverse=reverse)
+        pairs = self._rows.pairs(*known, reverse=reverse) if known else ()
+        rows = [(key_text(key), value) for key, value in islice(pairs, limit + 1)]
         if not rows and known != span:
-            raise Miss
+            page: Rows = self._answer((start, end, reverse, limit))
+            return page
         return rows[:limit], len(rows) > limit or known != span
 
     def count(self, start: str, end: str) -> int:
@@ -83,27 +94,36 @@ class Excerpt:
         span = key_bytes(start), key_bytes(end)
         if span in self._counts:
             return self._counts[span]
-        if self._known_part(span) != span:
-            raise Miss
-        return self._rows.count(*span)
+        count: int = self._rows.count(*span) if self._known_part(span) == span else self._answer((start, end))
+        return count
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
         """A page of an index's sort keys, if it knows the whole table."""
         sort_keys, (start, end, reverse, limit) = self._sort_keys_of(index), page
+        if sort_keys is None:
+            rows: Rows = self._answer(page)
+            return rows
         low, high = bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,))
         found = sort_keys[max(low, high - limit) : high][::-1] if reverse else sort_keys[low : min(high, low + limit)]
         return found, high - low > limit
 
     def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int:
         """How many sort keys a range of an index has, if it knows the whole table."""
-        sort_keys = self._sort_keys_of(index)
+        if (sort_keys := self._sort_keys_of(index)) is None:
+            count: int = self._answer(span)
+            return count
         return bisect_left(sort_keys, span[1:]) - bisect_left(sort_keys, span[:1])
 
-    def _sort_keys_of(self, index: StoredIndex) -> list[tuple[str, bytes]]:
+    def _answer(self, question: Question) -> Any:
+        if (answer := self.answers.get(question)) is None:
+            raise Miss(question)
+        return answer
+
+    def _sort_keys_of(self, index: StoredIndex) -> list[tuple[str, bytes]] | None:
         if (sort_keys := self._sort_keys.get(index.key)) is None:
             span = key_bytes(index.table), key_bytes(prefix_end(index.table))
             if self._known_part(span) != span:
-                raise Miss
+                return None
             rows = (
                 (sort_key, value)
                 for key, value in self._rows.pairs(*span)
@@ -118,25 +138,28 @@ class Excerpt:
     def _knows(self, key: bytes) -> bool:
         return self._is_in_span(key) or self._absent.get(key) is not None or self._rows.get(key) is not None
 
-    def _known_part(self, span: Span, *, reverse: bool = False) -> Span:
-        """As much of a span as is known without a gap, from its start or from its end."""
+    def _known_part(self, span: Span, *, reverse: bool = False) -> Span | None:
+        """As much of a span as is known without a gap, from its start or from its end; None if nothing is."""
         start, end = span
         if start >= end:
             return span
         sort_key = bisect_left(self._edges, end) if reverse else bisect_right(self._edges, start)
         if sort_key % 2 == 0:
-            raise Miss
+            return None
         return max(start, self._edges[sort_key - 1]), min(end, self._edges[sort_key])
 
     # --- learning -----------------------------------------------------------------------------------------------------
 
     def set_row(self, key: bytes, value: bytes | None) -> None:
         """Note the value of a key, or with None that it does not exist."""
-        self._drop(key)
         if value is not None:
-            self._rows.put(key, value)
-            self.size += _size(key, value)
-        elif not self._is_in_span(key):
+            before = self._rows.put(key, value)
+            self.size += _size(key, value) if before is None else len(value) - len(before)
+            if before is None and len(self._absent) and self._absent.delete(key) is not None:
+                self.size -= _size(key, b"")
+            return
+        self._drop(key)
+        if not self._is_in_span(key):
             self._absent.put(key, b"")
             self.size += _size(key, b"")
 
@@ -149,6 +172,30 @@ class Excerpt:
     def set_count(self, span: Span, count: int) -> None:
         """Note the number of rows in a span."""
         self._counts[span] = count
+
+    def note_answers(self, request: Fetch, fetched: Fetched, size: int) -> None:
+        """Let queries use an answer of this revision and size, unless there are too many.  Any thread may call this."""
+        if self.answered_bytes < ANSWERED_BYTES_MAX:
+            self.answered_bytes += size
+            self.answers.update(zip(request.keys, fetched.rows, strict=False))  # a large answer ends early
+            self.answers.update(zip(request.pages, fetched.pages, strict=False))
+            self.answers.update(zip(request.counts, fetched.counts, strict=False))
+
+    def learn(self, request: Fetch, fetched: Fetched) -> None:
+        """Learn what an answer of this revision shows of the store."""
+        assert fetched.revision == self.revision, "rows of two revisions would make a state that never was"
+        for key, (value, _) in zip(request.keys, fetched.rows, strict=False):
+            self.set_row(key_bytes(key), value)
+        for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=False):
+            span = key_bytes(start), key_bytes(end)
+            if has_more:
+                last = key_bytes(rows[-1][0])
+                span = (last, span[1]) if reverse else (span[0], last + b"\0")
+            self.set_span(span)
+            for key, value in rows:
+                self.set_row(key_bytes(key), value)
+        for (start, end), count in zip(request.counts, fetched.counts, strict=False):
+            self.set_count((key_bytes(start), key_bytes(end)), count)
 
     def merge(self, other: Excerpt) -> None:
         """Learn what another excerpt of the same revision knows."""

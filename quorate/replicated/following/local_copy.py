@@ -4,7 +4,7 @@ It begins with the object's first rows, and keeps what queries fetch later.  It 
 their answers tell the server's own age: a silent watch cannot tell a quiet store from a server that is cut off.  A
 watch only wakes it.
 
-All of this runs on the client's loop.  Other threads read `view`.
+All of this runs on the client's loop.  Other threads read `view`, and call `keep`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from math import inf
 from typing import Final, NamedTuple, TypeVar
 
 from quorate.client import Client
-from quorate.internals import copies_of, spawn, timeout_of
-from quorate.replicated.following.excerpt import Excerpt
+from quorate.internals import copies_of, loop_of, spawn, timeout_of
+from quorate.replicated.following.excerpt import ANSWERED_BYTES_MAX, Excerpt
 from quorate.results import exception_of
 from quorate.watch import is_transient
+from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch
 from storage.kv.messages.keys import key_bytes, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
 from storage.kv.state.history import CHANGE_BYTES, KeyChanges
@@ -72,23 +73,45 @@ class LocalCopy:
         """The latest changes, with their sizes.  They update what a query has fetched while the copy moved on."""
         self._recent_bytes = 0
         self._recent_after = view.excerpt.revision
+        self._fetched: deque[tuple[Fetch, Fetched, int]] = deque()
+        self._fetched_bytes = 0
         self._grown = 0
         """The bytes that changes have added, as opposed to queries."""
         self._watch: asyncio.Task[None] | None = None
         self._copies[prefix] = self
         spawn(client, self._follow()).add_done_callback(self._end)
 
-    def learn(self, fetched: Excerpt) -> None:
-        """Keep what a query has fetched, unless the changes since then are unknown."""
-        excerpt, fresh_at = self.view
-        if not self._recent_after <= fetched.revision <= excerpt.revision or fetched.size > self._share:
-            return
-        if fetched.revision < excerpt.revision:
-            fetched = fetched.copy()
-            fetched.advance(chain.from_iterable(batch.changes for batch, _ in self._recent), excerpt.revision)
-        excerpt = excerpt.copy()
-        excerpt.merge(fetched)
-        self._publish(excerpt, fresh_at)
+    def keep(self, request: Fetch, fetched: Fetched, size: int) -> None:
+        """Keep an answer of this size.  It joins the rows with the next changes, or sooner if many answers wait."""
+        # The copy follows the changes of its own instance alone, and cannot update an index.
+        starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
+        if not isinstance(request, IndexFetch) and all(key.startswith(self._prefix) for key in starts):
+            self._fetched.append((request, fetched, size))
+        self._fetched_bytes += size
+        is_late = fetched.revision != self.view.excerpt.revision  # The present excerpt does not have this answer.
+        if is_late or self._fetched_bytes >= min(ANSWERED_BYTES_MAX, self._share // 8):
+            self._fetched_bytes = 0
+            with suppress(RuntimeError):  # The loop has ended.
+                loop_of(self._client).call_soon_threadsafe(self._publish_fetched)
+
+    def _publish_fetched(self) -> None:
+        self._publish(self._with_fetched(), self.view.fresh_at)
+
+    def _with_fetched(self) -> Excerpt:
+        """A successor of the excerpt with what queries have fetched, unless the changes since then are unknown."""
+        excerpt, self._fetched_bytes = self.view.excerpt.copy(), 0
+        earlier: dict[int, Excerpt] = {}
+        for _ in range(len(self._fetched)):
+            request, fetched, size = self._fetched.popleft()
+            if size > self._share or not self._recent_after <= (revision := fetched.revision) <= excerpt.revision:
+                continue
+            if revision < excerpt.revision and revision not in earlier:
+                earlier[revision] = Excerpt(revision)
+            earlier.get(revision, excerpt).learn(request, fetched)
+        for old in earlier.values():
+            old.advance(chain.from_iterable(batch.changes for batch, _ in self._recent), excerpt.revision)
+            excerpt.merge(old)
+        return excerpt
 
     @property
     def _share(self) -> int:
@@ -108,6 +131,7 @@ class LocalCopy:
             except ClientError as error:
                 if not is_transient(error):
                     return  # the next query begins anew, and gets the error itself
+                self._publish_fetched()
                 await asyncio.sleep(HEARTBEAT_S)
                 continue
             # The leader tells of a change before this host's server has it, and would tell a new watch at once.
@@ -143,7 +167,8 @@ class LocalCopy:
                 raise exception_of(answer)
             await self._begin_anew()
             return True
-        excerpt, fresh_at = self.view.excerpt.copy(), self.view.fresh_at
+        excerpt, fresh_at = self._with_fetched(), self.view.fresh_at
+        size_before = excerpt.size
         size = len(stale.answer) + CHANGE_BYTES * len(answer.changes)
         if size < LIST_BYTES_MAX:
             fresh_at = max(fresh_at, _fresh_at(asked_at, stale.age_s))
@@ -151,7 +176,7 @@ class LocalCopy:
             # The server may have more, and may have left out the earlier records that tell an insert from an update.
             excerpt.forget_counts()
         excerpt.advance(answer.changes, answer.revision)
-        self._grown = max(0, self._grown + excerpt.size - self.view.excerpt.size)
+        self._grown = max(0, self._grown + excerpt.size - size_before)
         if self._grown > max(_GROWTH_BYTES, excerpt.size // 2):
             # Otherwise a table that began small would be copied whole, though queries read only a few rows.
             excerpt.forget_spans()

@@ -1,7 +1,8 @@
 """Runs a query on the local copy (local_copy.py).
 
 If the copy lacks something, the query runs again on a source that fetches it from one server, as of the copy's
-revision.  That source blocks, so for a task the second run is on a thread.
+revision.  That source blocks, so a task first fetches what the query has missed, and needs a thread only if the query
+misses more.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from quorate.client import Client
 from quorate.errors import Compacted
-from quorate.internals import copies_of
+from quorate.internals import async_client, copies_of, loop_of, read_nearest
 from quorate.key_value import check_key
 from quorate.replicated.calls.client_loop import submit, wait_for
 from quorate.replicated.calls.links import IndexUnready, decoded
@@ -26,53 +27,87 @@ from quorate.replicated.transactions.index_reads import StoredIndex, definition_
 from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.results import result_of
-from storage.kv.messages.commit_protocol import CountFetch, Fetch, Fetched, PageRequest, Range, Rows
+from quorate.sync_client import SyncClient
+from storage.kv.messages.commit_protocol import CountFetch, Fetch, Fetched, IndexFetch, PageRequest, Range, Rows
 from storage.kv.messages.index_entries import index_of
-from storage.kv.messages.keys import key_bytes
-from storage.kv.messages.protocol import Failed, encode
+from storage.kv.messages.protocol import Failed, decode_result, encode
 from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
 from transport.protocol import ForStore, Stale
 from transport.system.clock import boot_time
 from transport.util.decoding import decoder
+from transport.util.interrupts import is_from_signal
 
 R = TypeVar("R")
 
 _RESTARTS: Final = 2
+_ANSWER_BYTES: Final = 400
+"""About what an answer takes in memory beside its own bytes."""
 
 _decode_failed = decoder(Failed)
 
 
-def read_stale(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
+def read_stale(client: SyncClient, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
     """The answer to a query, for a thread."""
-    return _read_locally(client, prefix, query) or _read_fetching(client, prefix, query)
+    inner = async_client(client)
+    if copy := copies_of(inner).get(prefix):
+        copy.is_used = True
+        try:
+            return _read_locally(copy.view, query)
+        except Miss:
+            pass  # Errors of the next run must not have this as their context.
+    return _read_fetching(inner, prefix, query, client)
 
 
 async def read_stale_async(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
     """The answer to a query, for a task."""
-    if stale := _read_locally(client, prefix, query):
-        return stale
-    return await asyncio.to_thread(_read_fetching, client, prefix, query)
+    if copy := copies_of(client).get(prefix):
+        copy.is_used, view = True, copy.view
+        for may_fetch in (loop_of(client) is asyncio.get_running_loop(), False):
+            try:
+                return _read_locally(view, query)
+            except Miss as miss:
+                request = fetch_of([miss.question], view.excerpt.revision)
+            if not may_fetch:
+                break
+            try:
+                result = (await client.read_stale(ForStore(encode(request)))).answer
+            except Refused:
+                break  # The query may do without an index that is refused.
+            if not _keep(client, prefix, view.excerpt, request, result):
+                break
+    return await asyncio.to_thread(_read_fetching, client, prefix, query, None)
 
 
-def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R] | None:
-    copy = copies_of(client).get(prefix)
-    if copy is None:
-        return None
-    copy.is_used = True
-    excerpt, fresh_at = copy.view
+def _read_locally(view: CopyView, query: Callable[[Transaction], R]) -> Stale[R]:
+    return _with_age(query(Transaction(view.excerpt)), view.fresh_at)
+
+
+def _keep(client: Client, prefix: str, excerpt: Excerpt, request: Fetch, result: bytes) -> Fetched | None:
+    """Keep a server's answer for later queries, and return it; None if it is a refusal."""
     try:
-        return _with_age(query(Transaction(excerpt)), fresh_at)
-    except Miss:
+        fetched = decode_result(result)
+    except ValueError as error:
+        if is_from_signal(error):
+            raise
         return None
+    if type(fetched) is not Fetched:
+        return None
+    excerpt.note_answers(request, fetched, size := len(result) + _ANSWER_BYTES)
+    if copy := copies_of(client).get(prefix):
+        copy.keep(request, fetched, size)
+    return fetched
 
 
-def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
+def _read_fetching(
+    client: Client, prefix: str, query: Callable[[Transaction], R], blocking: SyncClient | None
+) -> Stale[R]:
     copy = copies_of(client).get(prefix)
     view: CopyView = copy.view if copy else wait_for(submit(client, partial(open_view, client, prefix)))
     restarts, stood_in_for = 0, set[str]()
     while True:
         try:
-            return _with_age(query(_FetchingSource(client, prefix, view.excerpt, stood_in_for).begin()), view.fresh_at)
+            source = _FetchingSource(client, blocking, prefix, view.excerpt, stood_in_for)
+            return _with_age(query(source.begin()), view.fresh_at)
         except _StandInFound:
             continue
         except _FetchFailed as failure:
@@ -99,15 +134,18 @@ class _StandInFound(BaseException):
 
 
 class _FetchingSource:
-    """The whole state at an excerpt's revision. stood_in_for: the keys of the indexes whose stand-ins it uses."""
+    """The whole state at an excerpt's revision.
 
-    def __init__(self, client: Client, prefix: str, excerpt: Excerpt, stood_in_for: set[str]) -> None:
+    blocking: the SyncClient that runs `client`, if there is one. stood_in_for: the indexes whose stand-ins it uses.
+    """
+
+    def __init__(
+        self, client: Client, blocking: SyncClient | None, prefix: str, excerpt: Excerpt, stood_in_for: set[str]
+    ) -> None:
         self._stood_in_for = stood_in_for
-        self._client = client
+        self._client, self._blocking = client, blocking
         self._prefix = prefix
         self._excerpt = excerpt
-        self._last = excerpt
-        """What was fetched last: a query often tests for a row and then reads it."""
         self._required: dict[str, bytes | None] = {}
         self._ahead = Snapshot()
         """The pages and counts that the query's loops expect, and their answers."""
@@ -133,9 +171,8 @@ class _FetchingSource:
     def get(self, key: str) -> bytes | None:
         if key in self._required:
             return self._required[key]
-        for excerpt in (self._excerpt, self._last):
-            with suppress(Miss):
-                return excerpt.get(key)
+        if self._excerpt.knows(key):
+            return self._excerpt.get(key)
         return self._fetch(Fetch([key], [], [], self._excerpt.revision)).rows[0][0]
 
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
@@ -188,7 +225,7 @@ class _FetchingSource:
 
     def _ask(self, index: StoredIndex, request: Fetch) -> Fetched | None:
         try:
-            answer: Fetched = decoded(wait_for(submit(self._client, partial(self._read, request))), Fetched)
+            answer: Fetched = self._read_rows(request)
         except IndexUnready as unready:
             # A query must leave no key in an instance that is misspelt, or has been deleted.
             if unready.answer.state == "missing" and self.count(index.table, prefix_end(index.table)):
@@ -215,18 +252,17 @@ class _FetchingSource:
 
     def _fetch(self, request: Fetch) -> Fetched:
         try:
-            return wait_for(submit(self._client, partial(self._fetch_and_keep, request)))
+            return self._read_rows(request)
         except ClientError as error:
             raise _FetchFailed(error) from None
 
-    async def _fetch_and_keep(self, request: Fetch) -> Fetched:
-        fetched = result_of(await self._read(request), Fetched)
-        self._last = excerpt_of(request, fetched)
-        # The copy follows the changes of its own instance alone, so another one's rows would stay as they are.
-        starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
-        if (copy := copies_of(self._client).get(self._prefix)) and all(key.startswith(self._prefix) for key in starts):
-            copy.learn(self._last)
-        return fetched
+    def _read_rows(self, request: Fetch) -> Fetched:
+        """Every server that has the revision gives the same rows, so the thread first asks the nearest by itself."""
+        keep = partial(_keep, self._client, self._prefix, self._excerpt, request)
+        if self._blocking is not None and (fetched := keep(read_nearest(self._blocking, ForStore(encode(request))))):
+            return fetched
+        result = wait_for(submit(self._client, partial(self._read, request)))
+        return keep(result) or (decoded if isinstance(request, IndexFetch) else result_of)(result, Fetched)
 
     async def _read(self, request: Fetch) -> bytes:
         query = ForStore(encode(request))
@@ -243,21 +279,3 @@ def _may_be_behind(answer: bytes) -> bool:
         return _decode_failed(answer).code == "bad_request"
     except ValueError:
         return False
-
-
-def excerpt_of(request: Fetch, fetched: Fetched) -> Excerpt:
-    """What an answer shows of the store."""
-    excerpt = Excerpt(fetched.revision)
-    for key, (value, _) in zip(request.keys, fetched.rows, strict=False):  # a large answer ends early
-        excerpt.set_row(key_bytes(key), value)
-    for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=False):
-        span = key_bytes(start), key_bytes(end)
-        if has_more:
-            last = key_bytes(rows[-1][0])
-            span = (last, span[1]) if reverse else (span[0], last + b"\0")
-        excerpt.set_span(span)
-        for key, value in rows:
-            excerpt.set_row(key_bytes(key), value)
-    for (start, end), count in zip(request.counts, fetched.counts, strict=False):
-        excerpt.set_count((key_bytes(start), key_bytes(end)), count)
-    return excerpt

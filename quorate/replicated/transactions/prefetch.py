@@ -25,7 +25,7 @@ from quorate.replicated.transactions.guesses import Trust
 from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, StoredIndex, stored_index
 from quorate.replicated.transactions.loops import Bounds, Loop, Places
 from quorate.replicated.transactions.snapshot import Question
-from quorate.replicated.transactions.transaction import Transaction, first_page, next_page
+from quorate.replicated.transactions.transaction import Transaction, next_page
 from storage.kv.messages.commit_protocol import PageRequest, Range
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from transport.util.interrupts import is_from_signal
@@ -116,6 +116,8 @@ class Habits:
         """Whether its runs must tell which record has which (quorate/replicated/encoding/unknown_fields.py)."""
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
+        self.batched_calls = 0
+        """How many more calls of a query skip the short path (quorate/replicated/calls/single_fetch.py)."""
         self.was_compared = False
         """Whether a direct call has been repeated, to find the keys that the method makes up."""
         self.opening: Opening | OpeningLookup | None = None
@@ -184,7 +186,7 @@ class Prefetch:
 
         def lacking(spans: Iterable[Range]) -> Iterator[Question]:
             for one in spans:
-                question = one if is_count else first_page(one, reading.limit or 0, reverse=reading.reverse)
+                question = one if is_count else self._run.first_page(one, reading.limit or 0, reverse=reading.reverse)
                 if not (snapshot.knows(question) or question in snapshot.expected) and _may_be_asked(one):
                     yield question
 

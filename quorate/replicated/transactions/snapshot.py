@@ -300,8 +300,10 @@ def is_long_scan(question: Question) -> bool:
     return not isinstance(question, str) and question[-1] == FULL_PAGE_ROWS
 
 
-def fetch_of(questions: Iterable[Question], revision: int | None) -> Fetch:
+def fetch_of(questions: Sequence[Question], revision: int | None) -> Fetch:
     """A query for as many of the first questions as fit into one."""
+    if len(questions) == 1 and isinstance(key := questions[0], str):
+        return Fetch([key], [], [], revision)
     query, room = Fetch([], [], [], revision), COMMAND_BYTES_MAX // 5  # a character has up to four bytes
     for question in islice(dict.fromkeys(questions), ROWS_READ_MAX):
         if isinstance(question, str):

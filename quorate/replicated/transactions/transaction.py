@@ -93,13 +93,6 @@ class RowSource(Protocol):
         """How many sort keys a range of an index has; None if the store cannot count them."""
 
 
-def first_page(span: Range, wanted: int, *, reverse: bool) -> PageRequest:
-    """The page with which a scan or a lookup begins. wanted: how many rows it will take, or 0."""
-    # Spare rows serve the next command of a batch, if they are enough. An index unpacks each cold row separately.
-    is_exact = 2 * wanted > FIRST_PAGE_ROWS and is_lookup(span[0])
-    return *span, reverse, min(wanted if is_exact else max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
-
-
 def next_page(page: PageRequest, last: str) -> PageRequest:
     """The page that follows one whose rows end with this key."""
     start, end, reverse, limit = page
@@ -210,6 +203,7 @@ class Transaction:
     """The prefixes of the instances that its method has called, apart from its own."""
     expiries: dict[str, int] = _NO_ITEMS
     """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
+    is_query = False
     may_repair = True
     has_repaired = False
     """Whether it saves old rows unasked, since an index misses them. If it is refused, the call runs without that."""
@@ -237,6 +231,8 @@ class Transaction:
         self._source = source
         self.pending = pending or Pending()
         self.guesses = guesses
+        self.keeps_pages = guesses is not None
+        """Whether its source can be asked for a page again without another fetch."""
         self.prefetch_hints = guesses
         """Where its loops note the ranges that they expect. A stale query has this too, but guesses nothing."""
         self.writes: dict[str, Write] = {}
@@ -286,9 +282,25 @@ class Transaction:
         is_here = self.guesses is None or self.guesses.snapshot.knows(key)
         return is_here or key in self.pending.writes or self._has_stored(key)
 
+    def first_page(self, span: Range, wanted: int, *, reverse: bool) -> PageRequest:
+        """The page with which a scan or a lookup begins. wanted: how many rows it will take, or 0."""
+        # Spare rows serve the next command of a batch, if they are enough. An index unpacks each cold row separately.
+        is_exact = wanted > 0 if self.is_query else 2 * wanted > FIRST_PAGE_ROWS and is_lookup(span[0])
+        return *span, reverse, min(wanted if is_exact else max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+
+    def first_found(self, index: StoredIndex, span: Range, limit: int, *, reverse: bool) -> dict[str, bytes] | None:
+        """`first_rows` of a range of an index that has one entry for each row."""
+        if self.pending.writes or not self.keeps_pages:
+            return None
+        reads = self.reads_of(index)  # before a miss ends the run: its batch must know which calls need a build
+        page = self._source.lookup(index, self.first_page(span, limit, reverse=reverse))
+        if page is None or (page[1] and len(page[0]) < limit):
+            return None
+        return reads.first(self, span, page[0], is_full=len(page[0]) == limit, reverse=reverse)
+
     def lookup_pages(self, index: StoredIndex, span: Range, wanted: int, *, reverse: bool) -> Iterator[_Found | None]:
         """Pages of a range of stored sort keys, with each row's key. They end with None if there is no such index."""
-        request = first_page(span, wanted, reverse=reverse)
+        request = self.first_page(span, wanted, reverse=reverse)
         while page := self._source.lookup(index, request):
             rows = [(sort_key, index.row_key(sort_key), value) for sort_key, value in page[0]]
             self.note_found([row[1:] for row in rows])
@@ -440,14 +452,14 @@ class Transaction:
 
     def first_rows(self, start: str, end: str, reverse: bool, limit: int) -> dict[str, bytes] | None:
         """The short way to the first rows of a range, which all count as read. None if it takes a `scan`."""
-        if self.writes or self.pending.writes or not self.guesses:  # Only a snapshot keeps the page for that scan.
+        if self.writes or self.pending.writes or not self.keeps_pages:
             return None
         _check_bounds(start, end)
         page = next(self._stored_pages(start, end, limit, reverse=reverse))
         if len(page) >= limit:
             last = page[limit - 1][0]
             start, end = (last, end) if reverse else (start, last + "\0")
-        elif self._source.page(*first_page((start, end), limit, reverse=reverse))[1]:
+        elif self._source.page(*self.first_page((start, end), limit, reverse=reverse))[1]:
             return None
         rows = dict(page[:limit])
         self._begin_ranges()
@@ -645,7 +657,7 @@ class Transaction:
             self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}
 
     def _stored_pages(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[list[tuple[str, bytes]]]:
-        request = first_page((start, end), wanted, reverse=reverse)
+        request = self.first_page((start, end), wanted, reverse=reverse)
         pages = fetched = 0
         while True:
             rows, has_more = self._source.page(*request)

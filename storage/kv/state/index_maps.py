@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from struct import Struct
+from sys import maxsize
 from typing import Final
 from zlib import crc32
 
@@ -43,6 +44,8 @@ class Entries(RecordMap):
 
     # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
     BLOCKS_SMALLER_BY = 8
+    # Entries are read as ranges.
+    PAGE_PAIRS = maxsize
     # An entry ends with its row.
     HAS_TIMERS = False
 

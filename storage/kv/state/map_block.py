@@ -10,6 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
+from sys import maxsize
 from typing import Final
 
 from msgspec import Struct
@@ -126,10 +127,10 @@ class MapBlock(Struct, eq=False, gc=False):
         likely = (pairs for pairs in (self.hot, *map(self._current, pages)) if part in b"".join(pairs))
         return sorted(key for pairs in likely for key in pairs if part in key)
 
-    def packed(self) -> MapBlock:
+    def packed(self, pairs_max: int = maxsize) -> MapBlock:
         """An equal block without hot pairs and stale keys. It shares the pages that had none."""
         if self.count == len(self.hot):  # No page has a pair left that is needed, so none is unpacked.
-            return self.of_pages(pages_of(self.hot))
+            return self.of_pages(pages_of(self.hot, pairs_max))
         changes: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         for key, value in self.hot.items():
             changes[self._number_of(key)][key] = value
@@ -140,11 +141,11 @@ class MapBlock(Struct, eq=False, gc=False):
             if pairs or number in touched:
                 pairs |= self._current(page) | changes[number]
                 if not is_scant(pairs):
-                    pages += pages_of(pairs)
+                    pages += pages_of(pairs, pairs_max)
                     pairs = {}
             else:
                 pages.append(page)
-        return self.of_pages([*pages, *pages_of(pairs)])
+        return self.of_pages([*pages, *pages_of(pairs, pairs_max)])
 
     def _number_of(self, key: bytes) -> int:
         return bisect_right(self.pages, key, 1, key=_FIRST) - 1

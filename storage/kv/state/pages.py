@@ -7,6 +7,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise
+from sys import maxsize
 from typing import Final, NoReturn
 from zlib import crc32
 
@@ -18,6 +19,9 @@ from storage.kv.messages.index_entries import MARK
 
 PAGE_BYTES = 10 << 10
 """About how much memory a page takes once it is unpacked. A read of one cold key unpacks that much."""
+PAGE_RECORDS: Final = 24
+"""A page of the store's records has about so many at most. An index finds rows that lie in different pages, and
+unpacking a page of small rows costs mostly by their number."""
 LARGE_BYTES = 16 << 10
 """A value of this size is a page of its own, and is not compressed: the history shares it, and no write waits long."""
 PAIR_BYTES: Final = 120
@@ -106,11 +110,13 @@ def is_scant(pairs: Mapping[bytes, bytes]) -> bool:
     return 0 < PAIR_BYTES * len(pairs) < PAGE_BYTES // 4 and weight_of(pairs) < PAGE_BYTES // 4
 
 
-def pages_of(pairs: Mapping[bytes, bytes]) -> Iterator[CompressedPage]:
-    """These pairs as pages, in order."""
+def pages_of(pairs: Mapping[bytes, bytes], pairs_max: int = maxsize) -> Iterator[CompressedPage]:
+    """These pairs as pages, in order. pairs_max: about how many pairs a page has at most, however small they are."""
     keys = sorted(pairs)
     values = [*map(pairs.__getitem__, keys)]
     weights = [len(key) + len(value) + PAIR_BYTES for key, value in zip(keys, values, strict=True)]
+    if (least := PAGE_BYTES // pairs_max) and min(weights, default=least) < least:
+        weights = [least if weight < least else weight for weight in weights]
     if 0 < sum(weights) <= PAGE_BYTES:
         yield _compressed(keys, values)
     elif max(map(len, values), default=0) < LARGE_BYTES:
@@ -118,7 +124,7 @@ def pages_of(pairs: Mapping[bytes, bytes]) -> Iterator[CompressedPage]:
     else:
         for is_large, group in groupby(keys, lambda key: len(pairs[key]) >= LARGE_BYTES):
             run = {key: pairs[key] for key in group}
-            yield from (_page([key], run[key], is_large=True) for key in run) if is_large else pages_of(run)
+            yield from (_page([key], run[key], is_large=True) for key in run) if is_large else pages_of(run, pairs_max)
 
 
 def even_parts(weights: Sequence[int], most: int) -> list[slice]:

@@ -15,6 +15,7 @@ from typing import Final, Self
 
 from storage.kv.state.deadlines import as_time_left
 from storage.kv.state.map_block import MapBlock
+from storage.kv.state.pages import PAGE_RECORDS
 from storage.kv.state.records import IS_TIMED, deadline_of, deadlines_in, with_deadline
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import Timers
@@ -25,6 +26,7 @@ _NO_DEADLINES: Final = array("Q")
 class RecordMap(SortedMap):
     """Records by key. A write through `block_for` must keep the record's deadline."""
 
+    PAGE_PAIRS = PAGE_RECORDS
     HAS_TIMERS = True
     """Without them a map cannot tell which keys are due next. Reads still skip the overdue ones."""
 

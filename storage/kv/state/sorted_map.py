@@ -65,6 +65,8 @@ class SortedMap:
 
     BLOCKS_SMALLER_BY = 1
     """Smaller blocks make short ranges of hot pairs quicker."""
+    PAGE_PAIRS = maxsize
+    """Smaller pages make a read of one cold pair quicker, and take more memory."""
     budget = Budget(_BUDGET_BYTES, min(OVERDRAFT_BYTES_MAX, _BUDGET_BYTES // 2))
     is_postponing = False
     """Set by `LargeChange`."""
@@ -320,7 +322,7 @@ class SortedMap:
             if not (hot := dict(islice(pairs, BLOCK_PAIRS_MAX if is_large else self._pairs_max))):
                 return
             block = MapBlock(len(hot), hot)
-            self._append(block.packed() if is_large else block, hot)
+            self._append(block.packed(self.PAGE_PAIRS) if is_large else block, hot)
             self.grew(0)
 
     def _append(self, block: MapBlock, pairs: dict[bytes, bytes]) -> None:
@@ -368,7 +370,7 @@ class SortedMap:
         self._blocks, self._firsts, self._size = [], [], size
         for first, block in blocks:
             has_room = block.weight() <= max(0, self._budget.left - self._hot_bytes // 4)
-            self._add_block(first, block if has_room else block.packed())
+            self._add_block(first, block if has_room else block.packed(self.PAGE_PAIRS))
             self._charge()
 
     # --- blocks -------------------------------------------------------------------------------------------------------
@@ -428,7 +430,7 @@ class SortedMap:
             self._pay_for(number)
 
     def _pack(self, number: int) -> None:
-        packed = self._blocks[number].packed()
+        packed = self._blocks[number].packed(self.PAGE_PAIRS)
         self._release(number)
         self._count_pages(self._blocks[number].pages, packed.pages)
         self._blocks[number] = packed

@@ -96,6 +96,11 @@ class TableIndex(Struct, eq=False, gc=False):
         """The key of the row at a sort key."""
         return self.table + sort_key.split(b"#", len(self.definition.parts))[-1]
 
+    def row_keys(self, sort_keys: Iterable[bytes]) -> list[bytes]:
+        """`row_key` of each."""
+        table, marks = self.table, len(self.definition.parts)
+        return [table + sort_key.split(b"#", marks)[-1] for sort_key in sort_keys]
+
     def stubs_of(self, rows: DecodedRows) -> tuple[list[bytes], dict[bytes, bytes]]:
         """The sort keys of many rows, and the stubs of those sort keys whose rows have a deadline."""
         entries, names = self.definition.entries_of_trees(rows.trees, rows.names)

@@ -84,13 +84,15 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
     for start, end, reverse, limit in query.pages:
         if room <= 0:
             break
+        most = max(1, min(limit, room // _ROW_BYTES))
         if lookups and is_lookup(start):
-            pairs = lookups.pairs(start, end, reverse=reverse)
+            first = lookups.first(start, end, most, reverse=reverse)
+            if isinstance(first, (Unindexed, Failed)):
+                return first
         else:
             pairs = _stored_pairs(keys, (key_bytes(start), key_bytes(end)), revision, view, reverse=reverse)
-        if isinstance(pairs, (Unindexed, Failed)):
-            return pairs
-        page, size = _page(pairs, limit, room)
+            first = [*islice(pairs, most)], any(islice(pairs, 1))
+        page, size = _page(*first, room)
         answer.pages.append(page)
         room -= size
     return answer
@@ -122,10 +124,9 @@ def _stored_pairs(
     return keys.pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
 
 
-def _page(pairs: Iterator[tuple[bytes, bytes]], limit: int, room: int) -> tuple[Rows, int]:
-    """The first rows that fit into an answer, and the room that they take."""
-    page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
-    size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
+def _page(page: list[tuple[bytes, bytes]], has_more: bool, room: int) -> tuple[Rows, int]:
+    """The first of these rows that fit into an answer, and the room that they take."""
+    size = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page)))
     if size > room:
         fit = _fitting((_ROW_BYTES + len(key) + len(record) for key, record in page), room)
         page, has_more = page[:fit], has_more or fit < len(page)
@@ -157,10 +158,7 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     stems = _stems(keys, commit, revision) if level >= 4 and commit.appends else {}
     if isinstance(stems, Failed):
         return stems
-    writes = commit.writes | {
-        appended_key(stems.get(prefix, prefix), revision, at): value
-        for at, (prefix, value) in enumerate(commit.appends)
-    }
+    writes = commit.writes | _appended(commit, stems, revision) if commit.appends else commit.writes
     reservations = reservations_of(keys, commit.ticket, level) if commit.ticket else None
     lost = _outdated(keys, commit)
     is_contested = reservations and reservations.has_any
@@ -185,6 +183,13 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     if isinstance(commit, TimedCommit) and commit.claims:
         return apply_claims(keys, commit.claims, may_take_at(level), revision)
     return Changed(revision)
+
+
+def _appended(commit: Commit, stems: dict[str, str], revision: int) -> dict[str, Write]:
+    return {
+        appended_key(stems.get(prefix, prefix), revision, at): value
+        for at, (prefix, value) in enumerate(commit.appends)
+    }
 
 
 def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Failed:
@@ -228,13 +233,14 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: di
     for key, in_ms in expiries.items():
         if (raw := key_bytes(key)) in values:
             deadlines.setdefault(raw, in_ms and keys.wall_ms + in_ms)
-    if any(DEFINITION_MARK in raw for raw in deadlines):  # Its index reads the rows that are written before it.
+    # A definition's index reads the rows that are written before it.
+    if deadlines and any(DEFINITION_MARK in raw for raw in deadlines):
         for raw, deadline in deadlines.items():
             keys.put(revision, raw, values.pop(raw), deadline=deadline)
         deadlines = {}
     if values:
-        ordered = [*(deadlines | values)]
-        keys.put_all([revision] * len(values), ordered, [values[raw] for raw in ordered], [*deadlines.values()])
+        ordered = dict.fromkeys(deadlines, b"") | values if deadlines else values
+        keys.put_all([revision] * len(values), [*ordered], [*ordered.values()], [*deadlines.values()])
     if len(values) < len(writes):
         keys.remove_all(revision, dict.fromkeys(key_bytes(key) for key, write in writes.items() if write is None))
     return None
@@ -254,7 +260,11 @@ def commit_error(commit: Commit) -> Failed | None:
     """Why the store refuses a commit, whatever its state; None if it does not."""
     if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
         return _over_limit(frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX))
-    rows = sum(abs(scan[2]) for scan in commit.scans) + sum(abs(one[2]) or 1 for one in _lookups(commit))
+    rows = 0
+    for _, _, count in commit.scans:
+        rows += abs(count)
+    for _, _, count in _lookups(commit):
+        rows += abs(count) or 1
     if len(commit.present) + len(commit.absent) + rows > ROWS_READ_MAX:
         return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
     if len(commit.scans) + len(commit.counts) > RANGES_MAX:
@@ -328,8 +338,9 @@ def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
         if len(pairs) != count or any(revision_of(record) > revision for _, record in pairs):
             lost.append((start, end))
     # In key order, so that neighbouring lookups share the unpacking of a page.
-    if outdated := {one for one in sorted(_lookups(commit)) if not holds(keys, *one, revision)}:
-        lost += [one[:2] for one in _lookups(commit) if one in outdated]
+    if lookups := _lookups(commit):
+        outdated = {one for one in sorted(lookups) if not holds(keys, *one, revision)}
+        lost += [one[:2] for one in lookups if one in outdated]
     for start, end, count in commit.counts:
         if type(commit) is CountedCommit and is_lookup(start):
             if Lookups(keys, keys.revision, None).count(start, end) != count:

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetched, Unindexed, Write
@@ -28,6 +28,8 @@ UNDONE_BYTES_MAX: Final = 32 << 20
 """The same for the size of the changed rows, then and now."""
 _UNDONE_ITEMS_MAX: Final = 4 * COMMAND_ITEMS_MAX
 """The same for the items of their lists."""
+
+_Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
 
 class _AtRevision(NamedTuple):
@@ -50,13 +52,19 @@ class _AtRevision(NamedTuple):
         came = bisect_left(self.after, end) - bisect_left(self.after, start)
         return self.entries.count(start, end) + left - came
 
-    def pairs(self, records: View, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        pairs = self.entries.pairs(start, end, reverse=reverse)
+    def first(self, records: View, start: bytes, end: bytes, limit: int, *, reverse: bool) -> tuple[_Pairs, bool]:
+        """Each row may lie in a page of its own, so no row is read only to see that more follow."""
+        entries = self.entries.pairs(start, end, reverse=reverse)
         if not (self.changed or self.before):
-            return _with_records(self.source, records, pairs)
+            sort_keys = [sort_key for sort_key, _ in islice(entries, limit)]
+            found = records.get_all(self.source.row_keys(sort_keys))
+            if all(found):
+                return [*zip(sort_keys, filter(None, found), strict=True)], any(islice(entries, 1))
+            entries = self.entries.pairs(start, end, reverse=reverse)
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
-        kept = _with_records(self.source, records, (pair for pair in pairs if pair[0] not in self.changed))
-        return merge(kept, reversed(before) if reverse else before, reverse=reverse)
+        kept = _with_records(self.source, records, (pair for pair in entries if pair[0] not in self.changed))
+        pairs = merge(kept, reversed(before) if reverse else before, reverse=reverse)
+        return [*islice(pairs, limit)], any(islice(pairs, 1))
 
 
 _frozen: Final[WeakKeyDictionary[View, dict[bytes, _AtRevision]]] = WeakKeyDictionary()
@@ -72,14 +80,15 @@ class Lookups:
         self._is_frozen = view is not None
         self._records = keys.records if view is None else view
 
-    def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
-        """The virtual keys of a range in order, with the records of their rows."""
+    def first(self, start: str, end: str, limit: int, *, reverse: bool) -> tuple[_Pairs, bool] | Unindexed | Failed:
+        """The first virtual keys of a range with the records of their rows, and whether more follow."""
         name = index_of(start)
         key, index = key_bytes(name), self._index(name)
         if not isinstance(index, _AtRevision):
             return index
-        pairs = index.pairs(self._records, *_span(key, start, end), reverse=reverse)
-        return ((key + b"/" + sort_key, record) for sort_key, record in pairs)
+        pairs, has_more = index.first(self._records, *_span(key, start, end), limit, reverse=reverse)
+        key += b"/"
+        return [(key + sort_key, record) for sort_key, record in pairs], has_more
 
     def count(self, start: str, end: str) -> int | Unindexed | Failed:
         """How many virtual keys a range has."""

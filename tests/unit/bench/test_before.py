@@ -38,4 +38,4 @@ def test_a_wrong_command_line_is_refused(arguments: str) -> None:
 
 
 def test_the_client_has_a_method_for_each_load() -> None:
-    assert [load.title for load in parse([])[1] if not hasattr(Calls, load.method)] == []
+    assert [load.title for load in parse([])[1] if not (load.port or hasattr(Calls, load.method))] == []

@@ -12,7 +12,7 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.gateway.data.requests import READ
+from actors.gateway.admission.calls import READ
 from actors.gateway.operations.operations import Operations
 from actors.gossip import coordinates
 from actors.raft.core.configuration import Configuration

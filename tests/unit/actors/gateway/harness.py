@@ -10,9 +10,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from actors.gateway.admission.calls import PROPOSE, READ
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forward, Forwarded
-from actors.gateway.data.requests import PROPOSE, READ, AnswerClient, Effect, GatewayCore, ToGateway, ToRaft
+from actors.gateway.data.requests import AnswerClient, Effect, GatewayCore, ToGateway, ToRaft
 from actors.raft.core.messages import Expect, LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION

@@ -11,6 +11,8 @@ from typing import Any
 from msgspec import to_builtins
 
 from actors.config import NodeConfig
+from actors.gateway.admission.calls import ClientCalls
+from actors.gateway.admission.request_limits import GatewayLimits
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
@@ -116,6 +118,7 @@ async def house(path: Path, *, has_sessions: bool = False) -> AsyncIterator[Hous
                 config=NodeConfig(data_dir=path),
                 machine=(lambda: SessionMachine(built.machine())) if has_sessions else built.machine,
                 found_cluster=True,
+                calls=ClientCalls(GatewayLimits()),
             )
             await stage.play(("gateway", partial(Hearer, heard=built.heard)), ("reconciler", partial(Hearer, heard=[])))
             await stage.play(

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from actors.config import NodeConfig
+from actors.gateway.admission.calls import ClientCalls
+from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gossip.actor import GossipActor
 from actors.gossip.messages import Adopt, FoundCluster, JoinPeers
 from actors.raft.actor import RaftActor
@@ -39,7 +41,8 @@ APPEND = Append(1, 1, 1, 0, 0, [ENTRY])
 async def start_raft(server: Server, path: Path, **options) -> None:
     """Add Raft to a server's gossip and persistence."""
     config = NodeConfig(data_dir=path, **options)
-    raft = partial(RaftActor, identity=server.identity, config=config, machine=KeyValueStore, found_cluster=False)
+    how = {"machine": KeyValueStore, "found_cluster": False, "calls": ClientCalls(GatewayLimits())}
+    raft = partial(RaftActor, identity=server.identity, config=config, **how)
     await server.stage.play(("raft", raft))
 
 

@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
+from actors.gateway.admission.calls import READ
 from actors.gateway.data.messages import Forward
-from actors.gateway.data.requests import READ
 from actors.raft.core.messages import Results
 from storage.envelope import SESSION
 from tests.unit.actors.gateway.harness import CLIENT, FIRST_KEY, OTHER, Bench

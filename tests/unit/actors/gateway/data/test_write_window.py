@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from actors.gateway.admission.calls import NOT_LEADER, PROPOSE
 from actors.gateway.data.messages import LocalRequest
-from actors.gateway.data.requests import NOT_LEADER, PROPOSE
 from actors.runtime.actor import Sender
 from storage.envelope import RAW
 from tests.unit.actors.gateway.harness import CLIENT, Bench

@@ -17,8 +17,10 @@ from quorate.replicated.calls import batch, batchers
 from quorate.replicated.calls.links import LocalLink
 from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.testing import Servers, count_requests
+from storage.kv.messages.protocol import decode_query
 from tests.support.waiting import wait_until
 from transport.client import own_server
+from transport.client.local_route import LocalRoute
 
 TIMEOUT_S = 60
 
@@ -79,21 +81,41 @@ def bump(self):
 @pytest.mark.parametrize(
     ("kind", "work"),
     [
-        ("read", walk),
         ("read", lambda self: self.total),
         ("read", lambda _: None),
-        ("read", lambda self: len([*self.items.values()])),
+        ("read", lambda self: [*self.items.range(limit=40)]),
+        ("read", lambda self: self.items.get_many(range(40))),
         ("change", walk),
         ("change", lambda self: self.seats.update(a=walk(self))),
         ("change", lambda self: self.items.update({3: Item(0)})),
         ("change", lambda self: self.seats.setdefault(uuid4().hex, self.read(walk))),
     ],
 )
-def test_a_method_runs_once_whatever_it_reads(shop, kind, work):
-    """Also a scan, a row that it replaces, and a nested call."""
+def test_a_command_or_a_query_with_one_fetch_runs_once(shop, kind, work):
+    """Also a page, a row that it replaces, and a nested call."""
     runs = []
     getattr(shop, kind)(lambda self: (runs.append(threading.get_ident()), work(self)))
     assert runs == [threading.get_ident()]
+
+
+@pytest.mark.parametrize("work", [walk, lambda self: len([*self.items.values()])])
+def test_a_query_with_several_fetches_is_repeated_only_in_its_first_call(shop, work):
+    """That call shows that the method needs more than the short path."""
+    for expected in (2, 1, 1):
+        runs = []
+        assert shop.read(lambda self, runs=runs: (runs.append(1), work(self))[1]) == shop.change(work)
+        assert len(runs) == expected
+
+
+def test_a_query_on_the_short_path_makes_no_batch_and_fetches_no_spare_rows(shop, monkeypatch):
+    """It also passes on the method's own error, which rests on a fresh row."""
+    asked, read = [], LocalRoute.read
+    monkeypatch.setattr(LocalRoute, "read", lambda route, *how: (asked.append(how[0]), read(route, *how))[1])
+    monkeypatch.setattr(batchers, "Batch", None)
+    assert shop.read(lambda self: [key for key, _ in self.items.range(5, limit=10)]) == [*range(5, 15)]
+    assert [page[3] for query in asked for page in decode_query(query).pages] == [10]
+    with pytest.raises(KeyError):
+        shop.read(lambda self: self.items[500])
 
 
 @pytest.mark.parametrize(("changed", "runs"), [("b", [None]), ("a", [None, 1])])
@@ -188,11 +210,12 @@ def test_waiting_for_rows_counts_towards_the_timeout(shop, monkeypatch):
 @pytest.mark.parametrize("kind", ["read", "change"])
 def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(kind, shop, monkeypatch):
     """Not even once the row has arrived."""
-    learn = Snapshot.learn
+    owner, name = (LocalRoute, "read") if kind == "read" else (Snapshot, "learn")
+    take = getattr(owner, name)
 
     def interrupted(*arguments):
         monkeypatch.undo()
-        learn(*arguments)
+        take(*arguments)
         raise TimeoutError
 
     def careless(self):
@@ -200,7 +223,7 @@ def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(kind, shop, monkeypat
             walk(self, 1)
         self.total = 7
 
-    monkeypatch.setattr(Snapshot, "learn", interrupted)
+    monkeypatch.setattr(owner, name, interrupted)
     with pytest.raises(TimeoutError):
         getattr(shop, kind)(careless)
     assert shop.read(lambda self: self.total) == 0

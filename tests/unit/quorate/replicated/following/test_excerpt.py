@@ -8,7 +8,6 @@ from random import Random
 from msgspec import msgpack
 
 from quorate.replicated.following.excerpt import Excerpt, Miss
-from quorate.replicated.following.stale import excerpt_of
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.commit_protocol import Fetch, Fetched
 from storage.kv.messages.keys import ALL_KEYS
@@ -30,7 +29,9 @@ def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
         earlier, earlier_rows, excerpt = excerpt, dict(rows), excerpt.copy()
         key, (start, end) = random.choice(KEYS), sorted(random.sample(KEYS, 2))
         request = Fetch([random.choice(KEYS)], [(start, end, step % 2 == 0, random.randint(1, 4))], [(start, end)])
-        fetched = excerpt_of(request, msgpack.decode(store.read(encode(request)), type=Fetched))
+        answer = msgpack.decode(store.read(encode(request)), type=Fetched)
+        fetched = Excerpt(answer.revision)
+        fetched.learn(request, answer)
         if random.random() < 0.6:
             rows[key] = b"%d" % step
             store.apply(put(key, rows[key]))

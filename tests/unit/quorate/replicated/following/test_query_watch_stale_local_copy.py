@@ -102,6 +102,8 @@ def test_a_row_that_is_fetched_late_fits_the_query_and_the_copy(
     bank.set({1: 10, 2: 0, 9: 0})
 
     assert bank.slowly.stale().answer == [10, 0, 3]
+    (copy,) = (one for prefix, one in copies_of(async_client(client)).items() if "overtaken" in prefix)
+    wait_until("the copy has taken the late answers", lambda: copy.view.excerpt._counts)
     monkeypatch.delattr(stale, "_read_fetching")
     assert (bank.balances.stale(1, 9).answer, bank.count.stale().answer) == ([0, 10], 4)
 

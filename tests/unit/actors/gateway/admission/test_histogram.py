@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from actors.gateway.data.histogram import BOUNDS_S, GROWTH, Histogram
+from actors.gateway.admission.histogram import BOUNDS_S, GROWTH, Histogram
 from actors.gateway.operations.reports import requests_report
 from tests.unit.actors.gateway.harness import Bench
 

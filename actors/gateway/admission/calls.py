@@ -1,0 +1,469 @@
+"""A client's request about data, from its admission to its response.
+
+Two actors take such requests: the gateway, and Raft for the reads that come by the local socket. Both use the server's
+one `ClientCalls`, so rights, the rate limit, metrics and traces are applied in one place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from attrs import define
+from msgspec.structs import replace
+
+from actors.gateway.admission.histogram import Histogram
+from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX
+from storage.backup.staging import decode_step
+from storage.envelope import (
+    ENVELOPE_BYTES_MAX,
+    EXPIRED,
+    OPEN,
+    OWNER_BYTES,
+    RAW,
+    RESTORE,
+    SESSION,
+    wrap_queries,
+)
+from storage.kv.messages.protocol import is_long
+from transport.frozen_texts import NOTHING_CHANGED
+from transport.limits import PAYLOAD_BYTES_MAX
+from transport.protocol import (
+    ATTESTED,
+    LINEARIZABLE,
+    LOCAL,
+    NO_GATEWAY,
+    NONCE_BYTES,
+    NOT_NOW,
+    OVER_RATE,
+    RESTORE_STEP,
+    SESSION_OPEN,
+    SESSION_PROPOSE,
+    STALE,
+    Code,
+    LimitedRequest,
+    Request,
+    Response,
+    SessionCommands,
+    decode_outcomes,
+    encode_payload,
+)
+from transport.util.decoding import UNDECODABLE
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+    from actors.gateway.admission.admission import Admission
+    from actors.gateway.admission.rate_limit import RateLimit
+    from actors.gateway.admission.request_limits import GatewayLimits
+    from actors.gateway.admission.store_filter import StoreFilter
+    from actors.runtime.actor import Sender
+
+PROPOSE: Final = "propose"
+READ: Final = "read"
+
+OK: Final = Code.OK.value
+"""As a plain string, which is quicker to compare and to encode."""
+NOT_LEADER: Final = "not_leader"
+"""Between servers only: no client hears it."""
+
+TRY_ELSEWHERE: Final = frozenset({NOT_LEADER, Code.NO_LEADER})
+"""Certainly not applied; another server may do it, or this one later."""
+
+NOT_APPLIED: Final = TRY_ELSEWHERE | {Code.OVERLOADED, Code.TOO_LARGE}
+"""Certainly not applied."""
+
+UNREAD: Final = "answers that were asked for before are not read yet: read them, then ask again"
+"""Told to a client that reads slowly, instead of a large answer."""
+
+SMALL_ANSWER_BYTES: Final = 4 << 10
+"""Answers up to this size go to slow readers too: ZeroMQ keeps at most a thousand frames for a client."""
+
+_NO_LEADER_TEXT: Final = "no leader answered in time"
+_TEXTS: Final[dict[str, str]] = {
+    Code.NO_LEADER: f"{_NO_LEADER_TEXT}{NOTHING_CHANGED}",
+    Code.OVERLOADED: f"too many requests are in progress{NOTHING_CHANGED}, try again later",
+    Code.TOO_LARGE: f"a command over 1 MiB needs a cluster at level 3: upgrade every server{NOTHING_CHANGED}",
+    Code.SESSION_EXPIRED: "the session has expired, nothing was applied this time",
+}
+
+STOPPING: Final = f"the server is stopping: ask another one{NOTHING_CHANGED}"
+
+_decode_commands = msgspec.msgpack.Decoder(list[bytes]).decode
+_SESSION_HEAD = encode_payload(SessionCommands(b"", 1, 1, []))[0]
+"""The byte that says how many fields follow."""
+_decode_session = msgspec.msgpack.Decoder(SessionCommands).decode
+_decode_query = msgspec.msgpack.Decoder(tuple[bytes | list[bytes], str]).decode
+_decode_nonce = msgspec.msgpack.Decoder(bytes).decode
+
+
+@define
+class GatewayStats:
+    """Counters since the server's start."""
+
+    requests: int = 0
+    forwards: int = 0
+    """Frames from other gateways."""
+    refused: int = 0
+    """Requests turned away by a limit."""
+    retried: int = 0
+    unknown_outcomes: int = 0
+    late_answers: int = 0
+    """Answers to attempts that nobody waits for any more."""
+    follower_answers: int = 0
+    """Forwarded requests that this server applied before the leader's answer came."""
+
+
+class Phase(Enum):
+    """Where a client's request is."""
+
+    WAITING = auto()
+    """This gateway, until a leader is known, a pause is over or it leaves a queue."""
+    LOCAL = auto()
+    """This server's Raft."""
+    FORWARDED = auto()
+    """The leader's gateway."""
+
+
+class RequestKind(Enum):
+    """What a client asks for.  It decides how the answer is encoded."""
+
+    RAW = auto()
+    """Commands, each in an envelope of its own."""
+    SESSION = auto()
+    """Commands of a session, all in one envelope."""
+    OPEN = auto()
+    """A new session."""
+    RESTORE = auto()
+    """A step of a restore, which may be applied twice."""
+    QUERY = auto()
+    QUERIES = auto()
+    """Several queries in one envelope."""
+
+
+# Every request meets these, and a member of an enum is slow to look up.
+_RAW, _QUERY = RequestKind.RAW, RequestKind.QUERY
+
+
+def refusal(request_id: int, code: str, why: str = "") -> Response:
+    """The answer to a request that failed.  Only servers use `not_leader`; a client is told `no_leader`."""
+    code = Code.NO_LEADER if code == NOT_LEADER else code
+    return Response(request_id, code, b"", why or _TEXTS.get(code, ""))
+
+
+def timeout_s(asked_ms: int, limits: GatewayLimits) -> float:
+    """How long a request may take."""
+    asked_s = asked_ms / 1000 if asked_ms > 0 else 0.001
+    return asked_s if asked_s < limits.timeout_max_s else limits.timeout_max_s
+
+
+class ClientCall:
+    """A client's request: its commands or its query, and the answers so far."""
+
+    # Defaults in the class, so that most requests need not set them.
+    reason = ""
+    """The text of a refusal, such as the state machine's error or Raft's report of a divergence."""
+    may_be_applied = False
+    """Whether an attempt may have applied a command without an answer."""
+    is_retry = False
+    """Whether an attempt has failed.  A query then goes to the leader's gateway."""
+    phase = Phase.WAITING
+    is_long = False
+    """Whether it is a long read, of which only a few run at a time (LongReads)."""
+    is_in_window = False
+    """Whether it is a write that goes through the WriteWindow."""
+    is_ordered = False
+    """Whether it must not overtake its sender's writes in the WriteWindow, although it came by no connection."""
+    leader = ""
+    """Id of the leader when the present attempt began."""
+    target = ""
+    """Address of the gateway that it was forwarded to."""
+    give_up_at: float | None = None
+    """When to stop waiting for a server that leads no more, or is gone."""
+    base = 0
+    """Key of the first command of the present attempt; the others' count up from it."""
+    outstanding = 0
+    """How many commands of the present attempt have no answer."""
+    spans: Sequence[Span] = ()
+    put_off: tuple[int, int] | None = None
+    """How many of the client's commands or queries a rate limit has left out, before and after the others."""
+
+    def __init__(self, sender: Sender, request: Request, now: float, limits: GatewayLimits) -> None:
+        """Raises TooLargeError, or one of UNDECODABLE for a request that makes no sense."""
+        self.sender = sender
+        self.id = request.id
+        self.began = now
+        self.deadline = now + timeout_s(request.timeout_ms, limits)
+        self.kind, self.commands, self.parts, self.consistency = _PARSERS[request.op](request.payload)
+        self.count = len(self.parts)
+        self.size = len(request.payload)
+        if self.count > limits.commands_per_request_max or self.size > limits.command_bytes_max:
+            _check_sizes(self.kind, self.commands, self.parts, limits)
+        self.reads = bool(self.consistency)
+        self.sent = self.commands
+        """The commands of the present attempt."""
+        self.positions: Sequence[int] = range(len(self.commands))
+        """The position in `commands` of each one in `sent`."""
+        self.results: dict[int, bytes] = {}
+        """The results, by the position of their command."""
+        self.failures: dict[int, str] = {}
+        """Position -> code of each command whose last answer was no result."""
+
+    def apply_rate_limit(self, rate: RateLimit) -> bool:
+        """Leave out what is over the client's rate; False if that is everything."""
+        share = rate.share(self.sender.client, self.parts, whole=self.kind is RequestKind.RAW)
+        if 0 < len(share) < self.count:
+            parts = self.parts[share.start : share.stop]
+            if self.reads:
+                envelope = wrap_queries(parts)
+            else:
+                batch = _decode_session(self.commands[0][1:])
+                envelope = SESSION + encode_payload(replace(batch, first=batch.first + share.start, commands=parts))
+            self.sent = self.commands = [envelope]
+            self.put_off, self.count = (share.start, self.count - share.stop), len(share)
+        return len(share) == self.count
+
+    def _padded(self, outcomes: bytes, before: int, after: int) -> bytes:
+        return encode_payload([NOT_NOW] * before + decode_outcomes(outcomes) + [NOT_NOW] * after)
+
+    def record(self, key: int, code: str, result: bytes) -> None:
+        """Note the answer to one command of the present attempt."""
+        position = self.positions[key - self.base]
+        self.outstanding -= 1
+        if code == OK:
+            self.results[position] = result
+            return
+        self.failures[position] = code
+        if code == Code.OUTCOME_UNKNOWN:
+            self.may_be_applied = True
+        elif code in (Code.FAILED, Code.DIVERGED):
+            self.reason = result.decode(errors="replace")
+
+    def abandon(self, code: str) -> None:
+        """End the present attempt: `code` is the answer to every command that has none."""
+        for position in self.positions:
+            if position not in self.results:
+                self.failures.setdefault(position, code)
+        self.outstanding = 0
+        self.may_be_applied = self.may_be_applied or code == Code.OUTCOME_UNKNOWN
+
+    def prepare_retry(self) -> bool:
+        """Prepare another attempt at what failed; False if that could apply a command twice, or would not help."""
+        repeatable = TRY_ELSEWHERE if self.kind is RequestKind.RAW else TRY_ELSEWHERE | {Code.OUTCOME_UNKNOWN}
+        if not repeatable.issuperset(self.failures.values()):
+            return False
+        self.positions = sorted(self.failures)
+        self.sent = [self.commands[position] for position in self.positions]
+        self.failures = {}
+        self.phase = Phase.WAITING
+        self.is_retry = True
+        self.give_up_at = None
+        return True
+
+    def response(self, watermark: tuple[int, int]) -> Response:
+        """The answer to the client.  watermark: applied index and age in ms of the state that answered a query."""
+        if self.failures:
+            return self._refusal()
+        if self.kind is _RAW:
+            results = [self.results[position][1:] for position in range(len(self.commands))]
+            return Response(self.id, OK, encode_payload(results))
+        result = self.results[0]
+        if self.kind is _QUERY:
+            return Response(self.id, OK, encode_payload([result, *watermark]))
+        if self.kind is RequestKind.QUERIES:
+            result = self._padded(result, *self.put_off) if self.put_off else result
+            return Response(self.id, OK, encode_payload([msgspec.Raw(result), *watermark]))
+        envelope, content = result[:1], result[1:]
+        if envelope == SESSION:
+            return Response(self.id, OK, self._padded(content, *self.put_off) if self.put_off else content)
+        if envelope == OPEN:
+            return Response(self.id, OK, encode_payload(content))
+        if envelope == RESTORE:
+            if content.isdigit():  # how many keys the commit has deleted
+                return Response(self.id, OK, encode_payload(int(content)))
+            why = f"{content.decode()}; nothing was restored"
+            return refusal(self.id, Code.REFUSED, why) if content else Response(self.id, OK, encode_payload(None))
+        if envelope != EXPIRED:
+            return refusal(self.id, Code.BAD_REQUEST, content.decode(errors="replace"))
+        if self.may_be_applied:
+            why = "the session has expired: it may or may not have been applied before that"
+            return refusal(self.id, Code.OUTCOME_UNKNOWN, why)
+        return refusal(self.id, Code.SESSION_EXPIRED)
+
+    def _refusal(self) -> Response:
+        """The answer when some commands have no result."""
+        codes = set(self.failures.values())
+        if self.reads:
+            code = codes.pop()
+            if code == Code.OUTCOME_UNKNOWN or code in TRY_ELSEWHERE:
+                return refusal(self.id, Code.NO_LEADER, _NO_LEADER_TEXT)
+            return refusal(self.id, code, self.reason)
+        applied = len(self.commands) - len(self.failures)
+        if not applied and not self.may_be_applied:
+            if codes <= NOT_APPLIED:
+                return refusal(self.id, min(codes))
+            if codes == {Code.FAILED}:
+                return refusal(self.id, Code.FAILED, self.reason)
+        many = f"; {applied} of the {len(self.commands)} commands sent together were" if len(self.commands) > 1 else ""
+        return refusal(self.id, Code.OUTCOME_UNKNOWN, f"no answer from the leader: it may or may not be applied{many}")
+
+
+_Parsed = tuple[RequestKind, Sequence[bytes], Sequence[bytes], str]
+"""Commands or queries in their envelopes, the client's without them, and the consistency of a read, else ""."""
+
+
+def _parse_raw(payload: bytes) -> _Parsed:
+    commands = _decode_commands(payload)
+    return RequestKind.RAW, [RAW + command for command in commands], commands, ""
+
+
+def _parse_session(payload: bytes) -> _Parsed:
+    batch = _decode_session(payload)
+    # Unknown fields stay out of the log: they may nest too deeply for another server (storage/kv/messages/nesting.py).
+    known = payload if payload[0] == _SESSION_HEAD else encode_payload(batch)
+    return RequestKind.SESSION, [SESSION + known], batch.commands, ""
+
+
+def _parse_open(payload: bytes) -> _Parsed:
+    nonce = _decode_nonce(payload)
+    if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + OWNER_BYTES):
+        raise ValueError(f"a session is opened with {NONCE_BYTES} random bytes, not {len(nonce)}")
+    return RequestKind.OPEN, [OPEN + nonce], [nonce], ""
+
+
+def _parse_restore(payload: bytes) -> _Parsed:
+    decode_step(payload)
+    return RequestKind.RESTORE, [RESTORE + payload], [payload], ""
+
+
+def _parse_read(payload: bytes) -> _Parsed:
+    asked, consistency = _decode_query(payload)
+    if consistency not in (LINEARIZABLE, STALE, ATTESTED, LOCAL):
+        raise ValueError(f"the consistency is {LINEARIZABLE}, {STALE}, {ATTESTED} or {LOCAL}, not {consistency!r}")
+    if isinstance(asked, bytes):
+        return _QUERY, [RAW + asked], [asked], consistency
+    if consistency == ATTESTED:
+        raise ValueError(f"an {ATTESTED} read is one query, not several")
+    return RequestKind.QUERIES, [wrap_queries(asked)], asked, consistency
+
+
+def is_short_read(request: Request) -> bool:
+    """Whether a request is one query that is quick to decode and to answer."""
+    if request.op != READ or len(request.payload) > UNSCREENED_BYTES_MAX:
+        return False
+    try:
+        asked = _decode_query(request.payload)[0]
+        return isinstance(asked, bytes) and not is_long(asked)
+    except UNDECODABLE:
+        return False
+
+
+_PARSERS: Final[dict[str, Callable[[bytes], _Parsed]]] = {
+    PROPOSE: _parse_raw,
+    READ: _parse_read,
+    RESTORE_STEP: _parse_restore,
+    SESSION_OPEN: _parse_open,
+    SESSION_PROPOSE: _parse_session,
+}
+
+
+class TooLargeError(Exception):
+    """A request exceeds a limit; the text says which."""
+
+
+def _check_sizes(kind: RequestKind, commands: Sequence[bytes], parts: Sequence[bytes], limits: GatewayLimits) -> None:
+    largest, bytes_max = max(map(len, parts), default=0), limits.command_bytes_max
+    if len(parts) > limits.commands_per_request_max:
+        raise TooLargeError(
+            f"{len(parts)} commands in one request are over the limit of {limits.commands_per_request_max}"
+        )
+    if largest > bytes_max:
+        raise TooLargeError(f"a command of {largest} bytes is over the limit of {bytes_max}")
+    if kind is RequestKind.SESSION and len(commands[0]) > bytes_max + ENVELOPE_BYTES_MAX:
+        size = sum(map(len, parts))
+        raise TooLargeError(f"{size} bytes of a session's commands in one request are over the limit of {bytes_max}")
+
+
+class ClientCalls:
+    """Admits the requests of clients, and counts them. A server has one, which outlives the restarts of its actors.
+
+    A request passes `admit`, `begin` and `end`, in this order. The first two may return a refusal instead.
+    """
+
+    def __init__(
+        self, limits: GatewayLimits, admission: Admission | None = None, store_filter: StoreFilter | None = None
+    ) -> None:
+        self.limits = limits
+        self.rate = admission and admission.rate
+        self._admission = admission
+        self._store_filter = store_filter
+        self.is_stopping = False
+        """Whether the server takes no new requests."""
+        self.stats = GatewayStats()
+        self.writes = Histogram()
+        self.reads = Histogram()
+
+    def named(self, sender: Sender, msg: LimitedRequest) -> Sender:
+        """The sender with the name of its key file, under which limits count it."""
+        assert self._admission is not None, "only a server's own actors call without one"
+        return replace(sender, key_file=self._admission.key_file_name(msg.grant))
+
+    def admit(self, msg: Request | LimitedRequest) -> Request | Response:
+        """Check the client's rights, and return the request as the store gets it. Operators' requests pass here too."""
+        request = msg
+        if isinstance(request, LimitedRequest):
+            assert self._admission is not None, "only a server's own actors call without one"
+            admitted = self._admission.admit_key_file(request)
+            if isinstance(admitted, str):
+                return Response(request.request.id, Code.REFUSED, b"", admitted)
+            request = admitted
+        if self.is_stopping:
+            return Response(request.id, NO_GATEWAY, b"", STOPPING)
+        if self._store_filter and self._store_filter.refuses(request):
+            return Response(request.id, Code.REFUSED, b"", self._store_filter.why)
+        return request
+
+    def begin(self, now: float, sender: Sender, request: Request, *, is_leader: bool) -> ClientCall | Response:
+        """Decode an admitted request about data, and count it against its client's rate."""
+        self.stats.requests += 1
+        try:
+            call = ClientCall(sender, request, now, self.limits)
+        except TooLargeError as error:
+            self.stats.refused += 1
+            return refusal(request.id, Code.TOO_LARGE, str(error))
+        except UNDECODABLE as error:
+            self.stats.refused += 1
+            return refusal(request.id, Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}")
+        if not call.commands:
+            return call.response((0, 0))
+        # Only clients of the links are counted here, because HTTP and etcd's API count their own.
+        if self.rate and sender.routing_id and call.kind is not RequestKind.OPEN:
+            return (
+                call
+                if call.apply_rate_limit(self.rate)
+                else Response(call.id, Code.OVERLOADED, OVER_RATE, self.rate.why)
+            )
+        return call
+
+    def end(
+        self, now: float, call: ClientCall, watermark: tuple[int, int], is_full: Callable[[Sender], bool]
+    ) -> Response:
+        """The response to a call. is_full: whether a client has so many unread answers that it gets no large one."""
+        response = call.response(watermark)
+        if len(response.payload) > SMALL_ANSWER_BYTES:
+            if call.reads and is_full(call.sender):
+                response = refusal(response.id, Code.OVERLOADED, UNREAD)
+            elif len(response.payload) > PAYLOAD_BYTES_MAX:
+                response = refusal(response.id, Code.FAILED, no_frame_for(len(response.payload)))
+        if response.code == OK:
+            (self.reads if call.reads else self.writes).add(now - call.began, call.count)
+        elif response.code == Code.OUTCOME_UNKNOWN:
+            self.stats.unknown_outcomes += 1
+        return response
+
+
+def no_frame_for(size: int) -> str:
+    """Why a client does not get an answer of so many bytes."""
+    return f"it was done, but the answer has {size} bytes; the limit is {PAYLOAD_BYTES_MAX}"

@@ -1,0 +1,64 @@
+"""The reads that come by the local socket, which Raft takes without a detour through the gateway.
+
+They are admitted, counted and traced like any other request (actors/gateway/admission/calls.py). Unlike the gateway,
+Raft tries a read only once and sets no timer for it, because its client waits only briefly and then asks the leader.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from actors.gateway.admission.calls import is_short_read
+from actors.raft.core.messages import Read
+from transport.protocol import AGE_UNKNOWN_MS, GATEWAY, LimitedRequest, Request, Response
+
+if TYPE_CHECKING:
+    from actors.gateway.admission.calls import ClientCall, ClientCalls
+    from actors.raft.apply.applier import Answer
+    from actors.runtime.actor import Context, Sender
+
+_FIRST_KEY: Final = -(1 << 62)
+"""The keys count down from here. The gateway's keys are positive, and those of restoring.py count down from -1."""
+
+
+class LocalReads:
+    """The open reads of one incarnation of the raft actor. Each connection has one request at a time."""
+
+    def __init__(self, context: Context, calls: ClientCalls) -> None:
+        self._context = context
+        self._calls = calls
+        self._next_key = _FIRST_KEY
+        self.open: dict[int, ClientCall] = {}
+
+    def take(self, msg: Request | LimitedRequest, sender: Sender, *, is_leader: bool) -> Read | None:
+        """The query that Raft has to answer; None if the request was refused or passed on."""
+        calls, context, client = self._calls, self._context, sender
+        if isinstance(msg, LimitedRequest):
+            request, client = msg.request, calls.named(sender, msg)
+        else:
+            request = msg
+        if not is_short_read(request):
+            context.pass_on(GATEWAY, msg, sender)  # There it waits for its turn among the long reads of other clients.
+            return None
+        admitted = calls.admit(msg)
+        if isinstance(admitted, Request):
+            call = calls.begin(context.boot_now(), client, admitted, is_leader=is_leader)
+            if not isinstance(call, Response):
+                self._next_key = key = call.base = self._next_key - 1
+                self.open[key] = call
+                return Read([(key, call.commands[0], call.consistency)])
+            admitted = call
+        context.reply(sender, admitted)
+        return None
+
+    def answer(self, answers: list[Answer], applied: int) -> list[Answer]:
+        """Send the answers that belong to local reads, and return the others."""
+        # No client asks the local socket for the age of the state, which takes a while to work out.
+        context, others, watermark = self._context, [], (applied, AGE_UNKNOWN_MS)
+        for answer in answers:
+            if call := self.open.pop(answer[0], None):
+                call.record(*answer)
+                context.reply(call.sender, self._calls.end(context.boot_now(), call, watermark, context.is_full))
+            else:
+                others.append(answer)
+        return others

@@ -1,0 +1,137 @@
+"""`SingleFetch`: the short path of a blocking query that needs only one fetch from its host's server.
+
+Most queries are like that, and a batch with its snapshot would add half to their processor time in the client. If a
+query turns out to need a second fetch, its run is discarded and a batch runs it again. The next calls of that method
+then go straight to a batch.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextvars import copy_context
+from time import monotonic
+from typing import Any, Final
+
+from quorate.replicated.calls.call import Invocation, Outcome, is_in_method
+from quorate.replicated.calls.links import refuse_in_child
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.snapshot import Question, fetch_of
+from quorate.replicated.transactions.transaction import Restart, Transaction
+from storage.kv.messages.commit_protocol import Fetched, PageRequest, Range, Rows
+from storage.kv.messages.protocol import decode_result, encode
+from transport.protocol import LINEARIZABLE
+from transport.util.interrupts import is_from_signal, is_thrown_in
+
+BATCHED_CALLS: Final = 1_000
+"""After a query has needed more, so many calls of its method go to a batch before one tries the short path again."""
+
+
+class SingleFetch:
+    """One run of a query, and the source of its rows.
+
+    read: takes a fetch, a consistency and a timeout, and returns the answer of the host's server or None.
+    pid: the process in which the call began.
+    """
+
+    is_over = False
+    """Whether the run has ended."""
+    waited_s = 0.0
+    _revision: int | None = None
+    _has_failed = False
+    _interrupt: BaseException | None = None
+
+    def __init__(self, query: Invocation[Any], read: Callable[[bytes, str, None], bytes | None], pid: int) -> None:
+        self._query, self._read, self._pid = query, read, pid
+        self.label = query.label
+        self._answers: dict[Question, Any] = {}
+
+    def run(self) -> Outcome[Any] | None:
+        """Return or raise what the query comes to; None if a batch has to run it."""
+        transaction, context = Transaction(self), copy_context()
+        transaction.keeps_pages = True
+        context.run(is_in_method.set, True)
+        try:
+            value = context.run(self._query.run, transaction)
+        except Restart:
+            pass
+        except BaseException as error:
+            # A method that has caught the Restart may fail for lack of its row.
+            if not self._has_failed or is_from_signal(error) or is_thrown_in(error):
+                raise
+        else:
+            # A query that reads nothing needs a revision too, for a watch.
+            if not self._has_failed and (self._revision is not None or self._fetch([])):
+                assert self._revision is not None, "the fetch has told it"
+                return Outcome(value, self._revision, transaction)
+        if self._interrupt:
+            raise self._interrupt
+        return None
+
+    def get(self, key: str, /) -> bytes | None:
+        """The value of a key, or None."""
+        value: bytes | None = self._answer(key)[0]
+        return value
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+        rows: Rows = self._answer((start, end, reverse, limit))
+        return rows
+
+    def count(self, start: str, end: str, /) -> int:
+        """How many rows a range has."""
+        count: int = self._answer((start, end))
+        return count
+
+    def lookup(self, _: StoredIndex, page: PageRequest, /) -> Rows:
+        """A page of an index's sort keys. If the index is missing, the batch will build it."""
+        rows: Rows = self._answer(page)
+        return rows
+
+    def count_sort_keys(self, _: StoredIndex, span: Range, /) -> int:
+        """How many sort keys a range of an index has."""
+        return self.count(*span)
+
+    def require(self, questions: Sequence[Question]) -> None:
+        """Fetch these answers together, or else raise Restart."""
+        if missing := [question for question in questions if question not in self._answers]:
+            self._miss(missing)
+
+    def _answer(self, question: Question) -> Any:
+        while question not in self._answers:
+            self._miss([question])
+        return self._answers[question]
+
+    def _miss(self, questions: list[Question]) -> None:
+        if self._revision is not None:
+            self._query.habits.batched_calls = BATCHED_CALLS
+        elif not self._has_failed and self._fetch(questions):
+            return
+        self._has_failed = True
+        raise Restart
+
+    def _fetch(self, questions: list[Question]) -> bool:
+        """Whether the server has answered. An exception, such as that of a signal's handler, goes past the method."""
+        query, began = fetch_of(questions, None), monotonic()
+        try:
+            if self._pid != os.getpid():
+                refuse_in_child(self._pid)
+            result = self._read(encode(query), LINEARIZABLE, None)
+            answer = result and decode_result(result)
+        except BaseException as error:
+            # After a ValueError, a key is invalid or the cluster runs another state machine. The batch will say which.
+            if not isinstance(error, ValueError) or is_from_signal(error):
+                self._interrupt = error
+            return False
+        finally:
+            self.waited_s = monotonic() - began
+        if type(answer) is not Fetched:
+            return False
+        self._revision = answer.revision
+        if answer.rows:
+            self._answers.update(zip(query.keys, answer.rows, strict=False))
+        if answer.pages:
+            self._answers.update(zip(query.pages, answer.pages, strict=False))
+        if answer.counts:
+            self._answers.update(zip(query.counts, answer.counts, strict=False))
+        return True

@@ -131,6 +131,10 @@ def _why_no_founders(evidence: Evidence) -> str:
     if found < expect:
         more = counted(expect - found, "more server")
         return f"a new cluster takes {expect} servers, and it finds {found}: start {more}"
+    earlier = [one.node for one in others if one.is_survivor and not _tells_settings(one)]
+    if earlier and (lacking := _lacking_replacements(evidence)):
+        more = counted(lacking, "more empty server")
+        return f"{escaped(earlier[0])} runs an earlier release, which keeps its data until you start {more}"
     sets = _founder_sets({one.id: one for one in (own, *others)}, evidence)
     unfit = {one.id: one.node for one in others if _tells_settings(one) and one.bootstrap_expect != expect}
     # A survivor that is missing from the founders' list joins them later.

@@ -17,6 +17,7 @@ RAFT = RaftStatus(commit_index=9, applied_index=9)
 SURVIVOR = Standing("a", "a", "a:1", "old", "", False, 2, 9, 9, level=5, known_level=7, unshipped_max_s=11.0)
 SURVIVOR = replace(SURVIVOR, bootstrap_expect=3, peer_options=("app:1",))
 RESTART_S = 100.0
+KEEPS_DATA = {"last_index": 9, "auto_recover_fault": ""}
 
 
 def beside_two(**fields):
@@ -68,7 +69,8 @@ def test_empty_servers_of_the_previous_release_count():
         ({"unshipped_max_s": None}, "without --backup-to"),
         ({"cluster_id": "a neighbour"}, "it finds 1"),
         ({"id": "one server at two addresses"}, "it finds 2"),
-        ({"last_index": 9, "auto_recover_fault": ""}, "may only be restarting"),
+        (KEEPS_DATA | {"known_level": 7, "bootstrap_expect": 3, "peer_options": ("app:1",)}, "may only be restarting"),
+        (KEEPS_DATA, "runs an earlier release, which keeps its data until you start 1 more empty server"),
     ],
 )
 def test_a_survivor_stays_beside_servers_that_replace_no_majority(fields, why):

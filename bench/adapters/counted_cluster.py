@@ -36,6 +36,8 @@ _START_S: Final = 1_200
 _SETTLING_S: Final = 3.0
 """After an election, the servers spread gossip for a while."""
 _VALUE: Final = b"x" * 100
+_WARMING_ROWS: Final = 1_000
+_WARMING_STEP: Final = 100
 _VISITORS: Final = 8
 _VISITS: Final = "buy", "article", "article", "shelf", "article", "article", "article", "article", "shelf", "article"
 
@@ -63,6 +65,7 @@ class CountedCluster:
         """Once they run under valgrind, the leader comes first."""
         self._processes = ExitStack()
         self._random = Random(0)
+        self._is_budget_used_up = False
         folder.mkdir()
         write_users(folder)
 
@@ -102,6 +105,8 @@ class CountedCluster:
 
     def measure(self, load: CountedLoad, rounds: int) -> list[Count]:
         """Warm up with one round of a load, and return the count of each further round."""
+        if load.writes_packed_rows and not self._is_budget_used_up:
+            self._use_up_budget()
         with self._work_of(load) as (work, clients):
             self._clock.advance(LONG_REST_S)
             if load.is_repeatable:
@@ -115,6 +120,16 @@ class CountedCluster:
                 counts.append(Count(*((end - start) / load.calls for start, end in zip(before, after, strict=True))))
                 before = after
         return counts
+
+    def _use_up_budget(self) -> None:
+        """Bring the servers to the state in which each write causes as much packing as it will in the long run.
+
+        After a start, a server has room to spare or has too much unpacked, depending on what its snapshot holds. Its
+        first few hundred writes then pack nothing, or each packs a whole block.
+        """
+        self._is_budget_used_up = True
+        for _ in range(_WARMING_ROWS // _WARMING_STEP):
+            self._clock.during(partial(self._call, "change_together", _WARMING_STEP))
 
     def _program(self, *prefix: str) -> list[str]:
         return [

@@ -28,6 +28,8 @@ class CountedLoad:
     """How much time passes at the end of a round, so that the followers catch up. Idle timers are counted meanwhile."""
     is_repeatable: bool = True
     """If it is not, the load has one round and no warm-up."""
+    writes_packed_rows: bool = False
+    """If it does, the servers first use up their budget for rows that are not packed."""
 
 
 def call_loads() -> list[CountedLoad]:
@@ -60,9 +62,15 @@ def work_loads() -> list[CountedLoad]:
         CountedLoad("packed: a lookup by key", "lookup", 50),
         CountedLoad("packed: a lookup by index", "lookup_by_index", 40),
         CountedLoad("packed: a page of 20 rows by index", "page", 30),
-        CountedLoad("packed: a change by key", "change", 20),
-        CountedLoad("packed: a request to Flask, 8 visitors, 90 % reads", "visit", 200, WEB),
-        CountedLoad("packed: random updates in one command, for each row", "update", 100, rest_s=LONG_REST_S),
+        CountedLoad("packed: a change by key", "change", 40, writes_packed_rows=True),
+        CountedLoad("packed: a request to Flask, 8 visitors, 90 % reads", "visit", 200, WEB, writes_packed_rows=True),
+        CountedLoad(
+            "packed: random updates in one command, for each row",
+            "update",
+            100,
+            rest_s=LONG_REST_S,
+            writes_packed_rows=True,
+        ),
         CountedLoad(
             "packed: a large delete, for each row", "delete", DELETED_ROWS, rest_s=LONG_REST_S, is_repeatable=False
         ),

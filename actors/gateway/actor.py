@@ -191,7 +191,10 @@ class Gateway(Actor):
         request = self._calls.admit(msg)
         if isinstance(request, Response):
             if change := self._change_of(msg, sender):
-                change.log(DENIED) if request.code == Code.REFUSED else log_answer(change, request.code)
+                if request.code == Code.REFUSED:
+                    change.log(DENIED)
+                else:
+                    log_answer(change, request.code)
             self.context.reply(sender, request)
         elif request.op in _FOR_RAFT:
             if request.op == RESTORE_STEP and not only_stages(request.payload):

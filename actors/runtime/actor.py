@@ -297,7 +297,7 @@ class Sender(Struct, frozen=True, gc=False):
     routing_id: bytes | None = None
     """Identifies a client at the links; None for an actor."""
     key_file: str = ""
-    """Names a client's limited key file, whose connections share their limits.  The gateway sets it."""
+    """Names a client's limited key file, whose connections share their limits.  Admission sets it."""
 
     @property
     def client(self) -> bytes | str:

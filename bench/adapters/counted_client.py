@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cached_property
@@ -32,6 +31,7 @@ FILL_STEP: Final = 2_000
 TIMEOUT_S: Final = 600
 
 _last_job_runs = Event()
+_jobs_to_run: set[int] = set()
 
 
 @dataclass
@@ -95,7 +95,8 @@ class Site(Replicated, name="site"):
 
 
 def _function(job: int) -> None:
-    if job == 1:
+    _jobs_to_run.discard(job)
+    if not _jobs_to_run:
         _last_job_runs.set()
 
 
@@ -118,8 +119,7 @@ class _Service(Replicated, name="service"):
 
     @command
     def add_jobs(self, count: int) -> None:
-        """Jobs count down to 1."""
-        for job in range(count, 0, -1):
+        for job in range(count):
             self.jobs.append(job)
 
     @command
@@ -254,11 +254,10 @@ class Calls:
     def _work_off(self, jobs: int, handler: Callable[[int], Any], concurrency: int) -> None:
         self._service.add_jobs(jobs)
         _last_job_runs.clear()
+        _jobs_to_run.update(range(jobs))
+        # A stop lets the jobs end that have begun, but it would put back those that are only claimed.
         with consume(self._service.jobs, handler, concurrency=concurrency):
             _last_job_runs.wait()
-            # Jobs that run side by side end in any order, and a stop would put the unfinished ones back.
-            while self._service.jobs_left():
-                time.sleep(0.05)
         _expect(self._service.jobs_left() == 0, "an empty queue")
 
 

@@ -99,7 +99,9 @@ class MapBlock(Struct, eq=False, gc=False):
             keys = keys[bisect_left(keys, start) : bisect_left(keys, end)]
             if self.stale:
                 keys = [key for key in keys if key not in self.stale]
-            if hot and (beside := self._beside(number, hot)):
+            if hot and not keys:  # The new items of a queue come after its page, and most readers take only a few.
+                pairs, keys = self.hot, self._keys_beside(number, hot)
+            elif hot and (beside := self._beside(number, hot)):
                 pairs, keys = {**pairs, **beside}, sorted([*keys, *beside])
             yield _run(pairs, keys[::step])
 
@@ -160,10 +162,13 @@ class MapBlock(Struct, eq=False, gc=False):
         return pairs
 
     def _beside(self, number: int, hot: list[bytes]) -> dict[bytes, bytes]:
-        """The pairs of those of these sorted hot keys that lie in the range of a page."""
+        return {key: self.hot[key] for key in self._keys_beside(number, hot)}
+
+    def _keys_beside(self, number: int, hot: list[bytes]) -> list[bytes]:
+        """Those of these sorted hot keys that lie in the range of a page."""
         first = bisect_left(hot, self.pages[number].first) if number else 0
         end = bisect_left(hot, self.pages[number + 1].first) if number + 1 < len(self.pages) else len(hot)
-        return {key: self.hot[key] for key in hot[first:end]}
+        return hot[first:end]
 
 
 def _run(pairs: Mapping[bytes, bytes], keys: list[bytes]) -> Iterator[tuple[bytes, bytes]]:

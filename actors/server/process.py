@@ -63,6 +63,9 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
     port = second_port(config, ports_at(host, remembered))
     bind = format_address(host, port)
     options = "".join([*_protecting_options(config, newer_key), *_shared_options(config)])
+    if config.auto_recover and config.bootstrap_expect:  # It cannot act without the settings of founders.
+        options += f" --bootstrap-expect {config.bootstrap_expect}"
+        options += "".join(f" --peer {quote(peer)}" for peer in config.peers if peer != identity.address)
     if config.etcd:
         options += f" --etcd {quote(str(_second_etcd(config, port)))}"
     lines.append(

@@ -43,8 +43,8 @@ SHOWN_MAX: Final = 3
 
 _ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
 _ADVICE_TO_WAIT: Final = (
-    "--auto-recover restores the cluster once empty servers have replaced the missing ones, unless those return with "
-    "their data; `health` says what it waits for"
+    "--auto-recover restores the cluster unless the missing servers return with their data; after a few seconds, "
+    "`health` warns of what it waits for"
 )
 _ADVICE_BESIDE_ANOTHER: Final = (
     "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "

@@ -84,6 +84,16 @@ def test_one_more_server_backs_up_like_this_one() -> None:
     assert text.endswith(" --backup-key b.key --backup-to /mnt/shop --backup-keep 2")
 
 
+def test_one_more_server_can_recover_the_cluster_like_this_one() -> None:
+    """Automatic recovery needs the number of founders, and peers that still answer when this server is gone."""
+    peers = ("127.0.0.1:7946", "127.0.0.1:7956")
+    config = NodeConfig(data_dir=Path("d"), auto_recover=True, bootstrap_expect=3, peers=peers)
+    line = banner(config, Identity("f" * 32, "one", peers[0], boot=1)).splitlines()[-1]
+
+    assert {"--auto-recover", "--bootstrap-expect"} <= set(line.split())
+    assert [line.count(f"--peer {peer}") for peer in peers] == [1, 1]
+
+
 def test_the_line_can_be_pasted(monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder with a blank in its name is one word."""
     monkeypatch.setattr(banner_module, "second_port", lambda config, members: 7956)

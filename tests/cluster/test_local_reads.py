@@ -6,8 +6,9 @@ from time import monotonic
 
 import pytest
 
-from quorate import Refused, SyncClient
+from quorate import Refused, Replicated, SyncClient, Table, command, query
 from quorate.internals import async_client, has_local_socket
+from quorate.testing import Servers
 from storage.kv.messages.commit_protocol import Fetch
 from storage.kv.messages.protocol import decode_result, encode
 from tests.support.command import environment
@@ -137,3 +138,29 @@ with Servers() as servers, SyncClient(*servers.addresses, timeout_s=240) as clie
 def test_the_servers_span_is_below_that_of_the_query():
     said = subprocess.check_output([sys.executable, "-c", TRACED], env=environment({}), timeout=DEADLINE_S)
     assert said.split() == [b"leader", b"True"]
+
+
+def test_a_query_runs_twice_only_when_it_first_outgrows_one_fetch():
+    runs = []
+
+    class Chain(Replicated, name="chain"):
+        links: Table[int, int]
+
+        @command
+        def fill(self) -> None:
+            self.links.update({key: (key * 7 + 13) % 97 for key in range(97)})
+
+        @query
+        def follow(self, steps: int) -> int:
+            runs.append(steps)
+            key = 2
+            for _ in range(steps):
+                key = self.links[key]
+            return key
+
+    with Servers(1) as servers, SyncClient(*servers.addresses, timeout_s=DEADLINE_S) as client:
+        wait_until("the client has a local socket", lambda: has_local_socket(client))
+        chain = Chain.on(client)
+        chain.fill()
+        assert [chain.follow(steps) for steps in (3, 3, 1, 1, 3, 3, 1, 3)] == [69, 69, 27, 27, 69, 69, 27, 69]
+    assert runs == [3, 3, 1, 1, 3, 3, 3, 1, 3]

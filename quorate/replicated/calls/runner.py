@@ -1,6 +1,6 @@
 """`Runner`: takes a call from a thread or a task to its outcome.
 
-A blocking query first tries the short path (single_fetch.py). Any other call goes through its instance's batcher
+Most blocking queries take the short path (single_fetch.py). Any other call goes through its instance's batcher
 (batchers.py), where it shares a batch with others. If it is long, or others hold it up, it comes back unanswered and
 continues alone. No method runs on a SyncClient's own thread, where it would hold up the renewal of leases.
 """
@@ -81,11 +81,11 @@ class Runner(Struct):
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
         client = self._client
         assert isinstance(client, SyncClient), "the backend has refused a Client"
-        hub, waited_s = hub_of_caller(), 0.0
+        hub, waited_s, on_trial = hub_of_caller(), 0.0, None
         if isinstance(method, Invocation) and method.is_query:
             batcher: ThreadBatcher = self._batchers.of_queries(ThreadBatcher, scope, hub)
             if method.habits.batched_calls > 0:
-                method.habits.batched_calls -= 1
+                on_trial = method.habits
             elif guard is None and not is_observed() and (read := local_reader_of(client)):
                 short = SingleFetch(method, read, self._batchers.pid)
                 if (outcome := self._run_short(batcher, short, hub)) is not None:
@@ -106,6 +106,8 @@ class Runner(Struct):
                     batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
             finally:
                 call.is_over = True
+                if on_trial and call.fetches <= 1:
+                    on_trial.batched_calls -= 1
                 if hub is not None:
                     stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
             return call.outcome()

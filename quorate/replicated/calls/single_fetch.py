@@ -1,8 +1,8 @@
 """`SingleFetch`: the short path of a blocking query that needs only one fetch from its host's server.
 
-Most queries are like that, and a batch with its snapshot would add half to their processor time in the client. If a
-query turns out to need a second fetch, its run is discarded and a batch runs it again. The next calls of that method
-then go straight to a batch.
+Most queries are like that, and a batch with its snapshot would add half to their processor time in the client. A method
+takes this path once a batch has answered it with one fetch. If a later call needs a second fetch after all, its run is
+discarded and a batch runs it again. The next calls of that method then go straight to a batch.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from transport.protocol import LINEARIZABLE
 from transport.util.interrupts import is_from_signal, is_thrown_in
 
 BATCHED_CALLS: Final = 1_000
-"""After a query has needed more, so many calls of its method go to a batch before one tries the short path again."""
+"""After a query has needed more, so many calls must do with one fetch before it takes the short path again."""
 
 
 class SingleFetch:

@@ -116,8 +116,8 @@ class Habits:
         """Whether its runs must tell which record has which (quorate/replicated/encoding/unknown_fields.py)."""
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
-        self.batched_calls = 0
-        """How many more calls of a query skip the short path (quorate/replicated/calls/single_fetch.py)."""
+        self.batched_calls = 1
+        """How many more calls of a query must do with one fetch before it takes the short path (`SingleFetch`)."""
         self.was_compared = False
         """Whether a direct call has been repeated, to find the keys that the method makes up."""
         self.opening: Opening | OpeningLookup | None = None

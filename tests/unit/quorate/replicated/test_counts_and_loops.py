@@ -11,6 +11,7 @@ import pytest
 
 from quorate import Client, SyncClient, Table
 from quorate.replicated.calls import costs
+from quorate.replicated.following import stale
 from quorate.testing import MemoryClient, Servers, count_requests
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch
@@ -169,13 +170,17 @@ async def test_a_loop_takes_few_requests_while_the_store_moves_on(loop):
 
 @pytest.mark.slow
 def test_a_stale_loop_beyond_the_copy_takes_few_requests(monkeypatch):
-    read_stale, asked = Client.read_stale, []
+    asked = []
 
-    def noting(client, query, **options):
-        asked.append(isinstance(kv.decode_query(query), Fetch))
-        return read_stale(client, query, **options)
+    def noting(read):
+        def noted(client, query, **options):
+            asked.append(isinstance(kv.decode_query(query), Fetch))
+            return read(client, query, **options)
 
-    monkeypatch.setattr(Client, "read_stale", noting)
+        return noted
+
+    monkeypatch.setattr(Client, "read_stale", noting(Client.read_stale))
+    monkeypatch.setattr(stale, "read_nearest", noting(stale.read_nearest))
     with Servers(1) as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
         for loop in ("finds", "counts", "second pages", "merge", "nested"):
             blog = Blog.on(client, loop.replace(" ", "-"))

@@ -70,7 +70,7 @@ MUTANTS = {
     "rows expire early": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
     "rows expire late": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
-    "lookups are not validated": Mutant("indexes", commits._changed, "in _lookups(commit)", "in ()"),
+    "lookups are not validated": Mutant("indexes", commits._changed, ":= _lookups(commit)", ":= ()"),
     "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if one[2] and not holds("),
     "counts are not validated": Mutant("counts", commits._changed, "if Lookups(", "if False and Lookups("),
     "a lost claim commits": Mutant(

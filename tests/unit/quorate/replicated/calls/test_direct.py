@@ -62,6 +62,7 @@ def shop(client):
 
     made = Shop.on(client, uuid4().hex)
     made.change(lambda self: self.items.update({key: Item((7 * key + 13) % 499) for key in range(500)}))
+    made.read(lambda self: self.total)  # After a call with one fetch, the method takes the short path.
     return made
 
 
@@ -99,7 +100,7 @@ def test_a_command_or_a_query_with_one_fetch_runs_once(shop, kind, work):
 
 
 @pytest.mark.parametrize("work", [walk, lambda self: len([*self.items.values()])])
-def test_a_query_with_several_fetches_is_repeated_only_in_its_first_call(shop, work):
+def test_a_query_that_outgrows_one_fetch_is_repeated_only_in_that_call(shop, work):
     """That call shows that the method needs more than the short path."""
     for expected in (2, 1, 1):
         runs = []

@@ -439,12 +439,9 @@ class ClientCalls:
         if not call.commands:
             return call.response((0, 0))
         # Only clients of the links are counted here, because HTTP and etcd's API count their own.
-        if self.rate and sender.routing_id and call.kind is not RequestKind.OPEN:
-            return (
-                call
-                if call.apply_rate_limit(self.rate)
-                else Response(call.id, Code.OVERLOADED, OVER_RATE, self.rate.why)
-            )
+        rate = self.rate
+        if rate and sender.routing_id and call.kind is not RequestKind.OPEN and not call.apply_rate_limit(rate):
+            return Response(call.id, Code.OVERLOADED, OVER_RATE, rate.why)
         return call
 
     def end(

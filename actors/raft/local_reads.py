@@ -6,9 +6,10 @@ Raft tries a read only once and sets no timer for it, because its client waits o
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from actors.gateway.admission.calls import is_short_read
+from actors.raft.apply.applier import SHORT_KEYS
 from actors.raft.core.messages import Read
 from transport.protocol import AGE_UNKNOWN_MS, GATEWAY, LimitedRequest, Request, Response
 
@@ -17,9 +18,6 @@ if TYPE_CHECKING:
     from actors.raft.apply.applier import Answer
     from actors.runtime.actor import Context, Sender
 
-_FIRST_KEY: Final = -(1 << 62)
-"""The keys count down from here. The gateway's keys are positive, and those of restoring.py count down from -1."""
-
 
 class LocalReads:
     """The open reads of one incarnation of the raft actor. Each connection has one request at a time."""
@@ -27,7 +25,8 @@ class LocalReads:
     def __init__(self, context: Context, calls: ClientCalls) -> None:
         self._context = context
         self._calls = calls
-        self._next_key = _FIRST_KEY
+        self._next_key = SHORT_KEYS
+        """It counts down. The gateway's keys are positive, and those of restoring.py count down from -1."""
         self.open: dict[int, ClientCall] = {}
 
     def take(self, msg: Request | LimitedRequest, sender: Sender, *, is_leader: bool) -> Read | None:

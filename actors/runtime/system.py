@@ -346,6 +346,7 @@ class Cell:
         self.is_being_killed = False
         self.watchers: set[str] = set()
         self.inbox = Inbox(system.zmq_context, name, system.limits)
+        self._mailbox, self._taken = self.inbox.mailbox, self.inbox.taken
         self._system = system
         self._clock = system.clock
         self._watch = system.handler_watch
@@ -478,32 +479,38 @@ class Cell:
 
     # --- mail ---
 
-    def take_turn(self, max_messages: int) -> bool:
-        """Handle up to `max_messages`, then call `on_turn_end`.  True when more may be waiting."""
+    def take_turn(self, max_messages: int, now: float) -> float:
+        """Handle up to `max_messages`, then call `on_turn_end`.
+
+        Takes and returns the time, so that the clock is read only once between two handlers.
+        """
         life = self._life
         if life is None:
-            return False
-        mailbox, taken = self.inbox.mailbox, self.inbox.taken
+            return now
+        mailbox, taken = self._mailbox, self._taken
         handled = 0
         while mailbox.depth or taken:
             if handled == max_messages or not self.is_running or life.coroutines >= self._coroutines_max:
                 break
-            self._handle(life, taken.popleft() if taken else mailbox.take())
+            now = self._handle(life, taken.popleft() if taken else mailbox.take(), now)
             handled += 1
-        if handled and life.turn_end is not None and self.is_running:
-            watch, clock = self._watch, self._clock
-            began = clock()
-            watch.current = running = (life.label, "on_turn_end", began)
+        if handled and life.turn_end and self.is_running:
+            watch = self._watch
+            watch.current = running = (life.label, "on_turn_end", now)
             try:
                 life.turn_end()
             except Exception as error:
                 self.crash(error)
             watch.current = None
-            if clock() - began >= watch.slow_s:
+            began, now = now, self._clock()
+            if now - began >= watch.slow_s:
                 watch.finished(running)
-        return handled == max_messages
+        if handled == max_messages:
+            self._system.scheduler.add(self)
+        return now
 
-    def _handle(self, life: Life, frame: bytes) -> None:
+    def _handle(self, life: Life, frame: bytes, began: float) -> float:
+        """Handle one frame from this time on, and return the time afterwards."""
         ask, size = read_prefix(frame)
         body_at = PREFIX_BYTES + size
         head = frame[PREFIX_BYTES:body_at]
@@ -512,11 +519,11 @@ class Cell:
             msg = decode(frame[body_at:])
         except (WireError, *UNDECODABLE) as error:
             self._system.bury(*origin_of(frame), "it does not decode", to=self.name, detail=str(error))
-            return
+            return began
         if kind == TIMER_DUE:
             timer = life.timers.get(msg.timer)
             if timer is None:
-                return  # cancelled meanwhile
+                return began  # cancelled meanwhile
             msg = timer.take()
         handler = life.handlers.get(type(msg))
         if ask:
@@ -525,9 +532,8 @@ class Cell:
             life.note_ask(sender)
         if handler is None:
             self._refuse_unhandled(life, kind, sender)
-            return
-        watch, clock = self._watch, self._clock
-        began = clock()
+            return began
+        watch = self._watch
         watch.current = running = (life.label, kind, began)
         try:
             result = handler(msg, sender)
@@ -538,8 +544,9 @@ class Cell:
         else:
             self.handled += 1
         watch.current = None
-        if clock() - began >= watch.slow_s:
+        if (now := self._clock()) - began >= watch.slow_s:
             watch.finished(running)
+        return now
 
     def _read_head(self, packed: bytes) -> _Known:
         head = read_head(packed)
@@ -629,25 +636,23 @@ class Scheduler:
 
     def run(self) -> None:
         """Serve the queue; what is left has its turn when the event loop has served sockets and timers."""
-        limits, queue, clock = self._limits, self._queue, self._clock
-        until = clock() + limits.scheduler_run_s
-        turns = 0
+        limits, queue, turns = self._limits, self._queue, 0
+        began = now = self._clock()
         try:
-            while queue and turns < limits.scheduler_turns:
+            while queue and turns < limits.scheduler_turns and now - began < limits.scheduler_run_s:
                 cell = queue.popleft()
                 # Before its turn, in which it may send to itself.
                 cell.queued = False
                 turns += 1
-                if cell.take_turn(limits.turn_messages):
-                    self.add(cell)
-                if queue and clock() >= until:
-                    break
+                now = cell.take_turn(limits.turn_messages, now)
         finally:
             # One run at a time is due: if each callback from outside left one more, sockets would wait ever longer.
             if self._next_run is not None:
                 self._next_run.cancel()
-            self.is_awake = bool(queue) and not self._closed
-            self._next_run = self._loop.call_soon(self.run) if self.is_awake else None
+            if queue and not self._closed:
+                self.is_awake, self._next_run = True, self._loop.call_soon(self.run)
+            else:
+                self.is_awake, self._next_run = False, None
 
 
 class DeadLetter(NamedTuple):

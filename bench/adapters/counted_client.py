@@ -66,11 +66,6 @@ class Site(Replicated, name="site"):
         return user.visits
 
     @command
-    def visit_all(self, keys: list[int]) -> None:
-        for key in keys:
-            self.visit(key)
-
-    @command
     def buy(self, name: str, key: int) -> _User:
         user = self.users[key]
         user.credit -= 1
@@ -216,9 +211,6 @@ class Calls:
     def change(self, calls: int) -> None:
         for key in self._keys(calls):
             self._site.visit(key)
-
-    def change_together(self, rows: int) -> None:
-        self._site.visit_all(self._keys(rows))
 
     def update(self, rows: int) -> None:
         self._site.put({key: _user(key, self._random.randrange(10**9)) for key in self._keys(rows)})

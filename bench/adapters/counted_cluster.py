@@ -129,7 +129,7 @@ class CountedCluster:
         """
         self._is_budget_used_up = True
         for _ in range(_WARMING_ROWS // _WARMING_STEP):
-            self._clock.during(partial(self._call, "change_together", _WARMING_STEP))
+            self._clock.during(partial(self._call, "update", _WARMING_STEP))
 
     def _program(self, *prefix: str) -> list[str]:
         return [

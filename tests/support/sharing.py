@@ -34,9 +34,9 @@ def watch_sharing(patch):
     servers = cache(lambda system: _Server(system, changes))
     take_turn, run, run_on_stop = Cell.take_turn, Life.run, Cell._run_on_stop
 
-    def watched_turn(cell, max_messages):
+    def watched_turn(cell, max_messages, now):
         with servers(cell._system).step(cell.name):
-            return take_turn(cell, max_messages)
+            return take_turn(cell, max_messages, now)
 
     def watched(life, coro):
         return _Steps(coro, partial(servers(life.system).step, life.name))

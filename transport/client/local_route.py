@@ -173,8 +173,10 @@ def _receive(socket: UnixSocket, until: float) -> bytes:
     data = _receive_some(socket, until)
     while len(data) < LENGTH.size:
         data += _receive_some(socket, until)
-    parts = [data[LENGTH.size :]]
-    missing = LENGTH.unpack_from(data)[0] - len(parts[0])
+    first = data[LENGTH.size :]
+    if (missing := LENGTH.unpack_from(data)[0] - len(first)) <= 0:
+        return first
+    parts = [first]
     while missing > 0:
         parts.append(_receive_some(socket, until))
         missing -= len(parts[-1])

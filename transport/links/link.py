@@ -111,7 +111,7 @@ class Link:
         self.session = next(_sessions)
         self._sequence = 0
         self._told_cluster: str | None = None  # the cluster this server was of when it last said who it is
-        self._under_way: deque[tuple[int, int]] = deque()  # (sequence, bytes)
+        self._under_way: list[int] = []  # the sizes of the latest frames, which are not acknowledged yet
         self._under_way_bytes = 0
         self._shut_since: float | None = None  # since when the window refuses
 
@@ -140,11 +140,8 @@ class Link:
         self.last_used = now = self._clock()
         if self.state is not _UP:
             return self._hold(letter, now)
-        limits, sequence = self._limits, self._sequence + 1
-        if (
-            len(self._under_way) >= limits.window_frames
-            or self._under_way_bytes + len(letter.body) > limits.window_bytes
-        ):
+        limits, under_way, sequence = self._limits, self._under_way, self._sequence + 1
+        if len(under_way) >= limits.window_frames or self._under_way_bytes + len(letter.body) > limits.window_bytes:
             self._refuse_at_window(now)
             return False
         cluster_id = self._stamp.cluster_id()
@@ -166,14 +163,14 @@ class Link:
             return False
         self._told_cluster = cluster_id
         self._sequence = sequence
-        self._under_way.append((sequence, size))
+        under_way.append(size)
         self._under_way_bytes += size
         self.frames += 1
         self.bytes_to[letter.to] += size
         # Sending may have consumed the only sign of an acknowledgement, or of the question who this server is. To look
         # each time would cost a third of what sending does. A lost connection is no matter here: sending fails then.
         if (
-            len(self._under_way) >= limits.ack_frames
+            len(under_way) >= limits.ack_frames
             or self._under_way_bytes >= limits.ack_bytes
             or now - self._looked_at >= _LOOK_PERIOD_S
         ):
@@ -304,8 +301,9 @@ class Link:
             self._acknowledged(header.sequence)
 
     def _acknowledged(self, sequence: int) -> None:
-        while self._under_way and self._under_way[0][0] <= sequence:
-            self._under_way_bytes -= self._under_way.popleft()[1]
+        arrived = max(0, len(self._under_way) - (self._sequence - sequence))
+        self._under_way_bytes -= sum(self._under_way[:arrived])
+        del self._under_way[:arrived]
         self._shut_since = None
 
     def stats(self) -> dict[str, Any]:

@@ -21,7 +21,7 @@ No clock and no I/O. Rules:
 import heapq
 from collections import deque
 from collections.abc import Collection, Sequence
-from typing import NoReturn
+from typing import Final, NoReturn
 from zlib import crc32
 
 from actors.raft.apply.replays import Place, StateLostError
@@ -53,6 +53,9 @@ Answer = tuple[int, str, bytes]
 
 Query = tuple[int, bytes]
 """(the gateway's key, query)."""
+
+SHORT_KEYS: Final = -(1 << 62)
+"""The keys below this belong to local reads, whose queries are known to be short (actors/raft/local_reads.py)."""
 
 _Waiting = tuple[int, int, Query, bytes]
 """A read: (the index it waits for, how many came before it, the query, what its answer begins with)."""
@@ -233,7 +236,8 @@ class Applier:
     def read_now(self, query: Query, attestation: bytes = b"") -> None:
         """Answer a query from the state as it is, in this turn or one of the next."""
         is_crowded = self._read_bytes >= READ_BYTES_PER_TURN or bool(self._due)
-        if is_long_read(query[1]) or ((is_crowded or self._long) and self._is_large(query[1])):
+        is_long = query[0] >= SHORT_KEYS and is_long_read(query[1])
+        if is_long or ((is_crowded or self._long) and self._is_large(query[1])):
             self._long.append((query, attestation))
             self.has_due = True
         elif is_crowded:

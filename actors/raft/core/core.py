@@ -185,7 +185,7 @@ class RaftCore:
             Heartbeat: self._on_heartbeat,
             HeartbeatReply: self._on_heartbeat_reply,
             ReadIndex: self.reads.on_request,
-            ReadIndexReply: lambda _, reply: self.reads.on_reply(reply),
+            ReadIndexReply: self.reads.on_reply,
             SnapshotChunk: self._on_snapshot_chunk,
             LevelChunk: partial(self._on_levelled, self._on_snapshot_chunk),
             SnapshotReply: self._on_snapshot_reply,

@@ -166,7 +166,7 @@ class Reads:
         is_quorum = state.configurations.latest.is_quorum((state.self_id, peer))
         return is_quorum and self._leader.is_established and not state.is_closed
 
-    def on_reply(self, reply: ReadIndexReply) -> None:
+    def on_reply(self, _peer: str, reply: ReadIndexReply) -> None:
         """The leader answered a request of ours."""
         remote = self._remote.pop(reply.request, None)
         if remote is None:

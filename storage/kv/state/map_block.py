@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import compress
 from operator import attrgetter
 from sys import maxsize
 from typing import Final
@@ -63,15 +64,14 @@ class MapBlock(Struct, eq=False, gc=False):
         value = self.hot.get(key)
         if value is not None or not self.pages or key in self.stale:
             return value
-        page = self.pages[self._number_of(key)]
-        return None if page.is_large and key != page.first else page.read().get(key)
+        return self.pages[bisect_right(self.pages, key, 1, key=_FIRST) - 1].get(key)
 
     def take_cold(self, key: bytes) -> bytes | None:
         """Take a key that is not hot out of the pages; returns its value. `count` stays as it is."""
         if not self.pages or key in self.stale:
             return None
         page = self.pages[number := self._number_of(key)]
-        value = None if page.is_large and key != page.first else page.read().get(key)
+        value = page.get(key)
         if value is not None:
             if page.count == 1:
                 self.pages = self.pages[:number] + self.pages[number + 1 :]
@@ -94,16 +94,18 @@ class MapBlock(Struct, eq=False, gc=False):
             yield _run(self.hot, hot[::step])
             return
         for number in self._numbers_of(start, end)[::step]:
-            pairs = self.pages[number].read()
-            keys = [*pairs]
-            keys = keys[bisect_left(keys, start) : bisect_left(keys, end)]
-            if self.stale:
-                keys = [key for key in keys if key not in self.stale]
+            keys, values = self.pages[number].read()
+            part = slice(bisect_left(keys, start), bisect_left(keys, end))
+            keys, values = keys[part], values[part]
+            if self.stale and not self.stale.keys().isdisjoint(keys):
+                is_current = [key not in self.stale for key in keys]
+                keys, values = [*compress(keys, is_current)], [*compress(values, is_current)]
             if hot and not keys:  # The new items of a queue come after its page, and most readers take only a few.
-                pairs, keys = self.hot, self._keys_beside(number, hot)
+                yield _run(self.hot, self._keys_beside(number, hot)[::step])
             elif hot and (beside := self._beside(number, hot)):
-                pairs, keys = {**pairs, **beside}, sorted([*keys, *beside])
-            yield _run(pairs, keys[::step])
+                yield iter(sorted([*zip(keys, values, strict=True), *beside.items()])[::step])
+            else:
+                yield zip(keys[::step], values[::step], strict=True)
 
     def all_runs(self) -> Iterator[Iterator[tuple[bytes, bytes]]]:
         """All pairs in order. This goes past the cache, and so checks each page."""
@@ -119,7 +121,7 @@ class MapBlock(Struct, eq=False, gc=False):
         count = len(self.hot_keys(start, end))
         if self.pages:
             pages = [self.pages[number] for number in self._numbers_of(start, end)]
-            count += sum(_count(page.read(), start, end) for page in {*pages[:1], *pages[-1:]})
+            count += sum(_count(page.read()[0], start, end) for page in {*pages[:1], *pages[-1:]})
             count += sum(page.count for page in pages[1:-1]) - _count(self.stale, start, end)
         return count
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import struct
 import threading
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise
@@ -34,6 +35,13 @@ _OBJECT_BYTES: Final = 200
 """What Python's objects add to a page."""
 _ENCODING_BYTES: Final = 4
 """What MessagePack adds to a pair."""
+_MAP_HEAD_BYTES: Final = {0xDE: 3, 0xDF: 5}
+"""The size of a MessagePack map's head by its first byte. A map of up to 15 pairs has a head of one byte."""
+_ARRAY, _ARRAY_HEAD = 0xDD, struct.Struct(">BI")
+_decode: Final = msgpack.Decoder().decode
+
+Columns = tuple[list[bytes], list[bytes]]
+"""Keys in order, and their values in the same order. The lists may be shared, so nobody may change them."""
 
 
 class _ThreadState(threading.local):
@@ -92,12 +100,29 @@ class CompressedPage(Struct, array_like=True, eq=False, gc=False):
         except ZstdError:
             report_damage()
 
-    def read(self) -> Mapping[bytes, bytes]:
-        """The same through a cache of the latest pages."""
-        return self.unpack() if self.is_large else _cached(self)
+    def read(self) -> Columns:
+        """The keys in order and their values, through a cache of the latest pages. Raises DamagedPageError."""
+        if self.is_large:
+            self.check()
+            return [self.first], [self.data]
+        return _cached(self)
+
+    def get(self, key: bytes) -> bytes | None:
+        """The value of a key, or None if it is not in this page. Raises DamagedPageError."""
+        if self.is_large:
+            return self.read()[1][0] if key == self.first else None
+        keys, values = _cached(self)
+        at = bisect_right(keys, key) - 1
+        return values[at] if keys[at] == key else None
 
 
-_cached = lru_cache(_CACHED_PAGES)(CompressedPage.unpack)
+@lru_cache(_CACHED_PAGES)
+def _cached(page: CompressedPage) -> Columns:
+    """Decode the map as an array of twice as many items, because most readers want one pair and a dict hashes all."""
+    page.check()
+    encoded = this_thread.decompress(page.data)
+    items = _decode(_ARRAY_HEAD.pack(_ARRAY, 2 * page.count) + encoded[_MAP_HEAD_BYTES.get(encoded[0], 1) :])
+    return items[::2], items[1::2]
 
 
 def weight_of(pairs: Mapping[bytes, bytes]) -> int:

@@ -313,7 +313,8 @@ class SortedMap:
 
     def _is_above_all(self, key: bytes) -> bool:
         last = self._blocks[-1]
-        return key > self._firsts[-1] and key > max(chain(last.hot, last.pages[-1].read() if last.pages else (), [b""]))
+        cold = last.pages[-1].read()[0][-1] if last.pages else b""
+        return key > self._firsts[-1] and key > max(chain(last.hot, [cold]))
 
     def _extend(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
         while True:

@@ -164,3 +164,29 @@ def test_a_query_runs_twice_only_when_it_first_outgrows_one_fetch():
         chain.fill()
         assert [chain.follow(steps) for steps in (3, 3, 1, 1, 3, 3, 1, 3)] == [69, 69, 27, 27, 69, 69, 27, 69]
     assert runs == [3, 3, 1, 1, 3, 3, 3, 1, 3]
+
+
+class Register(Replicated, name="register"):
+    values: Table[int, int]
+
+    @command
+    def set(self, value: int) -> None:
+        self.values[0] = value
+
+    @query
+    def get(self) -> int:
+        return self.values.get(0, 0)
+
+
+@pytest.mark.slow
+def test_a_query_beside_a_leader_that_was_cut_off_sees_the_new_leaders_write(cluster):
+    old, others = cluster.form().leader(), cluster.followers()
+    with SyncClient(old.address, timeout_s=DEADLINE_S) as client:
+        wait_until("the client has a local socket", lambda: has_local_socket(client))
+        register = Register.on(client)
+        register.set(1)
+        assert [register.get(), register.get()] == [1, 1]  # The second call takes the short path.
+        cluster.isolate(old)
+        with SyncClient(cluster.leader(others).address, timeout_s=DEADLINE_S) as writer:
+            Register.on(writer).set(2)
+        assert register.get() == 2

@@ -98,7 +98,7 @@ groups:
           summary: "The replicas of {{ $labels.job }} differ"
           description: >-
             No resync will end it. `quorate replicas diff` shows the keys.
-            See docs/how-to/choose-a-store.md.
+            See docs/how-to/recovery.md.
 
       - alert: QuorateStoreInQuarantine
         expr: quorate_replica_quarantined == 1

@@ -15,12 +15,14 @@ if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
 CONTENTS: Final = "docs/README"
+MOVED: Final = "# This page has moved\n"
+"""The first line of a page that only keeps an old name working, because a released package points to that name."""
 
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
     """Append one hidden table of contents to the front page for each list of the manual's contents."""
-    if page.startswith("tests/"):
-        # The manual links to these tables of the tests, but they are not its pages.
+    if page.startswith("tests/") or source[0].startswith(MOVED):
+        # Links lead to these files, but they are not pages of the manual.
         source[0] = f"---\norphan: true\n---\n{source[0]}"
     if page != app.config.root_doc:
         return

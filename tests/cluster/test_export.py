@@ -434,10 +434,10 @@ def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
         shop.change(lambda it: it.users.clear())
         set_emails(shop, {2: "wrong"})
         shipped(server)
-        terminal.type(*(changed(line, ours) for line in commands("docs/how-to/undo.md")))
+        terminal.type(*(changed(line, ours) for line in commands("docs/how-to/recovery.md#Undo a mistake")))
         assert shop.emails() == emails
-        assert terminal.type(*commands("docs/how-to/sql.md")[:2]).strip() == "red|4"
-        terminal.type(*commands("docs/how-to/sql.md")[2:])
+        assert terminal.type(*commands("docs/how-to/sql.md#Query with SQL, or leave Quorate")[:2]).strip() == "red|4"
+        terminal.type(*commands("docs/how-to/sql.md#Query with SQL, or leave Quorate")[2:])
         assert "default,2,bob,red" in (terminal.folder / "users.csv").read_text()
         search, delete, compact = commands("docs/how-to/erasing.md")
         assert delete.split()[-1] in terminal.type(search)

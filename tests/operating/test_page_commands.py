@@ -66,7 +66,7 @@ def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
 
 def test_a_move_follows_until_ctrl_c(terminal, cluster, tmp_path):
     """A write during the move arrives."""
-    (move,) = commands("docs/how-to/moving.md")
+    (move,) = commands("docs/how-to/etcd.md#Move from etcd, and back")
     server, _ = form(cluster, count=2).servers
     with real_etcd(tmp_path / "etcd") as etcd, terminal.running(re.sub(r"etcd\d:2379", etcd, move)) as process:
         wait_until("the copy has caught up", lambda: "in step" in terminal.log)
@@ -78,11 +78,11 @@ def test_a_move_follows_until_ctrl_c(terminal, cluster, tmp_path):
 
 
 def timer_units(folder):
-    """Write the units of docs/how-to/schedulers.md and their job into the folder; returns the service's text."""
+    """Write the units of docs/how-to/singleton.md and their job into the folder; returns the service's text."""
     (folder / "quorate").symlink_to(BIN / "quorate")
     (folder / "report").write_text("#!/bin/sh\necho ran >>runs\n")
     (folder / "report").chmod(0o755)
-    for unit in blocks("docs/how-to/schedulers.md", "A systemd timer, or cron"):
+    for unit in blocks("docs/how-to/singleton.md", "A systemd timer, or cron"):
         (folder / Path(unit.text.split()[1]).name).write_text(unit.text.replace("/usr/local/bin", str(folder)))
     return (folder / "report.service").read_text()
 

@@ -1,4 +1,4 @@
-"""The programs of docs/how-to/move-a-table-in.md and the SQL of "Coming from SQL", with a PostgreSQL of their own."""
+"""The programs of docs/how-to/sql.md and the SQL of "Coming from SQL", with a PostgreSQL of their own."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.recipes
 
-PAGE = "docs/how-to/move-a-table-in.md"
+PAGE = "docs/how-to/sql.md#Move a table in from PostgreSQL or CSV"
 SHOP = "replicated/shop/default/"
 TABLE = """
 CREATE TABLE products (id bigserial, sku text, price numeric, added timestamptz, note text);

@@ -35,7 +35,7 @@ def test_the_demo(terminal, cluster):
 
 def test_three_hosts_found_one_cluster(cluster, tmp_path):
     """Each runs the same line with its own address."""
-    (start,) = commands("docs/how-to/start-servers.md", "Start servers on several hosts")
+    (start,) = commands("docs/how-to/deploy-servers.md", "Start servers on several hosts")
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type("quorate keys generate cluster.key", "cp cluster.key ../b", "cp cluster.key ../c")
     with ExitStack() as stack:
@@ -63,7 +63,7 @@ def test_a_token_opens_http(terminal):
 
 def test_a_server_answers_to_the_name_of_its_proxy(terminal):
     """It refuses other names."""
-    (start,) = commands("docs/how-to/proxy.md", "Serve HTTP through a proxy")
+    (start,) = commands("docs/how-to/tls.md", "Serve HTTP through a proxy")
     status = "curl -o /dev/null -w '%{{http_code}}' -H 'Host: {}' http://127.0.0.1:7947/v1/status"
     with terminal.serving(start):
         assert terminal.succeeds(status.format("kv.example.org")) == "200"

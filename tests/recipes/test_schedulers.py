@@ -1,4 +1,4 @@
-"""The schedulers of docs/how-to/schedulers.md, each with the software that it is for: one of them leads."""
+"""The schedulers of docs/how-to/singleton.md, each with the software that it is for: one of them leads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.recipes.recipe import Recipe
 from tests.support.cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PAGE = "docs/how-to/schedulers.md"
+PAGE = "docs/how-to/singleton.md"
 TTL_S = 3
 EVERY_S = 1
 """The schedule of the example."""

@@ -31,10 +31,21 @@ class Block:
         return re.findall(r"^\$ (.+)", self.text.replace("\\\n", ""), re.MULTILINE)
 
 
+def text_of(page: str) -> str:
+    """The text of a page such as "docs/how-to/recovery.md", or of a section such as "…/recovery.md#Undo a mistake"."""
+    file, _, title = page.partition("#")
+    text = (ROOT / file).read_text("utf-8")
+    if not title:
+        return text
+    _, heading, rest = text.partition(f"\n## {title}\n")
+    assert heading, f"{file} has no section {title!r}"
+    return heading + rest.partition("\n## ")[0]
+
+
 def blocks(page: str, heading: str | None = None) -> list[Block]:
-    """The blocks of a page such as "docs/how-to/locks.md", or those under one of its headings."""
+    """The blocks of a page or a section, or those under one of its headings."""
     found, current = [], ""
-    for title, indent, language, text in _HEADING_OR_BLOCK.findall((ROOT / page).read_text("utf-8")):
+    for title, indent, language, text in _HEADING_OR_BLOCK.findall(text_of(page)):
         if title:
             current = title
         elif heading in (None, current):
@@ -49,8 +60,8 @@ def commands(page: str, heading: str | None = None) -> list[str]:
 
 
 def programs(page: str) -> list[str]:
-    """The Python of a page."""
-    return re.findall(r"^```python\n(.*?)^```", PAGES[ROOT / page], re.MULTILINE | re.DOTALL)
+    """The Python of a page or a section."""
+    return re.findall(r"^```python\n(.*?)^```", text_of(page), re.MULTILINE | re.DOTALL)
 
 
 def one_with(page: str, text: str) -> str:

@@ -84,7 +84,10 @@ def test_a_row_is_read_and_corrected_by_its_usual_key(play, client, kind, key, t
 def test_the_manuals_commands_correct_row_7(play, client):
     shop = shop_of(client)
     shop.put(7, Item(price=5))
-    outputs = [play.text(*shlex.split(line)[1:]) for line in commands("docs/how-to/correct-a-row.md")]
+    outputs = [
+        play.text(*shlex.split(line)[1:])
+        for line in commands("docs/how-to/many-rows.md#Look at one row, and correct it")
+    ]
     assert (outputs[0], shop.all()) == ('{"price":"5"}', {7: Item(price="19.90")})
 
 

@@ -5,6 +5,7 @@ import re
 from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
 from actors.http.metrics import exposition
 from scripts.dashboard import dashboard
+from tests.support.pages import text_of
 from tests.unit.project.sources import ROOT
 
 FILES = ROOT / "deploy" / "monitoring"
@@ -31,7 +32,7 @@ def test_alerts_and_panels_use_metrics_that_exist():
 
 def test_the_repairs_are_listed_by_words_that_the_product_says():
     """A reader searches that page for the text of a message or the name of an alert."""
-    page = (ROOT / "docs/how-to/repair.md").read_text("utf-8")
+    page = text_of("docs/how-to/recovery.md#Find the repair")
     packages = ("actors", "commands", "quorate", "storage", "transport")
     code = "".join(path.read_text("utf-8") for package in packages for path in (ROOT / package).rglob("*.py"))
     alerts = re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text())

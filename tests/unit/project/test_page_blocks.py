@@ -85,32 +85,49 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
         "Change replicated classes": ["cluster/test_contributing.py::test_changing_replicated_classes"] * 3,
     },
-    "docs/how-to/make-a-key.md": {
+    "docs/how-to/cluster-key.md": {
         "Make a cluster key": [OPERATORS],
         "The key in a variable": [
             "cluster/test_key_text.py::test_a_server_and_commands_share_a_text_that_nothing_shows"
         ],
+        "Rotate the cluster key": [OPERATORS] * 2,
     },
-    "docs/how-to/rotate-the-key.md": {"Rotate the cluster key": [OPERATORS] * 2},
     "docs/how-to/limit-a-client.md": {
         "Key files for clients": [OPERATORS],
         "Tokens for HTTP": [COMMANDS + "test_a_token_opens_http"],
     },
-    "docs/how-to/tls.md": {"Turn on TLS": [TOOLS + "test_a_server_with_tls"] * 2},
-    "docs/how-to/proxy.md": {
+    "docs/how-to/tls.md": {
+        "Turn on TLS": [TOOLS + "test_a_server_with_tls"] * 2,
         "Serve HTTP through a proxy": [
             "page/test_proxy.py::test_a_site_behind_nginx_hears_of_changes_and_writes",
             COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
-        ]
+        ],
     },
-    "docs/how-to/start-servers.md": {
-        "Start servers on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"]
+    "docs/how-to/deploy-servers.md": {
+        "Start servers on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
+        "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
+        "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
+        "Containers": [
+            NotRun("It needs Docker's engine. make deployments runs the same services in namespaces."),
+            NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
+        ],
     },
     "docs/how-to/replace-a-server.md": {"Add, replace or remove a server": [OPERATORS]},
-    "docs/how-to/choose-a-store.md": {
+    "docs/how-to/recovery.md": {
         "Choose a store when replicas differ": [
             "cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
-        ]
+        ],
+        "Restore the store to an earlier time": [
+            "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
+        ],
+        "Recover after losing all disks": [SHIPPING],
+        "Undo a mistake": [EXPORTS],
+        "Take back wrong values": [EXPORTS],
+        "Find the repair": [OPERATORS],
+        "Recover automatically": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],
+        "Recover a running server": [SURVIVOR],
+        "Recover a stopped server": [RECOVERY] * 2,
+        "Undo a recovery": [RECOVERY],
     },
     "docs/reference/state-machines.md": {
         "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"]
@@ -131,30 +148,32 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
     "docs/how-to/back-up.md": {"Back up": [SHIPPING], "Check the backups": [SHIPPING]},
-    "docs/how-to/restore.md": {
-        "Restore the store to an earlier time": [
-            "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
-        ]
+    "docs/how-to/deploy-application.md": {
+        "Deploy a release, and roll it back": [SHIPPING],
+        "Set up staging": [SHIPPING],
+        "Copy production's data": [SHIPPING],
+        # make replicas runs the Dockerfile's lines.
+        "Deploy an application": [DOCKERFILE],
     },
-    "docs/how-to/back-from-zero.md": {"Recover after losing all disks": [SHIPPING]},
-    "docs/how-to/deploy-release.md": {"Deploy a release, and roll it back": [SHIPPING]},
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
-    "docs/how-to/staging.md": {"Set up staging": [SHIPPING], "Copy production's data": [SHIPPING]},
-    "docs/how-to/deploy-servers.md": {
-        "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
-        "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
-        "Containers": [
-            NotRun("It needs Docker's engine. make deployments runs the same services in namespaces."),
-            NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
-        ],
-    },
-    "docs/how-to/undo.md": {"Undo a mistake": [EXPORTS], "Take back wrong values": [EXPORTS]},
-    "docs/how-to/correct-a-row.md": {
-        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"]
+    "docs/how-to/many-rows.md": {
+        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],
+        "Change many rows": [MANY_ROWS],
+        "Purge, move or rewrite": [MANY_ROWS],
+        "Delete the rows that belong to a row": [CASCADE],
     },
     "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
-    "docs/how-to/sql.md": {"Query with SQL, or leave Quorate": [EXPORTS], "Leave Quorate": [EXPORTS]},
-    "docs/how-to/etcd.md": {"Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
+    "docs/how-to/sql.md": {
+        "Query with SQL, or leave Quorate": [EXPORTS],
+        "Leave Quorate": [EXPORTS],
+        "Move a table in from PostgreSQL or CSV": [FROM_CSV],
+        "From PostgreSQL": [FROM_POSTGRES] * 2,
+        "From CSV": [FROM_CSV] * 2,
+    },
+    "docs/how-to/etcd.md": {
+        "Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"],
+        "Move from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"],
+    },
     "docs/how-to/events.md": {
         "Send and watch events": [EVENTS],
         "Send a query": [EVENTS],
@@ -194,19 +213,20 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Take a lock or elect a leader": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
     },
-    "docs/how-to/schedulers.md": {
+    "docs/how-to/singleton.md": {
         "Celery beat": ["recipes/test_schedulers.py::test_no_tick_is_lost_or_runs_twice_while_leaders_die"],
         "APScheduler": ["recipes/test_schedulers.py::test_jobs_go_on_at_another_machine"],
         "A systemd timer, or cron": [
             TOOLS + "test_a_timer_on_two_machines_runs_its_job_once",
             TOOLS + "test_systemd_understands_the_units",
         ],
+        "Run work on one replica": [REPLICATED],
+        "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
     },
     "docs/reference/locks.md": {
         "Locks with a limited key file": [LOCKS],
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
-    "docs/how-to/moving.md": {"Move from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
     "docs/how-to/patroni.md": {
         "Setting it up": [
             COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",
@@ -249,16 +269,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
     },
-    "docs/how-to/move-a-table-in.md": {
-        "Move a table in from PostgreSQL or CSV": [FROM_CSV],
-        "From PostgreSQL": [FROM_POSTGRES] * 2,
-        "From CSV": [FROM_CSV] * 2,
-    },
-    "docs/how-to/many-rows.md": {
-        "Change many rows": [MANY_ROWS],
-        "Purge, move or rewrite": [MANY_ROWS],
-        "Delete the rows that belong to a row": [CASCADE],
-    },
     "docs/how-to/coming-from-sql.md": {
         heading: [SHOWN_SQL, FROM_SQL]
         for heading in (
@@ -266,41 +276,22 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             *("A cascading delete", "Seed data", "Retry failed jobs"),
         )
     },
-    "docs/how-to/singleton.md": {
-        "Run work on one replica": [REPLICATED],
-        "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
-    },
     "docs/how-to/change-a-class.md": {
         "Change a class": [VERSIONS],
         "Rename a table": [VERSIONS],
-    },
-    "docs/how-to/migrate.md": {
         "Split a field": [VERSIONS],
         "Add an enum's member and roll back": [VERSIONS] * 2,
         "End a field": [VERSIONS],
-    },
-    "docs/how-to/repair.md": {"Find the repair": [OPERATORS]},
-    "docs/how-to/recovery.md": {
-        "Recover automatically": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],
-        "Recover a running server": [SURVIVOR],
-        "Recover a stopped server": [RECOVERY] * 2,
-        "Undo a recovery": [RECOVERY],
     },
     "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
     "docs/how-to/indexes.md": {"Find rows by an attribute": [INDEXES]},
     "docs/reference/indexes.md": {"Duplicates from other writers": [INDEXES]},
     "docs/how-to/fast-methods.md": {"Make a method fast": [FAST], "Count requests in a test": [FAST]},
-    "docs/how-to/deploy-application.md": {
-        # make replicas runs the Dockerfile's lines.
-        "Deploy an application": [DOCKERFILE],
-    },
     "docs/how-to/queues.md": {
         "Run background jobs": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"
         ],
-    },
-    "docs/how-to/timers.md": {
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],

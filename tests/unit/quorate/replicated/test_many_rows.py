@@ -96,14 +96,16 @@ def interrupt(done, total):
 
 def test_the_manuals_shop_raises_prices_purges_and_moves(capsys):
     page = {"__name__": __name__}
-    exec(compile("".join(programs("docs/how-to/many-rows.md")), "page", "exec", dont_inherit=True), page)
+    exec(
+        compile("".join(programs("docs/how-to/many-rows.md#Change many rows")), "page", "exec", dont_inherit=True), page
+    )
     assert capsys.readouterr().out.endswith("\n2000 2000\n")
     cents = query(lambda shop: [[item.cents for item in table.values()] for table in (shop.archive, shop.items)])
     assert cents(page["shop"]) == [[*range(600, 1_600)], [*range(1_600, 2_100)]]
 
 
 def test_the_manuals_user_is_deleted_without_a_scan():
-    first, *_, last = programs("docs/how-to/many-rows.md")
+    first, *_, last = programs("docs/how-to/many-rows.md#Change many rows")
     page = {"__name__": __name__}
     exec(compile(first.partition("@dataclass")[0] + last, "page", "exec", dont_inherit=True), page)
     notebook, note = page["notebook"], page["Note"]

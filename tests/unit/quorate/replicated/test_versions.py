@@ -42,7 +42,7 @@ class TicketDesk(Replicated, name="desk"):
 def page_releases():
     """The program after each block of the page, which replaces the definitions of the same names.  Each is checked."""
     parts = {}
-    for block in programs("docs/how-to/change-a-class.md") + programs("docs/how-to/migrate.md"):
+    for block in programs("docs/how-to/change-a-class.md"):
         parts |= {getattr(node, "name", node): ast.unparse(node) for node in ast.parse(block).body}
         module = release({"Site(Replicated": "Site(Base"}, source="\n".join(parts.values()))
         module.test_shape()

@@ -5,7 +5,7 @@
 
 Servers on this machine:
 
-- start.py: `start` runs a server in this process
+- start.py, second_server.py: `start` runs a server in this process, or says how to start it beside another server
 - run/: `run` runs a server and an application as one unit
 - cluster.py, local_cluster.py: `cluster` starts and stops several servers
 - install_service.py: `install-service` sets a server up under systemd

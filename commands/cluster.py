@@ -18,15 +18,23 @@ from actors.config import DEFAULT_PORT, VOTERS_MAX_DEFAULT
 from actors.console.views import columns
 from commands.common.groups import Group
 from commands.common.printing import draw, is_terminal, overwrite, say
-from commands.common.remote import format_option
+from commands.common.remote import LOCAL_CLUSTER, format_option
 from commands.common.remote import show as show_in
-from commands.local_cluster import SERVERS_MAX, LocalCluster, LocalClusterError, LocalServer, last_lines
+from commands.local_cluster import (
+    SERVERS_DEFAULT,
+    SERVERS_MAX,
+    LocalCluster,
+    LocalClusterError,
+    LocalServer,
+    last_lines,
+)
 from quorate.settings.environment import KeySetting, environment
 from quorate.settings.log_setup import LEVELS
 from quorate.settings.option_types import FILE, FOLDER, NON_EMPTY, TIMEOUT, Choice
 from transport.client.errors import ClientError, TurnedAway
 from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey, load
+from transport.util.program_name import PROGRAM
 from transport.util.text import counted
 
 READY_POLL_S = 0.05
@@ -35,7 +43,7 @@ folder_option = click.option(
     "--data-dir",
     "folder",
     type=FOLDER,
-    default="local-cluster",
+    default=LOCAL_CLUSTER,
     show_default=True,
     help="The folder of the cluster, with the data and the logs of its servers.",
 )
@@ -51,7 +59,7 @@ def cluster() -> None:
 
 
 @cluster.command()
-@click.argument("count", type=click.IntRange(1, SERVERS_MAX))
+@click.argument("count", required=False, type=click.IntRange(1, SERVERS_MAX))
 @folder_option
 @click.option("--base-port", type=click.IntRange(1), help=f"The port of server 0.  [default: {DEFAULT_PORT}]")
 @click.option("--monitor/--no-monitor", default=None, help="Give each server an aiomonitor console.")
@@ -68,17 +76,19 @@ def cluster() -> None:
     help="How many seconds to wait until the cluster is ready.",
 )
 @format_option
-def up(count: int, folder: Path, timeout: float, form: str, key: Path | None, **chosen: Any) -> None:
+def up(count: int | None, folder: Path, timeout: float, form: str, key: Path | None, **chosen: Any) -> None:
     """Start COUNT servers and wait until they are one cluster.
 
-    The servers go on running when the command ends.  Run it again to start servers that were killed, or with a larger
-    COUNT to add some.  Options that are left out keep their values from the first time.
+    Without COUNT, a new cluster gets three servers, and an existing cluster keeps its size. The servers continue to
+    run after the command has exited. Run the command again to restart servers that were killed, or give a larger COUNT
+    to add servers. Options that you leave out keep the values that they had before.
     """
     given = {name: value for name, value in chosen.items() if value is not None}
     if key is not None:
         given["key"] = str(key.resolve())
     with LocalCluster(folder).locked(create=True) as local:
         settings = msgspec.structs.replace(local.settings, **given)
+        count = count or len(local.servers) or SERVERS_DEFAULT
         local.up(count, settings)
     reader = StatusReader(_key_of(local))
     wait_until_ready(local, reader, min(count, settings.max_voters), timeout)
@@ -107,7 +117,7 @@ def status(folder: Path, form: str) -> None:
 @click.argument("server")
 @folder_option
 def kill(server: str, folder: Path) -> None:
-    """Kill a server with SIGKILL.  SERVER is its number or its name."""
+    """Kill a server with SIGKILL.  SERVER is its number, its name or the word 'leader'."""
     _signal(folder, server, signal.SIGKILL, "killed")
 
 
@@ -137,7 +147,7 @@ def partition(servers: str, one_way: bool, folder: Path) -> None:
     Each side can be several servers, joined by '+': 0,1+2.
     """
     local = LocalCluster(folder).read()
-    sides = [[local.server(name) for name in side.split("+")] for side in servers.split(",")]
+    sides = [[_server(local, name) for name in side.split("+")] for side in servers.split(",")]
     if len(sides) != 2 or any(server in sides[1] for server in sides[0]):
         raise click.BadParameter(f"{servers!r} does not name two sides: write A,B, or A,B+C", param_hint="A,B")
     for one in sides[0]:
@@ -165,12 +175,28 @@ def heal(folder: Path) -> None:
 
 def _signal(folder: Path, server: str, number: signal.Signals, done: str) -> None:
     with LocalCluster(folder).locked() as local:
-        chosen = local.server(server)
+        chosen = _server(local, server)
         if number == signal.SIGKILL:
             local.kill(chosen)
         else:
             local.signal(chosen, number)
     say(f"{done} {chosen.name}", err=True)
+    if chosen.port == DEFAULT_PORT and chosen.state != "running" and local.running():
+        say(f"Commands ask this server by default. {local.advice_on_addresses()}", err=True)
+
+
+def _server(local: LocalCluster, text: str) -> LocalServer:
+    """The server with this number, name or address, or the present leader for "leader"."""
+    if text != "leader":
+        return local.server(text)
+    # A leader that is cut off may not know yet that it has been replaced, so the highest term counts.
+    leaders = [row for row in rows(local, StatusReader(_key_of(local))) if row["role"] == "leader"]
+    if not leaders:
+        raise LocalClusterError(
+            "no server says that it is the leader. An election may be under way, so try again, or look at "
+            f"'{PROGRAM} cluster status'"
+        )
+    return local.server(max(leaders, key=lambda row: row["term"])["name"])
 
 
 def _set_fault(local: LocalCluster, server: LocalServer, op: str, arguments: Mapping[str, Any]) -> None:

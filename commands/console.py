@@ -10,6 +10,7 @@ import click
 
 from commands.common.remote import Remote, remote_command
 from quorate.settings.environment import Setting, environment
+from transport.address import parse_address
 from transport.errors import QuorateError, UnreachableError
 
 CONSOLE_HOST: Final = "127.0.0.1"
@@ -32,7 +33,9 @@ def console(remote: Remote, monitor_port: int | None) -> None:
     port = monitor_port or remote.ask("status")["monitor_port"]
     if not port:
         raise QuorateError(
-            f"the server at {remote.address} has no console: start it with --monitor-port P (three ports from P on)"
+            f"the server at {remote.address} has no console. Start the server again with --monitor-port "
+            f"{parse_address(remote.address).port + 2}, or a local cluster with 'cluster down' and "
+            "'cluster up --monitor'. The console uses that port and the next two"
         )
     try:
         # The second port: on the first, the server prints a traceback when a connection closes at once.

@@ -91,7 +91,7 @@ def generate(
         return
     key_files.save(file, written)
     sync_name(file)
-    kind = "a client's key for the cluster" if client_of else "a cluster key"
+    kind = "a client's key for the cluster" if client_of else "a key for --key or --backup-key"
     keys_of = f" {', '.join(prefixes) or 'all keys'}" if role != "operate" else ""
     rights = f", which may {role}{keys_of}" if role else ""
     say(f"{file}: {kind}{rights}, fingerprint {key_files.parse(text.encode(), str(file)).fingerprint}", err=True)

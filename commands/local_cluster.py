@@ -27,11 +27,12 @@ from transport.links.port import why_not_free
 from transport.system.disk import lock_file
 from transport.system.processes import Facts, boot_id, facts_of
 from transport.util.decoding import UNDECODABLE
-from transport.util.program_name import IS_INSTALLED
+from transport.util.program_name import IS_INSTALLED, PROGRAM
 from transport.util.text import counted
 
 HOST = "127.0.0.1"
 PORT_STEP = 10
+SERVERS_DEFAULT = 3
 SERVERS_MAX = 64
 STOP_TIMEOUT_S = 10.0
 
@@ -124,7 +125,8 @@ class LocalCluster:
         """Read the record.  Raises LocalClusterError if the folder has none."""
         if not (self.folder / _RECORD).is_file():
             raise LocalClusterError(
-                f"no local cluster in {self.folder}: start one with 'cluster up 3', or name its folder with --data-dir"
+                f"there is no local cluster in {self.folder}. Start a cluster with '{PROGRAM} cluster up', or name the "
+                "folder of an existing cluster with --data-dir"
             )
         self._load()
         return self
@@ -155,12 +157,19 @@ class LocalCluster:
         return [server for server in self.servers if server.state == "running"]
 
     def server(self, text: str) -> LocalServer:
-        """The server with this number or name."""
+        """The server with this number, name or address."""
         for server in self.servers:
-            if text in (str(server.index), server.name):
+            if text in (str(server.index), server.name, server.address):
                 return server
         known = ", ".join(str(server.index) for server in self.servers)
-        raise LocalClusterError(f"no server {text!r} in this cluster: the servers are {known}")
+        raise LocalClusterError(f"no server {text!r} in this cluster: give one of the numbers {known}, or 'leader'")
+
+    def advice_on_addresses(self) -> str:
+        """A sentence that says where commands can reach the cluster while some of its servers are down."""
+        addresses = [server.address for server in self.running()]
+        if not addresses:
+            return f"No server of the local cluster is running. You can start them with '{PROGRAM} cluster up'."
+        return f"The local cluster still runs at {' and '.join(addresses)}, so add --address {addresses[0]}."
 
     def data_dir(self, server: LocalServer) -> Path:
         """The data directory of a server."""
@@ -190,7 +199,7 @@ class LocalCluster:
     def signal(self, server: LocalServer, number: signal.Signals) -> None:
         """Signal one server.  Raises LocalClusterError if it does not run."""
         if server.process is None or not server.process.send_signal(number):
-            raise LocalClusterError(f"{server.name} is not running: 'cluster up {len(self.servers)}' starts it again")
+            raise LocalClusterError(f"{server.name} is not running. You can start it again with '{PROGRAM} cluster up'")
 
     def kill(self, server: LocalServer) -> None:
         """Kill one server with SIGKILL, and wait until its process has ended."""

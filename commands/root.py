@@ -8,6 +8,7 @@ unhealthy; 70 the server gave up; 130 interrupted.  Each error class has its own
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -96,6 +97,16 @@ SERVER_COMMANDS: Final = frozenset({"start", "run", "cluster", "install-service"
 
 _ETCD_OPTIONS = {"--cert-file": "--tls-cert", "--key-file": "--tls-key", "--trusted-ca-file": "--tls-client-ca"}
 """Quorate's options by etcd's names for them."""
+_ADDRESS_OPTIONS = {
+    "--port": ("--bind", "--address"),
+    "--host": ("--bind", "--address"),
+    "--listen": ("--bind",),
+    "--join": ("--peer",),
+    "--address": ("--bind",),
+    "--peer": ("--address",),
+    "--bind": ("--address",),
+}
+"""What people type for an address, and the options that they may mean.  The first one that a command has is advised."""
 
 
 class CommandTree(Group):
@@ -125,7 +136,7 @@ class CommandTree(Group):
         try:
             return super().invoke(ctx)
         except QuorateError as error:
-            _say(f"error: {escaped_lines(str(error))}")
+            _say(f"error: {escaped_lines(str(error) + _about_the_local_cluster(error))}")
             ctx.exit(error.exit_code)
         except KeyboardInterrupt:
             _say("interrupted")
@@ -139,11 +150,23 @@ class CommandTree(Group):
                 raise
             if ours := _options_with_etcd_name(error):
                 raise click.UsageError(f"etcd's {error.option_name} is called {ours[0]} here", error.ctx) from None
+            if advice := _advice_on_option(error, ctx):
+                raise click.UsageError(f"No such option {error.option_name!r}. {advice}", error.ctx) from None
             if error.possibilities or error.ctx is None or not _takes_arguments(error.ctx.command):
                 raise
             hint = f"If it is an argument, put '--' before it: -- {error.option_name}"
             message = f"No such option {error.option_name!r}. {hint}"
             raise click.NoSuchOption(error.option_name, message, ctx=error.ctx) from None
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Read what comes before the command's name."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if error.possibilities:
+                raise
+            advice = f"Put options after the command, as in '{ctx.command_path} status --address 127.0.0.1:7956'."
+            raise click.UsageError(f"No such option {error.option_name!r}. {advice}", ctx) from None
 
     def main(self, *args: Any, **extra: Any) -> Any:
         """Run a command line and end the process."""
@@ -170,6 +193,29 @@ def _options_with_etcd_name(error: click.NoSuchOption) -> list[str]:
     """The options of this command for which etcd has the unknown name."""
     options = [one for one in error.ctx.command.params if isinstance(one, click.Option)] if error.ctx else []
     return [one.opts[0] for one in options if one.opts[0] == _ETCD_OPTIONS.get(error.option_name)]
+
+
+def _advice_on_option(error: click.NoSuchOption, root: click.Context) -> str:
+    """How to give an address to this command, if the unknown option was probably meant for an address."""
+    known = {name for one in (error.ctx or root).command.params for name in one.opts}
+    meant = next((name for name in _ADDRESS_OPTIONS.get(error.option_name, ()) if name in known), "")
+    return meant and f"Did you mean '{meant} HOST:PORT'?"
+
+
+def _about_the_local_cluster(error: QuorateError) -> str:
+    """A further line for an error about a stopped server of the local cluster in the current directory, or ""."""
+    from commands.common.remote import LOCAL_CLUSTER
+    from transport.client.errors import Unreachable
+
+    if not isinstance(error, Unreachable) or IS_WINDOWS or not os.path.isdir(LOCAL_CLUSTER):
+        return ""
+    from commands.local_cluster import LocalCluster, LocalClusterError
+
+    with suppress(LocalClusterError, OSError):
+        local = LocalCluster(Path(LOCAL_CLUSTER)).read()
+        if any(server.state != "running" and server.address in str(error) for server in local.servers):
+            return f"\n{local.advice_on_addresses()}"
+    return ""
 
 
 def _takes_arguments(command: click.Command) -> bool:

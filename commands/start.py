@@ -100,7 +100,13 @@ def start(**options: Any) -> None:
     context.with_resource(exported_traces())
     from actors.server.process import run
 
-    context.exit(asyncio.run(run(config, lambda: reload_settings(config, lambda: config_of(**read_again(context))))))
+    try:
+        code = asyncio.run(run(config, lambda: reload_settings(config, lambda: config_of(**read_again(context)))))
+    except QuorateError as error:
+        from commands.second_server import with_advice
+
+        raise with_advice(error, config, context.meta[ARGUMENTS]) from None
+    context.exit(code)
 
 
 def read_again(started: click.Context) -> dict[str, Any]:

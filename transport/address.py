@@ -67,6 +67,8 @@ def parse_address(text: str) -> Address:
         )
     if "," in text:
         raise AddressError(f"{text!r} is not one address: give each HOST:PORT by itself")
+    if (number := text.removeprefix(":")).isascii() and number.isdigit() and len(number) <= len(str(PORT_MAX)):
+        raise AddressError(f"{text!r} is only a port: add the host, as in 127.0.0.1:{number} for this machine")
     host, colon, port_text = text.rpartition(":")
     if not colon or not port_text:
         likely = f"{_parse_host(host or text, text)}:{DEFAULT_PORT}, if it is the usual one" if text else "HOST:PORT"

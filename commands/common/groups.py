@@ -22,6 +22,14 @@ _OTHER_WORDS: Final = {
     "run": ("start",),
     "serve": ("start",),
     "server": ("start",),
+    "start": ("up",),
+    "restart": ("up", "cluster up"),
+    "stop": ("down", "cluster down"),
+    "up": ("cluster up",),
+    "down": ("cluster down",),
+    "kill": ("cluster kill",),
+    "peers": ("raft peers",),
+    "logs": ("monitor",),
 }
 """What other programs call these commands.  The first one that the group has is meant."""
 

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 
 DEFAULT_TIMEOUT_S: Final = 5.0
+LOCAL_CLUSTER: Final = "local-cluster"
+"""The default folder of the command `cluster`."""
 FORMATS: Final = ("table", "json", "jsonl")
 _CHANGE_THEIR_SERVER: Final = ("join", "leave", "tags set", "tags unset", "actors kill")
 """The commands for which not any server will do."""

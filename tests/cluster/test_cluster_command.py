@@ -112,6 +112,24 @@ def test_down_stops_exactly_its_own(cli: Tool, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_three_servers_start_by_default_and_commands_name_the_survivors_of_the_leader(tmp_path):
+    tool = Tool(tmp_path / "local-cluster", ("scripts/local_cluster.py",))
+    try:
+        rows = json.loads(tool.run("up", "--base-port", str(tool.base_port), "--format", "json").stdout)
+        (leader,) = (row for row in rows if row["role"] == "leader")
+        assert f"killed {leader['name']}" in tool.run("kill", "leader").stderr
+
+        put = [sys.executable, ROOT / "cli.py", "kv", "put", "a", "1", "--timeout", str(COMMAND_TIMEOUT_S), "--address"]
+        refused = subprocess.run([*put, leader["address"]], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert refused.returncode == 3
+        subprocess.run([*put, refused.stderr.split()[-1].removesuffix(".")], check=True)
+
+        assert states(json.loads(tool.run("up", "--format", "json").stdout)) == ["running"] * 3
+    finally:
+        tool.run("down")
+
+
+@pytest.mark.slow
 def test_a_killed_server_is_started_again(cli: Tool) -> None:
     """`kill` ends one server, the others go on, and a second `up` brings it back with its data."""
     cli.up(3)

@@ -51,7 +51,7 @@ def shell(tmp_path: Path) -> Iterator[Terminals]:
 
 def test_the_replicated_class(tmp_path: Path) -> None:
     """The first program prints what its comment says, and its next run finds the seat booked."""
-    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + blocks("README.md")[1].text
+    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + blocks("README.md")[0].text
 
     assert said(program, tmp_path) == "True False\n"
     assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"

@@ -204,8 +204,8 @@ class OneServerClient:
             return found
         if found.is_refused:
             raise Unreachable(
-                f"no server at {self._address} (connection refused): start one, or give the address of another server "
-                "(--address, QUORATE_ADDRESS)"
+                f"no server at {self._address} (connection refused): give the address of a running server with "
+                "--address or QUORATE_ADDRESS, or start a server if none is running"
             )
         raise Unreachable(f"cannot reach {self._address}: {found.why}")
 

@@ -10,6 +10,7 @@ import pytest
 from actors.config import ConfigError, NodeConfig
 from actors.server import process
 from commands import start as start_module
+from tests.ports import HOST, free_ports
 from tests.unit.commands.fakes import Play
 from transport.errors import LinkError
 
@@ -184,7 +185,7 @@ def test_a_server_that_cannot_start_says_why(play: Play, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(process, "run", run)
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
-    result = play.run("start")
+    result = play.run("start", "--bind", f"{HOST}:{free_ports(2)}")
 
     assert (result.exit_code, result.stderr) == (1, "error: address 127.0.0.1:7946 is in use\n")
 

@@ -63,8 +63,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "README.md": {
         # CI runs make test.
         "Quorate": [
-            f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
             "cluster/test_readme.py::test_the_replicated_class",
+            f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
         ],
         "One command line for every replica": [DOCKERFILE],
         "Three servers": [README] * 3,

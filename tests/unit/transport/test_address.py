@@ -32,7 +32,7 @@ def test_an_address_reads_and_writes_the_same(text: str, host: str, port: int, e
         ("", "port is missing"),
         ("host", "port is missing, write host:7946"),
         ("host:", "port is missing"),
-        (":7946", "host is missing"),
+        (":7946", "only a port"),
         ("host:http", "'http' is not a port"),
         ("host:-1", "'-1' is not a port"),
         ("host:٣", "is not a port"),

@@ -17,6 +17,7 @@ from actors.config import NodeConfig
 from actors.server import process
 from commands import start as start_module
 from quorate.settings.log_setup import JsonFormatter, TextFormatter, configure_logs
+from tests.ports import HOST, free_ports
 from tests.unit.commands.fakes import Play
 from transport.errors import LinkError
 
@@ -113,7 +114,7 @@ def test_a_failed_start_is_a_line_of_json(
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
     monkeypatch.chdir(tmp_path)
     Path("misspelt.toml").write_text("log-format = 'json'\nbnd = '127.0.0.1:7946'\n")
-    result = play.run("start", *options)
+    result = play.run("start", "--bind", f"{HOST}:{free_ports(2)}", *options)
 
     assert result.exit_code == code
     entry = json.loads(result.stderr)

@@ -95,7 +95,7 @@ def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iter
     stream = ChunkStream(chunks)
     magic, last_number, time_ms = _HEADER.unpack(stream.take(_HEADER.size))
     if magic != _MAGIC:
-        raise BadSnapshotError("a snapshot does not begin like this: it is of another release")
+        raise BadSnapshotError("the snapshot begins with an unknown header, so it was written by another release")
     records: list[Record] = []
     while (length := _NUMBER.unpack(stream.take(_NUMBER.size))[0]) != 0:
         try:
@@ -107,7 +107,7 @@ def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iter
         records.append(record)
     stream.check("what the snapshot holds of sessions")
     if not stream.is_between_chunks():
-        raise BadSnapshotError("there is more behind the end of the sessions")
+        raise BadSnapshotError("there is more data after the end of the sessions")
     return last_number, time_ms, records, stream.untouched()
 
 
@@ -555,8 +555,8 @@ def sound_chunk(chunk: object) -> bytes:
     sound = _sound(chunk)
     if len(sound) > SNAPSHOT_CHUNK_BYTES_MAX:
         raise ValueError(
-            f"a chunk of its snapshot has {len(sound)} bytes, at most {SNAPSHOT_CHUNK_BYTES_MAX} are allowed: give it "
-            "in parts"
+            f"a chunk of its snapshot has {len(sound)} bytes, and at most {SNAPSHOT_CHUNK_BYTES_MAX} are allowed: "
+            "split it into several chunks"
         )
     return sound
 

@@ -64,8 +64,9 @@ def frozen_view(snapshot: Method) -> Method:
     """
     if isgeneratorfunction(snapshot) or isasyncgenfunction(snapshot):
         raise TypeError(
-            f"{snapshot.__qualname__} is a generator, whose body begins only with the first chunk: freeze the state in "
-            "the method and return a generator that reads what was frozen, or leave out @frozen_view"
+            f"{snapshot.__qualname__} is a generator, so its body does not run until the first chunk is read. Either "
+            "freeze the state in the method and return a generator that reads the frozen state, or leave out "
+            "@frozen_view"
         )
     # On the method and not on the class: a subclass that overrides the method has promised nothing.
     setattr(snapshot, _FROZEN_VIEW, True)

@@ -63,15 +63,20 @@ def parse_address(text: str) -> Address:
     """The address in `text`, "HOST:PORT" or "[IPV6]:PORT". Raises AddressError, which says what is wrong with it."""
     if "://" in text:
         raise AddressError(
-            f"{text!r} is a URL, and not an address: write HOST:PORT, with the port that is not for HTTP"
+            f"{text!r} is a URL, and not an address: write HOST:PORT, and use the server's own port (by default 7946) "
+            "instead of its HTTP port"
         )
     if "," in text:
-        raise AddressError(f"{text!r} is not one address: give each HOST:PORT by itself")
+        raise AddressError(f"{text!r} is not one address: give each HOST:PORT separately")
     if (number := text.removeprefix(":")).isascii() and number.isdigit() and len(number) <= len(str(PORT_MAX)):
         raise AddressError(f"{text!r} is only a port: add the host, as in 127.0.0.1:{number} for this machine")
     host, colon, port_text = text.rpartition(":")
     if not colon or not port_text:
-        likely = f"{_parse_host(host or text, text)}:{DEFAULT_PORT}, if it is the usual one" if text else "HOST:PORT"
+        likely = (
+            f"{_parse_host(host or text, text)}:{DEFAULT_PORT} if the server uses the default port"
+            if text
+            else "HOST:PORT"
+        )
         raise AddressError(f"{text!r} is not an address: the port is missing, write {likely}")
     if not (port_text.isascii() and port_text.isdigit()) or len(port_text) > len(str(PORT_MAX)):
         raise AddressError(f"{text!r} is not an address: {port_text!r} is not a port")

@@ -25,8 +25,8 @@ def check_descriptors(count: int, purpose: str) -> None:
             opened.append(open_spare())
     except OSError as error:
         raise DescriptorsError(
-            f"{purpose} takes {count} file descriptors, and there is room for {len(opened)} ({error.strerror}): "
-            "raise the limit (`ulimit -n`), or close what is open"
+            f"{purpose} needs {count} file descriptors, but there is only room for {len(opened)} ({error.strerror}): "
+            "raise the limit (`ulimit -n`), or close other files"
         ) from None
     finally:
         for descriptor in opened:

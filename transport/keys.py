@@ -141,7 +141,7 @@ def client_only(key: ClusterKey) -> str:
 def limited_client(key: ClusterKey, role: Role, prefixes: tuple[str, ...]) -> str:
     """The text of a key file for a client that may do no more than this. Raises KeyFileError for a client's key."""
     if key.server is None:
-        raise KeyFileError("a client's key file cannot give rights to others: this takes the whole cluster key")
+        raise KeyFileError("a client's key file cannot give rights to others: use the cluster's key file instead")
     return to_text(ClusterKey(key.server_public, key.limited, grant=make_grant(key.server.secret, role, prefixes)))
 
 
@@ -191,7 +191,7 @@ def load(path: str | Path, *, warns: bool = True) -> ClusterKey:
     key = parse(decoded(data), str(path))
     # Only now: to close a file that is no key, such as /etc/passwd, would be bad advice.
     if warns and is_open_to_others(mode):
-        _log.warning("key file %s is open to other users; chmod 600 %s", path, path)
+        _log.warning("key file %s can be read by other users; protect it with chmod 600 %s", path, path)
     return key
 
 
@@ -202,8 +202,8 @@ def _load_variable(name: str) -> ClusterKey:
     with suppress(KeyFileError):  # Its reason may quote the text.
         return parse(file_content(text), name)
     raise KeyFileError(
-        f"the variable {name} holds no whole key in its {len(text)} characters: give it the line from "
-        "`quorate keys generate --text`, or from `base64 -w0 FILE` for a key file"
+        f"the variable {name} holds no whole key in its {len(text)} characters: set it to the line that `quorate keys "
+        "generate --text` prints, or to the output of `base64 -w0 FILE` for a key file"
     )
 
 
@@ -226,7 +226,9 @@ def _grant(tables: dict[str, Any], source: str) -> KeyGrant | None:
         fields = msgspec.convert(tables[_GRANT], dict[str, Any])
         return msgspec.convert([fields.get(name) for name in KeyGrant.__struct_fields__], KeyGrant)
     except msgspec.ValidationError as error:
-        raise KeyFileError(f"{source} is damaged: its [{_GRANT}] is none ({error}); copy the file again") from error
+        raise KeyFileError(
+            f"{source} is damaged: its [{_GRANT}] table is invalid ({error}); copy the file again"
+        ) from error
 
 
 def _pair(tables: dict[str, Any], table: str, source: str) -> KeyPair:
@@ -257,7 +259,8 @@ def load_cluster(path: str | Path) -> ClusterKey:
     if not key.can_serve:
         name = variable_of(path) or path
         raise KeyFileError(
-            f"{name} is a client's key file: a server needs the cluster's, made by `quorate keys generate`"
+            f"{name} is a client's key file: a server needs the cluster's key file, which `quorate keys generate` "
+            "makes without --client-of"
         )
     return key
 
@@ -268,7 +271,9 @@ def save(path: str | Path, text: str) -> None:
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IRUSR | stat.S_IWUSR)
     except FileExistsError:
-        raise KeySaveError(f"{path} exists; a key file is never overwritten, name another or remove it") from None
+        raise KeySaveError(
+            f"{path} exists, and a key file is never overwritten: choose another name, or remove the file first"
+        ) from None
     except OSError as error:
         raise KeySaveError(f"key file {path} cannot be written ({error.strerror})") from error
     try:
@@ -280,7 +285,9 @@ def save(path: str | Path, text: str) -> None:
         # What is left of it would be in the way of the next attempt.
         with suppress(OSError):
             path.unlink()
-        raise KeySaveError(f"key file {path} cannot be written ({error.strerror}); nothing of it was left") from error
+        raise KeySaveError(
+            f"key file {path} cannot be written ({error.strerror}); the incomplete file was removed"
+        ) from error
 
 
 # --- the ring of a server ---------------------------------------------------------------------------------------------
@@ -343,14 +350,17 @@ class Ring(Struct, frozen=True):
             )
         if new.fingerprint in self.retired:
             raise KeyFileError(
-                f"the new key {new.fingerprint} was retired by an earlier rotation; make another with `keys generate`"
+                f"the new key {new.fingerprint} was retired by an earlier rotation; make another key with `keys "
+                "generate`"
             )
         if self.new is None and new == self.key:
             return self
         if self.new is not None and new == self.key:
-            raise RingConflictError(f"this server is {self}: the key that is being replaced cannot be rotated to")
+            raise RingConflictError(f"this server is {self}: you cannot rotate back to the key that is being replaced")
         if new.fingerprint == self.key.fingerprint:
-            raise KeyFileError(f"the new key has the fingerprint of the old one, {new.fingerprint}: make another")
+            raise KeyFileError(
+                f"the new key has the same fingerprint as the old key, {new.fingerprint}: make another key"
+            )
         return self.joined(Ring(self.key, new, Stage.INSTALLED))
 
     def at(self, new: ClusterKey, stage: Stage) -> Ring:
@@ -399,7 +409,8 @@ class Ring(Struct, frozen=True):
 
     def _conflict(self, offered: Ring) -> RingConflictError:
         return RingConflictError(
-            f"this server is {self}, and cannot go along with one {offered}: finish one rotation first"
+            f"this server is {self}, and cannot follow a server that is {offered}: finish one rotation before you "
+            "start another"
         )
 
     def __str__(self) -> str:

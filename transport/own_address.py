@@ -67,7 +67,11 @@ async def find_own_address(bind: Address, peers: Sequence[Address], patience_s: 
             if loop.time() >= deadline:
                 raise OwnAddressError(f"{has}, and {unknown} did not resolve within {patience_s:g} s")
             if not has_said:
-                _log.info("%s: waiting for %s to resolve, to tell how the peers reach it", has, unknown)
+                _log.info(
+                    "%s: waiting for %s to resolve, because that shows by which address the peers reach this server",
+                    has,
+                    unknown,
+                )
                 has_said = True
             await asyncio.sleep(_PAUSE_S)
     finally:

@@ -310,7 +310,7 @@ def decode_attestation(answer: bytes) -> tuple[Attestation, bytes]:
     try:
         return _decode_attestation(answer[LENGTH_BYTES:end]), answer[end:]
     except ValueError as error:
-        raise WireError(f"a server's word does not decode: {error}") from error
+        raise WireError(f"a server's attestation does not decode: {error}") from error
 
 
 def is_confirmed(leader: Attestation, attestations: Sequence[Attestation]) -> bool:

@@ -76,7 +76,7 @@ def truth(text: str) -> bool:
     """Whether a switch is on.  Raises SpellingError."""
     word = plain(text).lower()
     if word not in _TRUE + _FALSE:
-        raise SpellingError(f"{shortened(text)} is neither true nor false: write one of them")
+        raise SpellingError(f"{shortened(text)} is neither true nor false: write true or false")
     return word in _TRUE
 
 

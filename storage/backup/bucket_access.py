@@ -69,10 +69,10 @@ def why_endpoint_is_in_doubt(bucket: Bucket) -> str:
     other = spelling.plain(os.environ.get(_S3_ENDPOINT, "")).rstrip("/")
     if bucket.endpoint and other and _service(other) != _service(bucket.endpoint):
         return (
-            f"{bucket} has no backup at {bucket.endpoint}, the endpoint in --backup-to, but Quorate 0.4.0 has backed "
-            f"up to {escaped(_SECRET_IN_URL.sub('', other))} with these settings, the one in {_S3_ENDPOINT}: if "
-            "backups are there, copy them over or name that endpoint in the URL; to begin with an empty store, add "
-            "&first-start=true to the URL"
+            f"{bucket} has no backup at {bucket.endpoint}, which is the endpoint in --backup-to. With these settings, "
+            f"Quorate 0.4.0 has backed up to {escaped(_SECRET_IN_URL.sub('', other))}, which is the endpoint in "
+            f"{_S3_ENDPOINT}. If your backups are there, copy them over or name that endpoint in the URL. To begin "
+            "with an empty store, add &first-start=true to the URL"
         )
     return ""
 
@@ -98,8 +98,8 @@ def _s3_options(bucket: Bucket) -> dict[str, Any]:
     endpoint = bucket.endpoint or _endpoint_of_variables()
     if own and endpoint != bucket.endpoint:
         raise OSError(
-            f"the bucket has its own credentials, and {next(filter(_is_set, _ENDPOINTS))} may be the application's: "
-            "name the bucket's service in the query of its URL, as endpoint=https://HOST"
+            f"the bucket has its own credentials, so {next(filter(_is_set, _ENDPOINTS))} may be meant for your "
+            "application: name the bucket's service in the query of its URL, as in endpoint=https://HOST"
         )
     if own:
         # As plain options, obstore would combine them with the application's AWS_SESSION_TOKEN.
@@ -150,7 +150,7 @@ def _endpoint_of_variables() -> str:
             return endpoint
     # It may come from a template that lacked a value, and Amazon would then get another service's backups.
     if empty := [variable for variable in _ENDPOINTS if variable in os.environ]:
-        raise OSError(f"{empty[0]} is set and empty: give it the service's URL, or remove it for Amazon's")
+        raise OSError(f"{empty[0]} is set but empty: set it to the service's URL, or remove it to use Amazon S3")
     return ""
 
 
@@ -162,7 +162,7 @@ def _options_of_variables() -> dict[str, Any]:
 def _for_header(variable: str) -> str | None:
     value = spelling.variable(variable, spelling.plain)
     if value and not value.isprintable():
-        raise OSError(f"{variable} has characters that cannot be printed, as a line end: leave them out")
+        raise OSError(f"{variable} has characters that cannot be printed, such as a line end: leave them out")
     return value
 
 

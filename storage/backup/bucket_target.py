@@ -118,7 +118,7 @@ class BucketTarget(Target):
             raise OSError(f"it is typed as {shown!r}, which may have backups: {self._explain(error)}") from None
         if not found:
             return self._bucket.prefix
-        _log.warning("%r is used as it is typed, since it has data: move that before you correct the URL", shown)
+        _log.warning("%r is used as it is typed, since it has data: move the data before you correct the URL", shown)
         self._shown = shown
         return typed
 
@@ -150,7 +150,7 @@ class BucketTarget(Target):
                 return None
             found = store.get(name)
         if found.meta["size"] > bytes_max:
-            raise OSError("it is too large to be Quorate's")
+            raise OSError("it is too large to be a file of Quorate")
         version = self._version(found.meta)
         return Stored(bytes(found.bytes()), version)
 

@@ -314,6 +314,6 @@ class _Upload:
 def refuse_plain(place: str) -> None:
     """The `on_plain` of founders: anyone who can write to the target can make a plain file."""
     raise BackupKeyError(
-        f"{place} is not encrypted, so --backup-key cannot vouch for it: if it is from before the key was added, "
-        "start once with --restore-plain (QUORATE_RESTORE_PLAIN=true)"
+        f"{place} is not encrypted, so --backup-key cannot prove that it is genuine: if it was written before you "
+        "added the key, start once with --restore-plain (QUORATE_RESTORE_PLAIN=true)"
     )

@@ -62,14 +62,15 @@ def load_backup_key(path: Path, option: str = "--backup-key") -> BackupKey:
         raise KeyFileError(f"{option}: {error}") from None
     if key.server is None:
         raise KeyFileError(
-            f"{option}: {variable_of(path) or path} is a client's key file: `quorate keys generate` makes a whole one"
+            f"{option}: {variable_of(path) or path} is a client's key file: make a backup key with `quorate keys "
+            "generate`"
         )
     return BackupKey(key.fingerprint, hmac.digest(key.server.secret, b"quorate backups", sha256))
 
 
 def wrong_key(what: str, fingerprint: str, given: BackupKey | None) -> BackupKeyError:
     """The error for something that the given key does not open."""
-    advice = f"--backup-key is {given.fingerprint}: give the right one" if given else "no --backup-key is given"
+    advice = f"--backup-key is {given.fingerprint}: give the right key" if given else "no --backup-key is given"
     return BackupKeyError(f"{what} is encrypted with the backup key {fingerprint}, and {advice}")
 
 

@@ -285,7 +285,7 @@ class BackupReader:
         if magic == FORGED:
             raise self._damaged(WHY_FORGED)
         if magic not in _MAGICS:
-            raise NoBackupError(f"{name} is no backup of this release: {_why_not_a_backup(magic)}")
+            raise NoBackupError(f"{name} is not a backup that this release can read: {_why_not_a_backup(magic)}")
         self._digest = _Digest() if magic == DIGEST_MAGIC else None
         if self._digest:
             self._digest.add(magic)

@@ -47,7 +47,7 @@ class FolderTarget(Target):
         with file:
             data = file.read(min(bytes_max, os.fstat(file.fileno()).st_size) + 1)
         if len(data) > bytes_max:
-            raise OSError("it is too large to be Quorate's")
+            raise OSError("it is too large to be a file of Quorate")
         return Stored(data, _version(data))
 
     def _open(self, name: str, retries: int = 3) -> BinaryIO | None:
@@ -119,7 +119,10 @@ class FolderTarget(Target):
                 return False
             os.scandir(self._folder).close()
         except FileNotFoundError:
-            raise OSError("there is no folder of that name: mount its volume, or make it if it is to be new") from None
+            raise OSError(
+                "there is no folder of that name: mount its volume, or create the folder if you want to start a new "
+                "backup there"
+            ) from None
         return True
 
     @contextmanager

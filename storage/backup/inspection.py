@@ -59,7 +59,9 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
             number = log.next_after(number, last)
             walks.skip_to(number)
     if (broken_at := walks.finish()) is not None:
-        result.notes.append(f"the log breaks off at {moment_text(broken_at)}, and no backup leads on from there yet")
+        result.notes.append(
+            f"the log breaks off at {moment_text(broken_at)}, and no later backup continues from there yet"
+        )
     result.spans = walks.spans
     return result
 

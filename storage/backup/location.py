@@ -110,8 +110,8 @@ def _parse_url(text: str) -> Path | Bucket:
         return Path(unquote(rest))
     if scheme not in ("s3", "gs"):
         raise LocationError(
-            f"{scheme}:// is no place for backups: name a folder, gs://BUCKET/PREFIX, or s3://BUCKET/PREFIX, with "
-            "?endpoint=URL for a service other than Amazon's"
+            f"backups cannot be stored at {scheme}://: name a folder, gs://BUCKET/PREFIX, or s3://BUCKET/PREFIX, and "
+            "add ?endpoint=URL for a service other than Amazon's"
         )
     bucket = evolve(_parse_bucket(rest), is_google=scheme == "gs")
     if find_spec("obstore") is None:

@@ -289,7 +289,7 @@ class _Replay:
         except LogError as error:
             if self._until > walk.moment + SAME_MOMENT_S:
                 may_be_pruned = self._until < inf and await self._log.begins_after(number)
-                hint = ", perhaps as older than --backup-retain" if may_be_pruned else ""
+                hint = ", perhaps because it was older than --backup-retain" if may_be_pruned else ""
                 is_spare = reading is not None and _is_spare(reading[0], first, self._log.parts)
                 text = f"at {self._target}, {error}{hint}"
                 raise BrokenLogError(text, number, walk.moment, reading, is_spare=is_spare) from None
@@ -308,8 +308,8 @@ def _lacks(walk: Walk) -> str:
         return f"the log breaks off at {moment_text(walk.broken_at)}, and the changes from then on need a later base"
     if walk.next_at is not None and walk.is_next_undated:
         return (
-            "this state may lack writes from before the time that you asked for: the next changes lost their times "
-            f"in an outage or a restart, and count as made at {moment_text(walk.next_at)}"
+            "this state may be missing writes from before the time that you asked for, because the next changes lost "
+            f"their timestamps in an outage or a restart, and count as made at {moment_text(walk.next_at)}"
         )
     return ""
 

@@ -134,7 +134,7 @@ class Timeline:
             self._taken = segment.number
         is_in_span = is_taken or (walk.next_at is not None and walk.is_next_undated)
         if frame.is_undated and frame.at > start and walk.broken_at is None and is_in_span:
-            self._add_gap(start, frame.at, "they were shipped late, without their times")
+            self._add_gap(start, frame.at, "they were shipped late, without their timestamps")
         if walk.next_at is not None:
             return False
         if walk.other_base is None:

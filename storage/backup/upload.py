@@ -82,7 +82,10 @@ def next_epoch(head: Head, revision: int) -> tuple[int, int]:
     """The wall time in microseconds, and the first revision of a restore into a store that is at `revision`."""
     now_us, trial = time.time_ns() // 1000, Keyspace()
     if now_us not in PLAUSIBLE_US:
-        raise BackupError(f"this machine's clock says {time.strftime('%F')}, and revisions go on from it: set it right")
+        raise BackupError(
+            f"this machine's clock says {time.strftime('%F')}, and the new revisions are derived from the clock: "
+            "correct the clock first"
+        )
     trial.begin_epoch(now_us, max(revision, head.revision))
     return now_us, trial.revision
 

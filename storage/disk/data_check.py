@@ -48,7 +48,7 @@ def check_data_dir(path: Path) -> DataCheck:
     """
     present = [name for name in (RAFT_DB, SERF_DB) if (path / name).exists()]
     if not present:
-        raise DataDirError(f"{path} is no data directory of a server: it holds neither {RAFT_DB} nor {SERF_DB}")
+        raise DataDirError(f"{path} is not the data directory of a server: it holds neither {RAFT_DB} nor {SERF_DB}")
     with locked(path):
         return check_files(path)
 

@@ -72,7 +72,7 @@ class DirLock:
             return
         os.close(self._descriptor)
         self._descriptor = descriptor
-        _log.warning("%s was removed or replaced while the server used it, and is there again", path)
+        _log.warning("%s was removed or replaced while the server used it, and the server has locked it again", path)
 
     def give_back(self) -> None:
         """Unlock the directory, even if forked children have copies of the descriptor."""
@@ -114,10 +114,10 @@ def _holder_and_advice(lock: int) -> str:
     holders = {str(pid): name for pid, name in lock_holders(os.fstat(lock)).items()}
     if holders and taker not in holders:
         named = ", ".join(f"pid {pid}, {name}" for pid, name in holders.items())
-        return f"what an earlier server has left running ({named}): end that first"
+        return f"processes that an earlier server has left running ({named}): stop them first"
     if holders or (taker.isdecimal() and is_another_users(int(taker))):
         return f"another server (pid {taker}): stop it first"
-    return "a server that cannot be seen from here (in another container, on another machine?): stop it first"
+    return "a server that cannot be seen from here, perhaps in another container or on another machine: stop it first"
 
 
 # --- the directory ----------------------------------------------------------------------------------------------------
@@ -155,7 +155,9 @@ class DataDir:
             lock = DirLock(path)
         except OSError as error:
             reason = error.strerror or str(error)
-            raise DataDirError(f"cannot use data directory {path}: {reason}; choose another with --data-dir") from error
+            raise DataDirError(
+                f"cannot use data directory {path}: {reason}; choose another directory with --data-dir"
+            ) from error
         data_dir = DataDir(path, lock)
         try:
             data_dir._make_files()
@@ -177,8 +179,8 @@ class DataDir:
         serf = self._serf or self.open_serf()
         if serf.me.app not in ("", app) and self.cluster_id:
             raise OtherAppError(
-                f"data directory {self.path} holds what the app {serf.me.app} has made, and this server runs {app}: "
-                "give the same --app as before, or another --data-dir"
+                f"data directory {self.path} holds data of the app {serf.me.app}, but this server runs {app}: give "
+                "the same --app as before, or another --data-dir"
             )
         serf.begin(name, app)
         return replace(serf.load(), cluster_id=self.cluster_id)
@@ -321,7 +323,11 @@ def close_db(db: RaftDb | SerfDb | None) -> None:
         try:
             db.close()
         except StorageError as error:
-            _log.error("the checkpoint at closing has failed: %s. Nothing is lost: keep the file with its -wal", error)
+            _log.error(
+                "the checkpoint at closing has failed: %s. Nothing is lost, as long as you keep the file together "
+                "with its -wal file",
+                error,
+            )
 
 
 def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
@@ -331,8 +337,8 @@ def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
         yield f"it belongs to server {raft.server_id} and serf.db to server {me.id}"
     if raft.cluster_id and me.cluster_id and raft.cluster_id != me.cluster_id:
         yield (
-            f"it belongs to cluster {raft.cluster_id} and serf.db to {me.cluster_id} (where a recovery was "
-            "interrupted, `recover --undo` puts back what was there)"
+            f"it belongs to cluster {raft.cluster_id} and serf.db to {me.cluster_id} (if a recovery was interrupted, "
+            "`recover --undo` restores the earlier files)"
         )
 
 
@@ -348,7 +354,7 @@ def make_folder(path: Path) -> None:
                 folder.rmdir()  # the next start would find it, and take its name to be on the disk
             raise
     if not path.is_dir():
-        raise DataDirError(f"cannot use data directory {path}: it is a file; choose another with --data-dir")
+        raise DataDirError(f"cannot use data directory {path}: it is a file; choose another directory with --data-dir")
 
 
 @contextmanager
@@ -357,8 +363,8 @@ def locked(path: Path) -> Iterator[None]:
     try:
         lock = DirLock(path)
     except OSError as error:
-        elsewhere = "copy it to where there is room to write, and do this to the copy"
-        advice = elsewhere if error.errno in _WRITABLE_BY_NOBODY else "do this as the server's user"
+        elsewhere = "copy the directory to a disk with free space, and run this command on the copy"
+        advice = elsewhere if error.errno in _WRITABLE_BY_NOBODY else "run this command as the server's user"
         raise DataDirError(f"cannot lock {path}: {error.strerror}; {advice}") from error
     try:
         yield

@@ -54,7 +54,9 @@ def read_keyring(folder: Path) -> Ring | None:
     try:
         return decode_ring(data, str(path))
     except KeyFileError as error:
-        raise StorageError(f"{error}. Move it away, and the server starts with the key of --key alone") from None
+        raise StorageError(
+            f"{error}. If you move the file away, the server starts with only the key of --key"
+        ) from None
 
 
 def write_keyring(folder: Path, ring: bytes) -> None:

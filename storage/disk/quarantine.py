@@ -73,7 +73,7 @@ def keep_evidence(data_dir: Path) -> None:
         # The leader's snapshot needs as much room again.
         files = [*data_dir.glob("*.db*")]
         if shutil.disk_usage(data_dir).free < 2 * sum(file.stat().st_size for file in files):
-            _log.error("no evidence is kept: %s has no room for both a copy and the resync", data_dir)
+            _log.error("no evidence is kept, because %s has no room for both a copy and the resync", data_dir)
             return
         _copy([mark, *files], folder)
     except OSError as error:

@@ -108,7 +108,8 @@ class Recovered:
             shutil.rmtree(self.copy)
         except OSError as error:
             raise StorageError(
-                f"cannot put back what is in {self.copy}: {error.strerror or error}; do it again when that is fixed"
+                f"cannot put back the files in {self.copy}: {error.strerror or error}; run the command again when "
+                "that is fixed"
             ) from error
 
 
@@ -134,14 +135,14 @@ def recovered_server(path: Path) -> Iterator[Recovered]:
     if not any((copy / name).exists() for name in _FILES):
         raise DataDirError(
             f"{copy} is empty. If you have moved its files back into {path} yourself, remove all -wal and -generation "
-            "files there: they belong to what you have replaced"
+            "files there, because they belong to the files that you have replaced"
         )
     with locked(path):
         findings = check_files(copy).findings
         if findings:
             raise UnsoundError(
                 f"{copy} is damaged ({findings[0].file}: {findings[0].what}), and nothing was changed. To undo the "
-                "recovery before that one, move it away"
+                "recovery before that one, move this folder away"
             )
         yield Recovered(path, copy, _read(copy).raft)
 
@@ -176,7 +177,7 @@ def stopped_server(path: Path) -> Iterator[Stopped]:
     """
     missing = [name for name in _FILES if not (path / name).exists()]
     if missing:
-        raise DataDirError(f"{path} is no data directory of a server: it holds no {' and no '.join(missing)}")
+        raise DataDirError(f"{path} is not the data directory of a server: it holds no {' and no '.join(missing)}")
     with locked(path):
         yield read_sound(path)
 
@@ -187,8 +188,8 @@ def read_sound(path: Path) -> Stopped:
     if findings:
         undo = "; if a recovery was interrupted here, undo it first, with --undo" if _copies(path) else ""
         raise UnsoundError(
-            f"{path} is damaged ({findings[0].file}: {findings[0].what}): a cluster made of it would be too. "
-            f"Recover another server{undo}"
+            f"{path} is damaged ({findings[0].file}: {findings[0].what}), so a cluster recovered from it would be "
+            f"damaged too. Recover another server{undo}"
         )
     if read_quarantine(path):
         raise UnsoundError(

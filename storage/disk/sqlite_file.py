@@ -225,11 +225,14 @@ class SqliteFile:
         except StorageError:
             if not before:
                 _log.error(
-                    "%s. Nothing is lost, and the file takes no writes until a checkpoint works", self.fold_error
+                    "%s. Nothing is lost, but the file takes no writes until a checkpoint succeeds", self.fold_error
                 )
         else:
             if before:
-                _log.info("a checkpoint of %s has worked, and has written all that the failed ones left", self.path)
+                _log.info(
+                    "a checkpoint of %s has worked, and has written everything that the failed checkpoints left behind",
+                    self.path,
+                )
 
     def fold_long_log(self) -> None:
         """After a commit: make a checkpoint if one is due."""
@@ -297,11 +300,12 @@ class SqliteFile:
         (version,) = run("PRAGMA user_version").fetchone()
         if not FORMAT <= version <= known:
             raise StorageError(
-                f"{self.path} has format {version}, and this release knows format {known}: use the release it is of"
+                f"{self.path} has format {version}, and this release knows format {known}: use the release that wrote "
+                "the file"
             )
         tables = run(_TABLES).fetchall()
         if tables != [(statement,) for statement in schema]:
-            raise CorruptFile(self.path, "its tables are not those it was made with")
+            raise CorruptFile(self.path, "its tables differ from the tables that Quorate creates")
         (verdict,) = run("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
             raise CorruptFile(self.path, " ".join(str(verdict).split()))
@@ -534,18 +538,18 @@ def rewrite(path: Path) -> None:
             needed = (pages - free) * page_bytes
             if shutil.disk_usage(path.parent).free < 2 * needed:
                 _log.warning(
-                    "%s cannot shrink when data is deleted: there is no room to write its %d MiB anew. Free some, and "
-                    "start the server again",
+                    "%s cannot shrink when data is deleted, because there is no room to rewrite its %d MiB. Free "
+                    "some space, and start the server again",
                     path,
                     needed >> 20,
                 )
                 return
-            _log.info("writing the %d MiB of %s anew, once, so that the file can shrink", needed >> 20, path)
+            _log.info("rewriting the %d MiB of %s once, so that the file can shrink", needed >> 20, path)
             _vacuum_into(connection, draft)
         _rename_draft(draft, path)
     except (StorageError, OSError) as error:
         draft.unlink(missing_ok=True)
-        _log.warning("%s cannot shrink when data is deleted, because it cannot be written anew: %s", path, error)
+        _log.warning("%s cannot shrink when data is deleted, because it cannot be rewritten: %s", path, error)
     else:
         sync(path.parent)
 

@@ -102,8 +102,8 @@ def check_wal(database: Path) -> None:
     if generation is not None and generations and not generations[0] - 1 <= generation <= generations[-1]:
         raise CorruptFile(
             path,
-            f"it does not belong to the {database.name} beside it: one of the two was put back or replaced, or they "
-            "were copied while the server ran",
+            f"it does not belong to the {database.name} next to it: either one of the two files was put back or "
+            "replaced, or they were copied while the server ran",
         )
 
 
@@ -251,8 +251,8 @@ class FilePair:
         if generation < self._noted():
             raise CorruptFile(
                 self._path,
-                "it is older than what was last written to it: since the server was killed, its write-ahead log "
-                "was removed, emptied or replaced, or an older file was put in its place; or it was copied while "
+                "it is older than what was last written to it. Either its write-ahead log was removed, emptied or "
+                "replaced after the server was killed, or an older file was put in its place, or it was copied while "
                 "the server ran",
             )
         self._folded = self._latest = generation
@@ -272,7 +272,8 @@ class FilePair:
         if not self._has_note_failed:
             self._has_note_failed = True
             _log.warning(
-                "%s cannot be %s (%s): no data depends on it, but a start may misjudge whether %s was lost",
+                "%s cannot be %s (%s): no data depends on this file, but the next start may misjudge whether %s was "
+                "lost",
                 self._note_path,
                 verb,
                 error.strerror,
@@ -389,8 +390,9 @@ class FilePair:
     def _spoilt(self, path: Path) -> FileGone:
         self._is_spoilt = True
         self._loss = FileGone(
-            f"{path} was overwritten or emptied while the server used it, and what it held is lost: restore this "
-            "server from another one, by starting it with an empty --data-dir and --peer HOST:PORT of a running server"
+            f"{path} was overwritten or emptied while the server used it, so its content is lost: restore this server "
+            "from another server, by starting it with an empty --data-dir and the --peer HOST:PORT of a running "
+            "server"
         )
         return self._loss
 
@@ -428,6 +430,6 @@ def _unusable(path: Path, error: OSError) -> StorageError:
 
 def _gone(path: Path) -> FileGone:
     return FileGone(
-        f"{path} was removed or replaced while the server used it, and what it wrote since would be lost: put back "
-        "what was there, or start the server with an empty --data-dir, as a new one"
+        f"{path} was removed or replaced while the server used it, so further writes would be lost: put the original "
+        "file back, or start the server as a new server with an empty --data-dir"
     )

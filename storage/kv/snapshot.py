@@ -144,7 +144,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     rest = stream.take(*_REST.unpack(stream.take(_REST.size)))
     stream.check("the snapshot")
     if not stream.is_at_end():
-        raise BadSnapshotError("there is more behind the end of the snapshot")
+        raise BadSnapshotError("there is more data after the end of the snapshot")
     third, (keys.wall_ms, keys.overdue_ms, cutoffs, indexes) = _rest(rest, magic)
     (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
     keys.cutoffs = Cutoffs(cutoffs)

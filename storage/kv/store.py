@@ -574,7 +574,9 @@ class KeyValueStore(StateMachine):
 
     def _time_error(self, revision: int, *, has_begun: bool = False) -> Failed | None:
         if revision > self._keys.revision:
-            return Failed("bad_request", f"revision {revision} is not reached yet; the last is {self._keys.revision}")
+            return Failed(
+                "bad_request", f"revision {revision} is not reached yet; the latest revision is {self._keys.revision}"
+            )
         if has_begun and revision in self._keys.history.views:
             return None
         return self._past_error(revision, 0 if has_begun else self._keys.compacted)

@@ -87,7 +87,7 @@ MEANT_REFRESH_S: Final = 1.0
 SEARCH_S: Final = 2.0
 """How long a search waits for the addresses that do not answer."""
 
-RECOVERED: Final = "the cluster was recovered, and may lack its latest writes: read again"
+RECOVERED: Final = "the cluster was recovered, so its latest writes may be missing: read again"
 
 _BOTH_FAMILIES: Final = Address("::", DEFAULT_PORT)
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
@@ -117,7 +117,8 @@ class Client:
         for address in addresses:
             if not isinstance(address, str):
                 raise TypeError(
-                    f"an address must be str, HOST:PORT, not {type(address).__name__}; several are separate arguments"
+                    f"an address must be str, as in 'HOST:PORT', and not {type(address).__name__}; pass several "
+                    "addresses as separate arguments"
                 )
         self._seeds = [seed for text in addresses or (DEFAULT_ADDRESS,) for seed in parse_addresses(text)]
         self._held_key = held(key)
@@ -242,7 +243,11 @@ class Client:
             if hasattr(self, "_discovery"):
                 self._discovery.cancel()
             self._stale_reads.hand_over()
-            self._calls.end(Unreachable("this process was forked from the one whose client it was: connect anew"))
+            self._calls.end(
+                Unreachable(
+                    "this process was forked, and the client belongs to its parent: create a new client in this process"
+                )
+            )
             self._own_reads.end()
         self._reset()
 
@@ -313,8 +318,8 @@ class Client:
             raise Unreachable("the client is not connected, or was closed: use it inside an 'async with'")
         if self._home and (self._home != get_ident() or not self._loop.is_running()):
             raise RuntimeError(
-                "this Client belongs to the event loop in which it was connected: make one for each loop, or a "
-                "SyncClient for threads"
+                "this Client belongs to the event loop in which it was connected: create a Client for each loop, or "
+                "use a SyncClient from threads"
             )
         promise = self._loop.create_future()
         call = self._make_call(op, body, timeout_s, promise)
@@ -498,10 +503,13 @@ class Client:
             said = []
         self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
         if now >= self._replaced_at + REPLACED_S:
-            why = f"the cluster was replaced, as by a restore or a recovery ({said[0]})"
+            why = f"the cluster was replaced, for example by a restore or a recovery ({said[0]})"
             advice = "restart the program, or make a new client"
             if self._meant is not None:
-                advice += "; workers follow by themselves if they and the servers have one QUORATE_CLUSTER_NAME"
+                advice += (
+                    "; workers switch to the new cluster automatically if they have the same "
+                    "QUORATE_CLUSTER_NAME as the servers"
+                )
             self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
     def _is_place_taken(self, meant: MeantCluster) -> bool:
@@ -788,9 +796,14 @@ class Client:
 def _checked_s(timeout_s: float | None) -> float:
     """Return the timeout, or raise ValueError if it is out of range."""
     if timeout_s is None:
-        raise TypeError("timeout_s is seconds, not None: no call waits for ever, so give a large number")
+        raise TypeError(
+            "timeout_s must be a number of seconds, not None, because no call waits for ever: give a large number "
+            "instead"
+        )
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
-        raise ValueError(f"timeout_s is seconds, more than 0 and at most {TIMEOUT_MAX_S:.0e}, not {timeout_s!r}")
+        raise ValueError(
+            f"timeout_s must be a number of seconds, more than 0 and at most {TIMEOUT_MAX_S:.0e}, not {timeout_s!r}"
+        )
     return timeout_s
 
 

@@ -208,7 +208,7 @@ class ClientLink:
             try:
                 response = decode_answer(frame)
             except WireError as error:
-                self.last_error = f"{self.address} is no Quorate server of this release: {error}"
+                self.last_error = f"{self.address} is not a Quorate server that this release can talk to: {error}"
                 continue
             if response.payload == OF_OTHER_CLUSTER and response.code == Code.NO_LEADER:
                 self.other_cluster = response.message

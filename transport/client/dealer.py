@@ -156,8 +156,8 @@ def key_error(address: Address, key: ClusterKey | None) -> str:
     if key is None:
         return f"{address} refuses clients without a key: {_GIVE_A_KEY}"
     return (
-        f"{address} does not accept the key {key.fingerprint} (was it rotated?): "
-        "use a new file, made by `keys generate --client-of`"
+        f"{address} does not accept the key {key.fingerprint} (was it rotated?): make a new key file with `keys "
+        "generate --client-of`"
     )
 
 
@@ -165,8 +165,8 @@ def handshake_error(address: Address, key: ClusterKey | None) -> str:
     """The error of a client whose connections are accepted, but whose handshakes fail."""
     if key is None:
         return (
-            f"{address} turned the connection away: it is not a Quorate server (HTTP has another port), or it wants a "
-            f"key: {_GIVE_A_KEY}"
+            f"{address} turned the connection away. Either it is not a Quorate server (HTTP has another port), or it "
+            f"requires a key: {_GIVE_A_KEY}"
         )
     return (
         f"{address} turned the connection away: the key {key.fingerprint} is not that of its cluster "

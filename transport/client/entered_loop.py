@@ -93,7 +93,9 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         """Run a function here and now, as if the loop ran it.  It must not wait."""
         if self.is_held() or threading.get_ident() == self._runner:
             # Python collects garbage at any moment, also while this thread has the lock.
-            raise RuntimeError("a blocking client cannot be used in __del__ or a finalizer: use it in a `with`")
+            raise RuntimeError(
+                "a blocking client cannot be used in __del__ or a finalizer: close it with a `with` block instead"
+            )
         try:
             with self._entrance:
                 return function(*arguments)

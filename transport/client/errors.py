@@ -131,10 +131,10 @@ def error_of(response: Response) -> ClientError:
 def check_size(payload: bytes) -> None:
     """Raise TooLarge for a payload that no server would read: to send it would cost the connection."""
     if len(payload) > PAYLOAD_BYTES_MAX:
-        raise TooLarge(f"a request of {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+        raise TooLarge(f"the request has {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
 
 
 def check_command(data: bytes) -> None:
     """Raise TooLarge for a command or a query that no server takes."""
     if len(data) > COMMAND_BYTES_MAX:
-        raise TooLarge(f"a command or query of {len(data)} bytes; the limit is {COMMAND_BYTES_MAX}")
+        raise TooLarge(f"the command or query has {len(data)} bytes; the limit is {COMMAND_BYTES_MAX}")

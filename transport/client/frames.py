@@ -61,7 +61,7 @@ def decode_answer(frame: bytes) -> Response:
     assert isinstance(answer, ErrorReply), "the other kind that was let through"
     if answer.type == NO_ACTOR:
         # There is no gateway before it is first started, and after it was stopped for good.
-        why = f"the server is starting or stopping: ask another one{NOTHING_CHANGED}"
+        why = f"the server is starting or stopping: ask another server{NOTHING_CHANGED}"
         return Response(-header.ask, NO_GATEWAY, b"", why)
     if answer.type == OTHER_CLUSTER_ERROR:
         return Response(-header.ask, Code.NO_LEADER, OF_OTHER_CLUSTER, answer.message)

@@ -68,7 +68,10 @@ class MeantCluster:
         meant = " or ".join(map(shortened, sorted(self.names))) or self.cluster_id
         if meant:
             return f"cluster {meant} was not found ({found}): check the address and QUORATE_CLUSTER_NAME"
-        return f"several clusters answer ({found}): name them, and set QUORATE_CLUSTER_NAME"
+        return (
+            f"several clusters answer ({found}): give each cluster a name, and set QUORATE_CLUSTER_NAME to the name "
+            "that you mean"
+        )
 
     def hear(self, status: Status) -> None:
         """Update readiness and name from a server's status.  An empty status means that none has answered."""

@@ -246,7 +246,7 @@ class OneServerClient:
         if response.code == Code.OUTCOME_UNKNOWN and operation(request.op).is_repeatable:
             # The gateway died over it: there is no outcome of a question to be in doubt about.
             why = response.message.removesuffix(IN_DOUBT) or "no answer"
-            raise Unreachable(f"{self._address}: {why}; ask again, or another server")
+            raise Unreachable(f"{self._address}: {why}; ask again, or ask another server")
         if response.code != Code.OK:
             raise error_of(response)
         return True, decode_payload(response.payload)

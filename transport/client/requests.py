@@ -258,7 +258,7 @@ def checked_body(op: str, body: Any) -> Any:
         if type(body) is ForStore:
             body = body[:]  # plain bytes
         elif type(body) is not bytes:
-            raise TypeError(f"a command or query is bytes, not {type(body).__name__}")
+            raise TypeError(f"a command or query must be bytes, not {type(body).__name__}")
         if len(body) > COMMAND_BYTES_MAX:
             check_command(body)
         return body
@@ -266,7 +266,7 @@ def checked_body(op: str, body: Any) -> Any:
         encode_payload(op)
         arguments = encode_payload(body)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise TypeError(f"{shortened(str(op))} cannot be asked with these arguments: {error}") from None
+        raise TypeError(f"{shortened(str(op))} cannot be called with these arguments: {error}") from None
     check_size(arguments)
     return msgspec.Raw(arguments)
 
@@ -634,7 +634,7 @@ class Calls:
             values = decode_values(sent.calls, payload)
         except (WireError, ValueError) as error:
             for call in sent.calls:
-                call.give_up(f"the answer of {sent.address} makes no sense: {error}")
+                call.give_up(f"the answer of {sent.address} cannot be decoded: {error}")
             return
         not_now: list[Call] = []
         for call, value in zip(sent.calls, values, strict=True):
@@ -647,7 +647,7 @@ class Calls:
             elif value == NOT_NOW:
                 not_now.append(call)
             else:
-                call.give_up(f"{sent.address} has no answer to it any more")
+                call.give_up(f"{sent.address} no longer has the answer to this command")
         if not_now and not_now[0].op in _READS:
             # One answer has room for so many values; the rest is asked for at once.
             self._retry(not_now)
@@ -672,7 +672,9 @@ class Calls:
             self.session = None
         for call in calls:
             if call.may_be_applied:
-                why = "the session expired while the command was tried again: it may or may not be applied"
+                why = (
+                    "the session expired while the command was being retried, so the command may or may not be applied"
+                )
                 call.fail(SessionExpired(why))
             else:
                 call.session = None

@@ -132,7 +132,9 @@ class Brake:
         if not HAS_FILTERS:
             if is_full and not self._has_warned:
                 self._has_warned = True
-                _log.warning("callers send faster than this server reads, and only Linux can hold them back")
+                _log.warning(
+                    "clients send faster than this server reads, and the server can slow them down only on Linux"
+                )
             return
         for fd in self._descriptors():
             if self._has_caught_up:

@@ -76,11 +76,14 @@ _LINK_DESCRIPTORS = 4
 """A socket, its connection, and during a rotation of the key the two ends of its monitor."""
 _DOUBLINGS_MAX = 16
 """Bounds the backoff exponent: a peer may be away for weeks, which would overflow a float."""
-_TURNED_AWAY = "it answers, but no link comes up: it may hold another key, or be no Quorate server; check key and port"
-_MUTE = "it answers, but no link comes up: it says nothing, and is stalled or no Quorate server; check the port"
+_TURNED_AWAY = (
+    "it answers, but no link comes up: it may have another key, or not be a Quorate server; check the key and the port"
+)
+_MUTE = "it answers, but no link comes up: it says nothing, so it is stalled or not a Quorate server; check the port"
 _ONE_WAY = "it reaches this server, but cannot be reached: check its --advertise, and the firewall"
 _LARGE_LOST = (
-    "the connection for entries broke, and that for heartbeats holds: large packets may get lost; check the MTU"
+    "the connection for log entries broke while the connection for heartbeats still works, so large packets may be "
+    "getting lost; check the MTU"
 )
 _BOTH_END_S = 5.0
 """After the end of a process or host, both connections to it have ended within this time."""

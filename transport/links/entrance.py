@@ -248,7 +248,7 @@ class Entrance:
         """Take the address. Returns it with the port it got; raises LinkError, which says why not and what to try."""
         ring = self._config.ring
         if ring is not None and not all(key.can_serve for key in ring.accepted):
-            raise LinkError("this key file is a client's: a server needs the cluster's key (`keys generate`)")
+            raise LinkError("this is a client's key file: a server needs the cluster's key (`keys generate`)")
         self._port = take_port(self._config.bind, self._config.limits.backlog)
         return bound_address(self._port)
 

@@ -463,7 +463,7 @@ class Listener:
 
     def _refuse_large(self, routing_id: bytes, connection: Connection, frame: memoryview) -> None:
         """Answer without copying the frame: on its way to the gateway it would hold the loop for 100 ms."""
-        why = f"a request of {len(frame)} bytes; the limit of a key file with limited rights is {LIMITED_BYTES_MAX}"
+        why = f"the request has {len(frame)} bytes; the limit of a key file with limited rights is {LIMITED_BYTES_MAX}"
         self._drops.quietly("request too large")
         with suppress(WireError):
             header, _ = unpack(bytes(frame[:HEAD_BYTES_MAX]))
@@ -515,10 +515,13 @@ class Listener:
         answer: ErrorReply | Response
         if refused == OTHER_CLUSTER and not origin.sender:
             own, theirs = self._stamp, shortened(origin.cluster_id)
-            why = f"{own.address} is a server of cluster {own.cluster_id()}, and {theirs} was asked for"
+            why = f"{own.address} is a server of cluster {own.cluster_id()}, but the client asked for cluster {theirs}"
             answer = ErrorReply(OTHER_CLUSTER_ERROR, why)
         elif refused == NO_GRANT:
-            why = "this key file has limits, and the program is of a release that knows none: use a newer one"
+            why = (
+                "this key file has limited rights, which the program's release of Quorate does not support: upgrade "
+                "the program"
+            )
             answer = Response(header.ask, Code.REFUSED, b"", why)
         else:
             return
@@ -568,12 +571,16 @@ class Listener:
                 self._note_failure(protocol_error, caller)
         elif event == zmq.EVENT_ACCEPT_FAILED:
             self._cannot_accept = True
-            self._drops.count("connection not accepted", "out of file descriptors? raise `ulimit -n`")
+            self._drops.count(
+                "connection not accepted", "the process may be out of file descriptors: raise `ulimit -n`"
+            )
         elif self.expects_failures:
             return
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
             self._protocol_error = value
         elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             # Other servers do so when they look whether this one listens (dialer.py): normal in a healthy cluster.
-            detail = "a connection ended early: another server's look who is there, a port scan, a health check"
+            detail = (
+                "a connection ended early, which is normal for a probe by another server, a port scan or a health check"
+            )
             self._drops.count("handshake not finished", detail, level=logging.DEBUG)

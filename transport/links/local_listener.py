@@ -147,7 +147,9 @@ class LocalListener:
         except (BlockingIOError, ConnectionError):
             return
         except OSError:
-            self._drops.count("connection not accepted", "out of file descriptors? raise `ulimit -n`")
+            self._drops.count(
+                "connection not accepted", "the process may be out of file descriptors: raise `ulimit -n`"
+            )
             self._loop.remove_reader(listening.fileno())
             self._loop.call_later(_ACCEPT_PAUSE_S, self._accept_again)
             return

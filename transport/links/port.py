@@ -113,9 +113,11 @@ def _resolve(address: Address) -> Address:
 
 def _explain(bind: str, error: OSError) -> LinkError:
     reasons = {
-        errno.EADDRINUSE: f"address {bind} is in use by another program; stop it, or choose another with --bind",
-        errno.EADDRNOTAVAIL: f"address {bind} is not an address of this machine; choose another with --bind",
-        errno.ENODEV: f"address {bind} is not an address of this machine; choose another with --bind",
+        errno.EADDRINUSE: (
+            f"address {bind} is in use by another program; stop that program, or choose another address with --bind"
+        ),
+        errno.EADDRNOTAVAIL: f"address {bind} is not an address of this machine; choose another address with --bind",
+        errno.ENODEV: f"address {bind} is not an address of this machine; choose another address with --bind",
         errno.EACCES: f"address {bind} may not be used by this user; choose a port above 1023 with --bind",
     }
     return LinkError(reasons.get(error.errno or 0, f"cannot listen on {bind}: {error.strerror}"))

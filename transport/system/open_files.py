@@ -26,7 +26,8 @@ def raise_open_files(at_most: int = FILES_MAX) -> None:
     wanted = int(min(hard, at_most))
     if wanted < FILES_MIN:
         raise QuorateError(
-            f"this process may have {wanted} files open and a server needs {FILES_MIN}: raise its limit (ulimit -n)"
+            f"this process may have only {wanted} files open, and a server needs {FILES_MIN}: raise the limit (ulimit "
+            "-n)"
         )
     if soft < wanted:
         allow_open_files(wanted)

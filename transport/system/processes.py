@@ -336,7 +336,9 @@ class Descendants:
         try:
             psutil = _psutil()
         except ImportError as error:
-            _warn_once(f"cannot list processes ({error}), so those that a command leaves behind will go on")
+            _warn_once(
+                f"cannot list processes ({error}), so any processes that a command leaves behind will continue to run"
+            )
             return {}
         every: dict[int, list[Any]] = {}
         for pid in psutil.pids():

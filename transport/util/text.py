@@ -161,7 +161,7 @@ def _advice(text: str, error: str) -> str:
         if odd := odd_character(text.split("\n")[line - 1][column - 1 :]):
             return f": {odd}"
     if error.startswith(TOML_BAD_VALUE):
-        return ": text needs quotes, and true and false have small letters"
+        return ": text needs quotes, and true and false are written in lower case"
     return ""
 
 

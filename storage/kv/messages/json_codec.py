@@ -57,7 +57,7 @@ class _Value(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         if self.value is not None and self.value_base64 is None:
             return self.value.encode()
         if self.value is not None or self.value_base64 is None:
-            raise TransactionError("a value is given either as `value` or as `value_base64`")
+            raise TransactionError("give a value either as `value` or as `value_base64`, but not as both")
         try:
             return b64decode(self.value_base64, validate=True)
         except ValueError as error:
@@ -75,7 +75,7 @@ class _JsonCompare(_Value, forbid_unknown_fields=True, kw_only=True):
                 raise TransactionError(f"the comparison of {shortened(self.key)} has neither a revision nor a value")
             return Compare(self.key, "value", self.test, self.raw())
         if self.value is not None or self.value_base64 is not None:
-            raise TransactionError("a comparison is of a revision or of a value, not of both")
+            raise TransactionError("a comparison can have a revision or a value, but not both")
         return Compare(self.key, "revision", self.test, self.revision)
 
 
@@ -85,7 +85,7 @@ class _JsonPut(_Value, tag="put", tag_field="op", forbid_unknown_fields=True, kw
 
     def made(self) -> Op:
         if self.lease < 0:
-            raise TransactionError(f"the lease of {shortened(self.key)} is the id of one, not {self.lease}")
+            raise TransactionError(f"the lease of {shortened(self.key)} must be the id of a lease, not {self.lease}")
         return Put(self.key, self.raw(), self.lease)
 
 

@@ -35,7 +35,10 @@ def load_app(name: str) -> Callable[[], StateMachine]:
     module_name, colon, class_name = name.partition(":")
     parts = [*module_name.split("."), *class_name.split(".")]
     if not colon or not all(part.isidentifier() for part in parts):
-        raise AppError(f"--app {shortened(name)} names no class: write MODULE:CLASS, as in examples.counter:Counter")
+        raise AppError(
+            f"--app {shortened(name)} does not name a class: write it as MODULE:CLASS, for example "
+            "examples.counter:Counter"
+        )
     found: Any = _module(module_name)
     for part in class_name.split("."):
         if not hasattr(found, part):
@@ -44,7 +47,7 @@ def load_app(name: str) -> Callable[[], StateMachine]:
             raise AppError(f"--app {name}: {module_name} has no {class_name}{hint}")
         found = getattr(found, part)
     if not callable(found):
-        raise AppError(f"--app {name}: {class_name} is no class, it is of type {type(found).__name__}")
+        raise AppError(f"--app {name}: {class_name} is not a class, but an object of type {type(found).__name__}")
     app_name(found)
     machine: Callable[[], StateMachine] = found
     return machine
@@ -55,11 +58,13 @@ def app_name(machine: Callable[[], StateMachine]) -> str:
     try:
         made = machine()
     except Exception as error:
-        raise AppError(f"the app {_name_of(machine)} cannot be made: {_in_one_line(error)}") from error
+        raise AppError(f"cannot create the app {_name_of(machine)}: {_in_one_line(error)}") from error
     name = type(made).__name__
     missing = [method for method in METHODS if not callable(getattr(made, method, None))]
     if missing:
-        raise AppError(f"{name} is no state machine, it lacks {', '.join(missing)}: see quorate.StateMachine")
+        raise AppError(
+            f"{name} is not a state machine, because it is missing {', '.join(missing)}: see quorate.StateMachine"
+        )
     return name
 
 
@@ -72,7 +77,8 @@ def _module(name: str) -> Any:
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise AppError(
-                f"--app: there is no module {error.name} in {os.getcwd()}, nor installed for {sys.executable}"
+                f"--app: the module {error.name} was not found in {os.getcwd()}, and is not installed for "
+                f"{sys.executable}"
             ) from None
         raise AppError(f"--app: the module {name} cannot be imported: {_in_one_line(error)}") from error
 

@@ -138,7 +138,7 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
     Path: ("a path", (Path,)),
     Path | None: ("a path", (Path, NoneType)),
     tuple[str, ...]: ("texts", (tuple,)),
-    Mapping[str, str]: ("a mapping of texts", (Mapping,)),
+    Mapping[str, str]: ("a mapping of strings", (Mapping,)),
 }
 """For each type of a setting its name in errors, and the types that a program may give."""
 
@@ -146,56 +146,69 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
 @public
 @frozen
 class NodeConfig:
-    """One server's settings.  Each stands for an option of `quorate start`, whose help says more.
+    """The settings of one server.
 
-    data_dir: the directory of raft.db and serf.db.
+    Each setting corresponds to an option of `quorate start`, and the help of that option has more details.
+
+    data_dir: the directory that holds raft.db and serf.db.
     name: the server's name, which must be unique in the cluster.
-    cluster_name: servers with different ones never join; "" for the stored one, or that of the cluster it joins.
+    cluster_name: the cluster's name. Servers with different cluster names never join each other. With "", the server
+        uses the stored name, or the name of the cluster that it joins.
     bind: the address that the server listens on.
-    advertise: the address that others are told; "" for that of `bind`, or with a wildcard the one that peers reach.
-    peers: servers to join.  Without one, a server with an empty data directory starts a new cluster.
-    key_file: the cluster's key: a file, or `env:NAME` for a variable with its text.
-    insecure_port, insecure_http: let other machines use the port without a key, or HTTP without tokens.
-    insecure: both.
-    secure: require a key and tokens, on loopback too.
-    closed: answer only the probes without a key or a token.  None is open, except under `quorate run` with a key.
-    http: `HOST:PORT`, `off`, or "" for the port after that of `bind`: on loopback, or on a closed server's wildcard.
-    http_tokens: the file of those who may use HTTP; None for everybody.
-    http_hosts: names under which browsers reach HTTP through a proxy, with the port if they show one.
-    etcd: `HOST:PORT` for etcd's API; "" for none.  The tokens, names and `insecure_http` of HTTP hold there too.
-    etcd_url: the URL that etcd's clients are told; "" for one that follows from `etcd` and `advertise`.
-    tls_cert, tls_key: PEM files, with which HTTP and etcd's API speak only TLS.
-    tls_client_ca: their clients need a certificate from a CA in this file.
-    tls_client_names: a client certificate's common name stands for the token of that name.
-    monitor_port: the first of the console's three ports; 0 for no console.
-    profile: `lan`, `wan` or `local`; "" for `local` on loopback, otherwise `lan`.
-    bootstrap_expect: this server and all that its peers lead to start a cluster, once they are so many; 0 to join one.
-    max_voters: further servers are standbys.
-    min_voters: a failed or stopping server keeps its vote if fewer would vote without it.
-    dead_server_timeout: a server that has failed for so many seconds (0 for never) is removed, unless it has to vote.
-    leave_on_stop: whether a server that is stopped leaves the cluster, unless no other server stays.
-    erase_on_stop: whether it then deletes its copy of the data, if it has left or the final backup is stored.
-    stop_timeout: a stop takes at most so many seconds, with its handover and a final backup.
-    replay: whether a server that joins gets the latest user events, too.
-    event_handlers: commands that are run on events, each FILTER=COMMAND.
-    app: the state machine as MODULE:CLASS, the same on all servers; "" for the key-value store, or the Node's own.
-    quota: the store takes no puts from so many bytes on.  0 is off, as for the next two.
-    rate_limit: reads and writes a second for each client.
-    compact_after: history that is so many seconds old is compacted.
-    memory_guard: without a `quota`, the store refuses growth before it outgrows the memory of its servers.
-    history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.  None is
-        256 MiB, or a twelfth of the process's memory limit if that is less.
-    snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
-    backup_to: a folder, s3://BUCKET/PREFIX or gs://BUCKET/PREFIX, to which the leader backs up; "" for none.
-    backup_every, backup_keep: the seconds between two backups, and how many of them are kept.
-    backup_retain: for how many seconds a state can be restored; 0 for as long as `backup_keep` reaches.  None is 7
-        days, or 0 if `backup_keep` differs from its default.
-    backup_key, old_backup_key: the key that encrypts `backup_to`, and one that it replaces; each as `key_file`.
-    restore_plain: founders with a `backup_key` also restore files that are not encrypted.
-    auto_recover: once a lost majority is replaced, restore the cluster from `backup_to`.  A majority that lives, and
-        reaches neither that target nor this server, then serves beside its successor.
-    ship_every: the seconds between two uploads of the latest changes.
-    fault_hooks: cut links and crash actors on request, for local clusters and tests.
+    advertise: the address at which other servers reach this server. With "", this is the `bind` address or, if `bind`
+        is a wildcard, the address that the peers can reach.
+    peers: the servers to join. If there are no peers, a server with an empty data directory starts a new cluster.
+    key_file: the file that holds the cluster's key, or `env:NAME` to read the key from an environment variable.
+    insecure_port, insecure_http: let other machines use the server's port without a key, or HTTP without tokens.
+    insecure: the same as setting both `insecure_port` and `insecure_http`.
+    secure: require a key and tokens, even on loopback.
+    closed: answer only the probes, unless the caller has a key or a token. With None the server is open, except under
+        `quorate run` with a key.
+    http: the address for HTTP as `HOST:PORT`, or `off`. With "", HTTP uses the port after the `bind` port, on loopback.
+        A closed server that binds to a wildcard address uses that address instead of loopback.
+    http_tokens: the file of tokens that may use HTTP. With None, no token is required.
+    http_hosts: the host names under which browsers reach HTTP through a proxy. Include the port if the URL has a port.
+    etcd: the address for etcd's API as `HOST:PORT`, or "" to turn that API off. `http_tokens`, `http_hosts` and
+        `insecure_http` apply to it too.
+    etcd_url: the URL that is announced to etcd's clients. With "", it is derived from `etcd` and `advertise`.
+    tls_cert, tls_key: PEM files with a certificate and its key. If you set them, HTTP and etcd's API accept only TLS.
+    tls_client_ca: require clients of HTTP and etcd's API to present a certificate from a CA in this file.
+    tls_client_names: give a client the rights of the token whose name matches the common name in its certificate.
+    monitor_port: the first of the console's three ports, or 0 for no console.
+    profile: the timing profile: `lan`, `wan` or `local`. With "", it is `local` on loopback and `lan` otherwise.
+    bootstrap_expect: start a new cluster once this many servers, including this server, have found each other through
+        their peers. Use 0 to join an existing cluster.
+    max_voters: the maximum number of servers that vote. Any further servers are standbys.
+    min_voters: a failed or stopping server keeps its vote if there would otherwise be fewer voters than this.
+    dead_server_timeout: remove a server this many seconds after it failed, unless its vote is needed. 0 means never.
+    leave_on_stop: leave the cluster when the server is stopped, unless no other server remains.
+    erase_on_stop: also delete the server's data when it is stopped, provided that it has left the cluster or the final
+        backup is stored.
+    stop_timeout: the maximum number of seconds that a stop may take, including the handover and a final backup.
+    replay: when the server joins, also deliver the most recent user events to it.
+    event_handlers: commands to run when events occur, each written as FILTER=COMMAND.
+    app: the state machine as MODULE:CLASS, which must be the same on all servers. With "", the server runs the machine
+        that you pass to `Node`, or else the key-value store.
+    quota: refuse puts once the store holds this many bytes. 0 means no quota.
+    rate_limit: the number of reads and writes per second that each client may make. 0 means no limit.
+    compact_after: compact history that is older than this many seconds. 0 turns this off.
+    memory_guard: if there is no `quota`, refuse growth before the store outgrows the memory of its servers.
+    history_age, history_size: keep past changes for `history_age` seconds, as long as they fit into `history_size`
+        bytes. A size of None means 256 MiB, or a twelfth of the process's memory limit if that is less.
+    snapshot_count: take a snapshot after this many log entries. 0 selects the default.
+    backup_to: where the leader stores backups: a folder, s3://BUCKET/PREFIX or gs://BUCKET/PREFIX. With "", the leader
+        makes no backups.
+    backup_every, backup_keep: the number of seconds between backups, and how many backups to keep.
+    backup_retain: for how many seconds a past state can still be restored. With 0, you can restore as far back as the
+        backups that `backup_keep` keeps. None means 7 days, or 0 if you changed `backup_keep` from its default.
+    backup_key, old_backup_key: the key that encrypts the files at `backup_to`, and the previous key that it replaces.
+        Give each in the same form as `key_file`.
+    restore_plain: let the founders of a new cluster restore unencrypted files even though they have a `backup_key`.
+    auto_recover: restore the cluster from `backup_to` once a lost majority of its servers has been replaced. This has a
+        risk: if that majority is still running but can reach neither the backup target nor this server, the old cluster
+        and the restored cluster both serve requests.
+    ship_every: the number of seconds between uploads of the latest changes.
+    fault_hooks: cut links and crash actors on request. This is meant for local clusters and tests.
     """
 
     data_dir: Path = field(converter=_path)
@@ -254,19 +267,19 @@ class NodeConfig:
 
     @property
     def advertised(self) -> str:
-        """The address at which others reach this server."""
+        """The address at which other servers reach this server."""
         return self.advertise or self.bind
 
     @property
     def timing_profile(self) -> str:
-        """`profile`, or the one that fits the bind address."""
+        """The value of `profile` or, if that is empty, the profile that suits the bind address."""
         if self.profile:
             return self.profile
         return "local" if parse_address(self.bind).is_loopback else "lan"
 
     @property
     def history_bytes(self) -> int:
-        """`history_size`, or the default that fits this process's memory limit."""
+        """The value of `history_size` or, if that is None, a default that fits this process's memory limit."""
         return default_history_bytes(memory_limit()) if self.history_size is None else self.history_size
 
     @property
@@ -284,7 +297,7 @@ class NodeConfig:
 
     @property
     def http_address(self) -> str | None:
-        """The address of HTTP; None when it is off."""
+        """The address on which HTTP is served, or None if HTTP is off."""
         if self.http == "off":
             return None
         if self.http:
@@ -296,7 +309,7 @@ class NodeConfig:
 
     @property
     def etcd_advertised(self) -> str:
-        """The URL at which etcd's clients reach this server; "" if it serves none."""
+        """The URL at which etcd's clients reach this server, or "" if it does not serve etcd's API."""
         if self.etcd_url or not self.etcd:
             return self.etcd_url.rstrip("/")
         address = parse_address(self.etcd)
@@ -321,7 +334,7 @@ class NodeConfig:
         return False
 
     def check(self) -> None:
-        """Raise ConfigError with one clear line for the first setting that cannot work."""
+        """Check the settings, and raise ConfigError with a one-line explanation of the first invalid setting."""
         if error := next(self._errors(), ""):
             raise ConfigError(error)
 
@@ -336,13 +349,16 @@ class NodeConfig:
         yield from filter(None, [setting_error(self.cluster_name, self.all_tags)])
         yield from self._errors_of_ports()
         if (self.tls_cert or self.tls_key or self.tls_client_ca) and not (self.tls_cert and self.tls_key):
-            yield "TLS needs both --tls-cert FILE and --tls-key FILE; one file may hold both"
+            yield "TLS needs both --tls-cert FILE and --tls-key FILE; they may name the same file"
         if self.tls_client_names and not (self.tls_client_ca and self.http_tokens):
-            yield "--tls-client-names needs --tls-client-ca FILE for the names, and --http-tokens FILE for their rights"
+            yield (
+                "--tls-client-names needs --tls-client-ca FILE to verify the names, and --http-tokens FILE to give "
+                "them rights"
+            )
         yield from refusals(self)
         yield from self._errors_of_bootstrap()
         if len(self.handlers) > HANDLERS_MAX:
-            yield f"{len(self.handlers)} event handlers are given: at most {HANDLERS_MAX} are allowed"
+            yield f"{len(self.handlers)} event handlers were given, but at most {HANDLERS_MAX} are allowed"
         yield from self._errors_of_voters()
         yield from self._errors_of_limits()
         yield from self._errors_of_backups()
@@ -367,9 +383,9 @@ class NodeConfig:
         """Names and tags that other servers would refuse, since they print and log them."""
         name = shortened(self.name)
         if len(self.name) > NAME_CHARS_MAX:
-            yield f"--name {name} has {len(self.name)} characters: at most {NAME_CHARS_MAX} are allowed"
+            yield f"--name {name} has {len(self.name)} characters, but at most {NAME_CHARS_MAX} are allowed"
         if not self.name.isprintable():
-            yield f"--name {name} has characters that cannot be printed: leave them out"
+            yield f"--name {name} contains unprintable characters: remove them"
         if error := tags_error(self.tags):
             yield f"--tag: {error}"
         if self.key_file is not None and is_key_text(self.key_file):
@@ -377,7 +393,7 @@ class NodeConfig:
         if not is_utf8(str(self.data_dir)):
             yield f"--data-dir {shortened(str(self.data_dir))} is not UTF-8 text: choose another name"
         if lacks_home(str(self.data_dir)):
-            yield f"--data-dir {self.data_dir}: this user has no home folder, so name the folder without ~"
+            yield f"--data-dir {self.data_dir}: this user has no home folder, so write the path without ~"
 
     def _errors_of_addresses(self) -> Iterator[str]:
         given = [("--bind", self.bind), ("--advertise", self.advertised), *(("--peer", peer) for peer in self.peers)]
@@ -391,34 +407,43 @@ class NodeConfig:
                 yield f"{option} {escaped(address)}: {error}"
             else:
                 if not port:
-                    yield f"{option} {address}: with port 0 nobody would know where to reach it; name a port"
+                    yield (
+                        f"{option} {address}: port 0 is not allowed, because nobody would know where to reach the "
+                        "server; choose a fixed port"
+                    )
         if not self.http and parse_address(self.bind).port + HTTP_PORT_OFFSET > PORT_MAX:
-            yield f"--bind {self.bind} leaves no port for HTTP behind it: give --http HOST:PORT or --http off"
+            yield (
+                f"HTTP uses the port after --bind {self.bind} by default, but there is no such port: use --http "
+                "HOST:PORT or --http off"
+            )
         if self.advertise and parse_address(self.advertise).is_wildcard:
             yield (
-                f"cannot advertise {self.advertised}: no other server can reach a wildcard address; "
-                "give --advertise HOST:PORT"
+                f"cannot advertise {self.advertised}, because other servers cannot connect to a wildcard address: use "
+                "--advertise HOST:PORT"
             )
         for name in self.http_hosts:
             if not _is_site(name):
                 yield (
-                    f"--http-host {shortened(name)} is not the name of a site: write it as browsers send it, without "
-                    "https:// and path, as in kv.example.org"
+                    f"--http-host {shortened(name)} is not a host name: write it as browsers send it, without "
+                    "https:// or a path, for example kv.example.org"
                 )
 
     def _errors_of_etcd(self) -> Iterator[str]:
         scheme, _, site = self.etcd_advertised.partition("://")
         if self.etcd_url and not self.etcd:
-            yield "--etcd-url says where --etcd is reached: give --etcd HOST:PORT too"
+            yield "--etcd-url only tells clients where to reach etcd's API: add --etcd HOST:PORT to serve the API"
         if self.etcd_url and not (scheme in ("http", "https") and _is_site(site)):
             yield f"--etcd-url {shortened(self.etcd_url)} is not the URL of a server: write http://HOST:PORT"
         if error := tags_error(self.all_tags):
-            yield f"--etcd adds the tag {ETCD_TAG}, and then {error}"
+            yield f"--etcd adds the tag {ETCD_TAG}, and with that tag {error}"
 
     def _errors_of_ports(self) -> Iterator[str]:
         """Two uses of one port by this server."""
         if self.monitor_port and not 0 < self.monitor_port <= PORT_MAX - CONSOLE_PORTS + 1:
-            yield f"--monitor-port {self.monitor_port}: the console needs three ports from there on, up to {PORT_MAX}"
+            yield (
+                f"--monitor-port {self.monitor_port}: the console needs three consecutive ports, and the highest "
+                f"possible port is {PORT_MAX}"
+            )
         uses = [("--bind", parse_address(self.bind))]
         if self.http_address is not None:
             uses.append(("HTTP", parse_address(self.http_address)))
@@ -430,20 +455,24 @@ class NodeConfig:
         for (one, first), (other, second) in combinations(uses, 2):
             is_any_host = first.is_wildcard or second.is_wildcard
             if first.plain == second.plain or (first.port == second.port and is_any_host):
-                yield f"port {first.port} is for {one} and for {other} as well: choose another for one of them"
+                yield (
+                    f"port {first.port} would be used for both {one} and {other}: choose a different port for one of "
+                    "them"
+                )
 
     def _errors_of_bootstrap(self) -> Iterator[str]:
         """A number of servers that could never start a cluster: each of them has to be named."""
         expect = self.bootstrap_expect
         if not 0 <= expect <= BOOTSTRAP_EXPECT_MAX:
-            yield f"--bootstrap-expect must be 0 to {BOOTSTRAP_EXPECT_MAX}, not {expect}"
+            yield f"--bootstrap-expect must be between 0 and {BOOTSTRAP_EXPECT_MAX}, not {expect}"
         others = {peer.plain for peer in map(parse_address, self.peers) if not self._is_own(peer)}
         if expect == 1 and others:
-            yield "--bootstrap-expect 1 starts a cluster of this server alone: leave --peer out"
+            yield "--bootstrap-expect 1 starts a cluster with only this server, so remove --peer"
         if expect > 1 and len(others) < expect - 1 and not any(peer.is_name for peer in others):
             yield (
-                f"--bootstrap-expect {expect} needs a --peer for each of the other {expect - 1} servers, not for "
-                f"{len(others)}, or a DNS name for all: they start one cluster only when all have answered each other"
+                f"--bootstrap-expect {expect} needs a --peer for each of the other {expect - 1} servers, but you gave "
+                f"{len(others)}. List them all, or use one DNS name for all of them, because the cluster only starts "
+                "when all its servers have reached each other"
             )
 
     def _errors_of_limits(self) -> Iterator[str]:
@@ -452,11 +481,17 @@ class NodeConfig:
             if value != 0 and not 1 <= value < 1 << 63:
                 yield f"--{name.replace('_', '-')} must be 0, or from 1 to 2**63 - 1"
         if self.history_size is not None and self.history_size < HISTORY_SIZE_MIN:
-            yield f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, or watches could not keep up"
+            yield (
+                f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, because watches cannot keep up with a "
+                "smaller history"
+            )
 
     def _errors_of_backups(self) -> Iterator[str]:
         if self.erase_on_stop and not (self.leave_on_stop and self.backup_to):
-            yield "--erase-on-stop deletes only data that is safe elsewhere: give --leave-on-stop and --backup-to too"
+            yield (
+                "--erase-on-stop also needs --leave-on-stop and --backup-to, because it only deletes data that is "
+                "safe elsewhere"
+            )
         try:
             parse_location(self.backup_to)
         except LocationError as error:
@@ -466,7 +501,10 @@ class NodeConfig:
         if not 0.1 <= self.ship_every <= 3600:
             yield f"--ship-every must be from 0.1 s to an hour, not {self.ship_every:g} s"
         if any(key and is_key_text(key) for key in (self.backup_key, self.old_backup_key)):
-            yield "NodeConfig: a backup key is a file's name, not a key's text: for the variable NAME, give env:NAME"
+            yield (
+                "NodeConfig: a backup key must be a file name, not the key itself. To read the key from the "
+                "environment variable NAME, use env:NAME"
+            )
         if self.old_backup_key and not self.backup_key:
             yield "--old-backup-key needs --backup-key, the key that replaces it"
         if self.backup_keep < 1:
@@ -482,8 +520,8 @@ class NodeConfig:
         # The default of --min-voters may be above a --max-voters that was lowered alone.
         if self.min_voters > self.max_voters and self.min_voters != VOTERS_MIN_DEFAULT:
             yield (
-                f"--min-voters {self.min_voters} is above --max-voters {self.max_voters}: no "
-                "dead server would ever be removed"
+                f"--min-voters {self.min_voters} must not be above --max-voters {self.max_voters}, because a dead "
+                "server could then never be removed"
             )
 
 

@@ -52,8 +52,8 @@ class Leaving:
         if any(peer.id != self._identity.id for peer in status.peers):
             if not await self._until(self._status_unless_leader):
                 raise LeaveError(
-                    f"cannot leave: {self._identity.name} leads and no other voter could take over within "
-                    f"{STEP_TIMEOUT_S:g} s; see `raft peers`"
+                    f"cannot leave, because {self._identity.name} is the leader and no other voter could take over "
+                    f"within {STEP_TIMEOUT_S:g} s; see `raft peers`"
                 )
             # A member that has just died acknowledges nothing, and a leader that stops too does not stay so long.
             announcing = asyncio.create_task(self._announce(), name="announce the leave")
@@ -108,19 +108,19 @@ class Leaving:
 
     async def _why_still_in(self) -> str:
         """Why no leader has removed this server, as far as is known, and what to do."""
-        out = f"{self._identity.name} out of the Raft configuration within {STEP_TIMEOUT_S:g} s"
+        out = f"{self._identity.name} from the Raft configuration within {STEP_TIMEOUT_S:g} s"
         try:
             status = await self._raft_status()
             address = status.leader_address
             if not (address and status.quorum):
-                return f"no leader took {out}; see `health`, and try again when the cluster has a quorum"
+                return f"no leader removed {out}; see `health`, and try again when the cluster has a quorum"
             decided: Json = await self._system.ref("reconciler", address, owner="node").ask(
                 ReconcilerStatusRequest(), timeout_s=ASK_TIMEOUT_S
             )
         except AskError as error:
-            return f"no leader took {out}, and why is not known ({error}); see `health`"
+            return f"no leader removed {out}, and the reason is unknown ({error}); see `health`"
         reason = decided.value.get(self._identity.id, "")
-        return f"the leader at {address} did not take {out}{f' ({reason})' if reason else ''}; see `raft peers`"
+        return f"the leader at {address} did not remove {out}{f' ({reason})' if reason else ''}; see `raft peers`"
 
     async def _until(self, condition: Callable[[], Awaitable[object]]) -> bool:
         """Wait until a condition holds; False when it does not in time."""

@@ -1,29 +1,38 @@
-"""The persistence actor: it writes raft.db, serf.db, the keyring and a quarantine's files for the other actors.
+"""The persistence actor writes the files in the data directory on behalf of the other actors.
 
-One file of the data directory is another actor's: Raft writes the unsynced hint `applying` itself
-(actors/raft/apply/own_machine.py).  The node opens the directory before the actors start, and changes it for a recovery
-only while they are stopped.
+These files are raft.db (Raft's log, vote and snapshot), serf.db (what gossip remembers), the keyring, and the files of
+a quarantine. A store is put in quarantine when it differs from the other replicas. Other actors send their writes to
+this actor as messages, and rely on its answer to know that the data will survive a crash.
 
-1. A write is answered after it is on the disk, never before.
-2. What it is asked for is done in order, one job at a time (actors/runtime/jobs.py).  A commit waits for the disk in a
-   thread, except in a steady stream of writes to a fast disk (storage/disk/disk_thread.py).  The statements before a
-   commit run on the event loop: in the thread each would wait for the interpreter's lock.
-3. A write that a full disk has refused is answered with the error, and so are all later ones until it is sent again: no
-   write may leave a gap before it.  The files stay usable.
-4. After an I/O error of a sync it is unknown what is on the disk, and a second sync may succeed without the pages that
-   the kernel has dropped.  So the files are closed and the actor crashes.  The next incarnation reads what is there,
-   and the actors that depend on it are restarted, too: nothing is told that is only in memory.
-5. If that sync failed for lack of room, a restart would only fail again.  So all writes are refused until there is
-   room, and the actor is restarted then.
-6. Only the incarnation of the raft actor that loaded last may write.  Writes of earlier ones are dropped.
-7. Changes to the files by others are found at the next write, or within a second: what was acknowledged must stay on
-   the disk.
-8. A store in quarantine is copied as evidence while the files are closed, so the actor is restarted for that.
-9. A stop finishes all jobs, and a crash drops them.  After both, the files stay open until the thread has done.
-10. A file whose checkpoint has failed refuses writes (storage/disk/sqlite_file.py).  That checkpoint and a refused
-    write to serf.db are tried again each second, and the raft actor reports them meanwhile.
+There are two exceptions. The Raft actor writes the file `applying` itself, because that file is only a hint and is
+never synced (actors/raft/apply/own_machine.py). And the node opens the directory before the actors start, and changes
+it for a recovery, but only while the actors are stopped.
 
-Syncs fail for lack of room on btrfs, NFS and thin volumes.
+The actor follows these rules:
+
+1. A write is answered only after it is on the disk.
+2. Requests are carried out in order, one job at a time (actors/runtime/jobs.py). A commit waits for the disk in a
+   thread, except during a steady stream of writes to a fast disk (storage/disk/disk_thread.py). The SQL statements
+   before a commit run on the event loop, because in the thread each statement would have to wait for the interpreter's
+   lock.
+3. If a full disk refuses a write, the actor answers with the error. It gives the same answer to all later writes until
+   the refused write is sent again, because a later write would otherwise leave a gap. The files remain usable.
+4. If a sync fails with an I/O error, nobody knows what is on the disk. Syncing again does not help, because the second
+   sync may succeed without the pages that the kernel has dropped. So the actor closes the files and crashes. Its next
+   incarnation (the restarted actor) reads what is really on the disk. The actors that depend on it are restarted too,
+   so that they never report something that exists only in memory.
+5. If that sync failed because the disk is full, a restart would only fail again. So the actor refuses all writes until
+   there is free space, and is restarted then. Syncs can fail in this way on btrfs, NFS and thin volumes.
+6. Only the incarnation of the Raft actor that most recently loaded its state may write. Writes from earlier
+   incarnations are dropped.
+7. If something else changes the files, the actor notices at the next write or within a second. This matters because
+   everything that was acknowledged must stay on the disk.
+8. A store in quarantine is copied as evidence. The files must be closed during the copy, so the actor is restarted to
+   make it.
+9. A stop finishes all jobs, whereas a crash drops them. In both cases the files stay open until the thread has
+   finished.
+10. A file whose checkpoint has failed refuses writes (storage/disk/sqlite_file.py). The actor retries that checkpoint,
+    and any refused write to serf.db, every second. Until they succeed, the Raft actor reports the failure.
 """
 
 from __future__ import annotations
@@ -118,7 +127,7 @@ SHRINK_SHARE = 0.1
 """Steps that shrink a file take about this share of the time at most, so that writes go on even on a slow disk."""
 LAST_ANSWERS_S = 0.5
 """The delay before a restart for quarantine closes the links, so that the answer to `verify` can leave."""
-_FOR_EVIDENCE = "the store is in quarantine, and its files are copied as evidence"
+_FOR_EVIDENCE = "the store is in quarantine, and its files are being copied as evidence"
 
 _log = logger("quorate.persistence")
 
@@ -204,10 +213,16 @@ class PersistenceActor(Actor):
 
     def _write_raft(self, msg: RaftWrite) -> Job:
         if msg.incarnation != self._raft_incarnation:
-            _log.info("dropped a write of raft@%d: raft@%d has loaded", msg.incarnation, self._raft_incarnation)
+            _log.info(
+                "dropped a write from raft@%d, because raft@%d has since loaded the log",
+                msg.incarnation,
+                self._raft_incarnation,
+            )
             return
         if self._refused is not None and msg.sequence > self._refused:
-            self._tell_raft(RaftWritten(msg.incarnation, msg.sequence, f"write {self._refused} before it was refused"))
+            self._tell_raft(
+                RaftWritten(msg.incarnation, msg.sequence, f"an earlier write ({self._refused}) was refused")
+            )
             return
         if msg.sequence <= self._written:
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
@@ -252,7 +267,7 @@ class PersistenceActor(Actor):
 
     def _stage_chunks(self, msg: SnapshotStage, sender: Sender) -> Job:
         if msg.incarnation != self._raft_incarnation:
-            self.context.reply(sender, SnapshotStaged(f"raft@{self._raft_incarnation} has loaded since"))
+            self.context.reply(sender, SnapshotStaged(f"raft@{self._raft_incarnation} has since loaded the log"))
             return
         try:
             yield from self._commit("raft.db", partial(self._prepare_stage, msg))
@@ -346,7 +361,7 @@ class PersistenceActor(Actor):
             self._serf_write = merged(*filter(None, (write, self._serf_write)))
         else:
             if self._serf_error:
-                _log.info("serf.db takes writes again")
+                _log.info("serf.db accepts writes again")
             self._serf_error = ""
         for sender in writers:
             self.context.reply(sender, SerfWritten(self._serf_error))
@@ -385,7 +400,7 @@ class PersistenceActor(Actor):
         if since is not None and since != self._reported_call and self.context.now() - since >= STUCK_S:
             self._reported_call = since
             _log.warning(
-                "a write to %s has not ended for %.0f s: the disk is slow or busy, or stuck; check the kernel's log",
+                "a write to %s has not finished after %.0f s. The disk is slow, busy or stuck; check the kernel's log",
                 self._data_dir.path,
                 self.context.now() - since,
             )
@@ -437,7 +452,7 @@ class PersistenceActor(Actor):
                     yield from self._commit("", db.prepare_shrink)
         except WriteError as error:
             if str(error) != self._shrink_error:
-                _log.warning("the files cannot shrink at present: %s", error)
+                _log.warning("cannot shrink the files right now: %s", error)
             self._shrink_error = str(error)
         else:
             self._shrink_error = ""
@@ -502,7 +517,9 @@ class PersistenceActor(Actor):
             await asyncio.sleep(ROOM_PERIOD_S)
             # In a thread, since a nearly full disk may answer slowly.
             has_room = not await asyncio.to_thread(why_no_room, self._data_dir.path)
-        raise StartAnew("the disk has room again, and what a failed sync has left there is read")
+        raise StartAnew(
+            "the disk has free space again, so the files are reloaded to see what the failed sync left in them"
+        )
 
 
 def _on_loop(work: Callable[..., None], *arguments: object) -> Job:

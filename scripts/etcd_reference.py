@@ -21,23 +21,30 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-[etcd's API](../how-to/etcd.md) says how to serve these. As JSON, a call is a POST to its path, which may also begin
-with `/v3beta` or `/v3alpha`. Bytes are base64. A stream takes several requests in its body, and answers with lines
-`{"result": …}`. An error is `{"error": TEXT, "message": TEXT, "code": N}` with gRPC's code.
+This page lists the methods of etcd's API and how Quorate handles each of them. To turn the API on, see
+[etcd's API](../how-to/etcd.md).
+
+To call a method with JSON, send a POST request to its path. The path may also begin with `/v3beta` or `/v3alpha`.
+Encode bytes as base64. A streaming method accepts several requests in one body, and responds with one line of the form
+`{"result": …}` for each result.
+
+An error has the form `{"error": TEXT, "message": TEXT, "code": N}`, where `N` is the gRPC status code. If a write
+fails, the error tells you whether it may have been applied:
 
 | error | code | the write |
 |---|---|---|
-| `etcdserver: no leader`, `etcdserver: server stopped` | 14 | was not made: ask another server |
-| `etcdserver: too many requests` | 8 | was not made: try again later |
-| `etcdserver: request timed out` | 14 | may have been made |
-| `context deadline exceeded`, at the call's [deadline](etcd-differences.md#deadlines) | 4 | may have been made |
+| `etcdserver: no leader`, `etcdserver: server stopped` | 14 | was not applied, so try another server |
+| `etcdserver: too many requests` | 8 | was not applied, so try again later |
+| `etcdserver: request timed out` | 14 | may have been applied |
+| `context deadline exceeded`, at the call's [deadline](etcd-differences.md#deadlines) | 4 | may have been applied |
 
-*Needs* applies to a server with [tokens](access.md). The token goes into the header `Authorization`.
+If the server uses [tokens](access.md), send your token in the `Authorization` header. The *needs* column shows which
+rights the token must have.
 
-| path | needs | answer |
+| path | needs | response |
 |---|---|---|
 | `GET /version` | no token | the versions of the API and of Quorate |
-| `GET /health` | no token | 200 if the server is ready, else 503; `?serializable=true` needs no leader |
+| `GET /health` | no token | 200 if the server is ready, otherwise 503; `?serializable=true` needs no leader |
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
 
 _SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys, Leases, Locks, Snapshots, Watches)}
@@ -59,6 +66,6 @@ def _lines() -> Iterator[str]:
 
 def _notes(method: Method) -> str:
     if method.instead:
-        return f"Refused with code 12, since {method.instead}."
+        return f"Refused with code 12, because {method.instead}."
     service, _, name = method.handler.partition(".")
     return " ".join(getattr(_SERVICES[service], name).__doc__.split())

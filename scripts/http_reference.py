@@ -14,17 +14,17 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-Every server answers these requests, by default at `http://127.0.0.1:7947`. `GET /v1/openapi.json` has the same
-reference as an OpenAPI document.
+Every server answers the requests on this page, by default at `http://127.0.0.1:7947`. You can get the same reference as
+an OpenAPI document from `GET /v1/openapi.json`.
 
-- Answers are JSON unless another type is named. An error is `{"error": CODE, "message": TEXT}`, with one of the
-  [status codes](#status-codes).
-- Every path takes the parameter `timeout`, in seconds: 5 by default, and at most 60.
-- A server with `--http-tokens` needs the header `Authorization: Bearer TOKEN`
-  ([tokens](../how-to/limit-a-client.md#tokens-for-http)).
-- Answers have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
-- A write with a condition or range that the server does not support, such as `If-Unmodified-Since` or `Content-Range`,
-  gets 400."""
+- Responses are JSON unless this page names another type. An error has the form `{"error": CODE, "message": TEXT}`, and
+  comes with one of the [status codes](#status-codes) below.
+- Every path accepts a `timeout` parameter, in seconds. The default is 5, and the maximum is 60.
+- If the server was started with `--http-tokens`, send the header `Authorization: Bearer TOKEN`
+  (see [tokens](../how-to/limit-a-client.md#tokens-for-http)).
+- Responses have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
+- If a write has a condition or range that the server does not support, such as `If-Unmodified-Since` or
+  `Content-Range`, the server rejects it with 400 rather than ignoring the header."""
 
 
 def http_reference() -> str:

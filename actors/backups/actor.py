@@ -143,7 +143,7 @@ class BackupsActor(Actor):
                 self._asked.add(limit)
                 await self.back_up(msg.final)
         except TimeoutError:
-            return Json("the backup was broken off")
+            return Json("the backup was interrupted")
         except BackupError as error:
             return Json(str(error))
         finally:
@@ -228,9 +228,9 @@ class BackupsActor(Actor):
 
     def _note_error(self, error: str) -> None:
         if error and not self._status.error:
-            _log.warning("backups fail, and are tried again: %s", error)
+            _log.warning("backups fail and will be retried: %s", error)
         elif self._status.error and not error:
-            _log.info("backups to %s work again", self._target)
+            _log.info("backups to %s are working again", self._target)
         self._status = replace(self._status, error=error)
 
     # --- merging and pruning ---
@@ -259,7 +259,7 @@ class BackupsActor(Actor):
         try:
             return await why_not_restorable(self._target, scratch_in(folder))
         except OSError as error:
-            _log.warning("cannot rehearse a restore in %s: %s", folder, error.strerror or error)
+            _log.warning("cannot run a trial restore in %s: %s", folder, error.strerror or error)
             return ""
 
     def need_base(self, above: int) -> None:
@@ -293,7 +293,10 @@ class BackupsActor(Actor):
                 if self._compaction and not final:
                     self._compaction[0].note_base(latest.name)
                 if final and latest.is_in_doubt:
-                    raise BackupError(f"{latest.name} is of a copy in doubt, so founders will not restore it")
+                    raise BackupError(
+                        f"{latest.name} was made from a copy of the store that is in doubt, so a new cluster will not "
+                        "restore it"
+                    )
         except BackupError:
             raise
         except (QuorateError, AskError) as error:
@@ -355,7 +358,7 @@ class BackupsActor(Actor):
                 try:
                     await in_thread(lambda: BackupReader(file, backup.name).check())
                 except BackupError as error:
-                    _log.warning("a new backup is made, since %s", error)
+                    _log.warning("making a new backup, because %s", error)
                     return False
             self._whole = backup
         return True
@@ -368,7 +371,10 @@ class BackupsActor(Actor):
             await (self._upload_final(name, spool) if spool.head.final else self._target.upload(name, spool.file))
         stored = next((one for one in await self._list(final=spool.head.final) if one.name == name), None)
         if stored is None or stored.entry.size != size:
-            raise TargetError(f"{self._target} has taken {name}, but does not list it with its {size} bytes")
+            raise TargetError(
+                f"{self._target} accepted the upload of {name}, but does not list the file with its full size of "
+                f"{size} bytes"
+            )
         self._whole = stored
         _log.info("backed up revision %d, %s, to %s/%s", spool.head.revision, amount(spool.size), self._target, name)
         if spool.head.doubt:

@@ -39,7 +39,7 @@ def why_never(config: NodeConfig, app: str) -> str:
     if not config.backup_to:
         return "it needs --backup-to"
     if app != STORE:
-        return f"{app} ships no single writes, so a restore would lose those since the last backup"
+        return f"{app} does not ship individual writes, so a restore would lose all writes since the last backup"
     if not (config.peers and config.bootstrap_expect):
         return "it needs --peer and --bootstrap-expect"
     return ""
@@ -101,7 +101,7 @@ def _why_alive(evidence: Evidence) -> str:
     ids = {peer.id for peer in evidence.peers}
     for one in (evidence.own, *evidence.answers.values()):
         if one.id in ids and (one.recovering or one.cluster_id != evidence.own.cluster_id):
-            return f"{one.node} is recovered by `recover`"
+            return f"{one.node} is being recovered with `recover`"
     return why_majority_runs(evidence)
 
 
@@ -112,9 +112,9 @@ def _why_others_stay(own: Standing, others: list[Standing]) -> str:
         if one.is_survivor and one.auto_recover_fault is None:
             return f"{one.node} has data, and runs without --auto-recover"
         if one.unshipped_max_s is None:
-            return f"{one.node} runs without --backup-to, or a release that restores no log"
+            return f"{one.node} runs without --backup-to, or runs a release that cannot restore shipped changes"
         if one.known_level < own.level:
-            return f"{one.node} runs a release that does not know level {own.level}"
+            return f"{one.node} runs a release that does not support level {own.level}"
     return ""
 
 
@@ -130,7 +130,7 @@ def _why_no_founders(evidence: Evidence) -> str:
     expect, found = own.bootstrap_expect, 1 + len(others)
     if found < expect:
         more = counted(expect - found, "more server")
-        return f"a new cluster takes {expect} servers, and it finds {found}: start {more}"
+        return f"a new cluster needs {expect} servers, but this server finds only {found}: start {more}"
     earlier = [one.node for one in others if one.is_survivor and not _tells_settings(one)]
     if earlier and (lacking := _lacking_replacements(evidence)):
         more = counted(lacking, "more empty server")
@@ -142,8 +142,11 @@ def _why_no_founders(evidence: Evidence) -> str:
         if len(group) >= expect and group.isdisjoint(unfit) and all(sets[one] == group for one in group):
             return ""
     if names := sorted(unfit[one] for one in sets[own.id] & unfit.keys()):
-        return f"{escaped(names[0])} does not have --bootstrap-expect {expect}, so it would hold the founders back"
-    return f"{found} servers answer, but their --peer options do not lead {expect} of them to each other"
+        return (
+            f"{escaped(names[0])} was not started with --bootstrap-expect {expect}, so it would prevent the new "
+            "cluster from forming"
+        )
+    return f"{found} servers answer, but no {expect} of them can all find each other through their --peer options"
 
 
 def _tells_settings(server: Standing) -> bool:
@@ -190,7 +193,7 @@ def _why_too_early(prospect: Prospect, evidence: Evidence, restart_s: float) -> 
         wait_s = restart_s if _have_left_the_name(evidence) else LISTED_FACTOR * restart_s
         if prospect.silent_s < wait_s:
             return (
-                f"the missing voters may only be restarting, so they get {wait_s:g} s to return; if they are lost, "
+                f"the missing voters may only be restarting, so they have {wait_s:g} s to return. If they are lost, "
                 f"you can shorten the wait by starting {counted(lacking, 'more empty server')}"
             )
     return "" if prospect.is_free else "the ownership lease has not expired yet"

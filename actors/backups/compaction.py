@@ -137,11 +137,11 @@ class Compaction:
                 retry_s, due_at = ROUND_S, self._now() + (0.0 if self._has_work else IDLE_ROUND_S)
                 continue
             except (QuorateError, LeaseRefusedError, AskError) as error:
-                self._warn(f"old backups are not pruned: {error}")
+                self._warn(f"cannot prune old backups: {error}")
             except Exception as error:
                 # Crashes would add up and end the server.
                 _log.exception("pruning has failed unexpectedly")
-                self._warn(f"old backups are not pruned: {type(error).__name__}; see the leader's log")
+                self._warn(f"cannot prune old backups because of {type(error).__name__}; see the leader's log")
             retry_s, due_at = min(2 * retry_s, IDLE_ROUND_S), self._now() + retry_s
 
     @property

@@ -80,9 +80,10 @@ class ExpiryWatch(LeaseWatch):
         if found is None or found.cluster_name or {*self._living}.isdisjoint(found.peers):
             return ""
         return (
-            f"the backups at {self.location} are of a cluster that has run under {escaped(found.peers[0][:253])} "
-            f"while this server ran under {me.peers[0]}: use another --backup-to; to take over its data, stop that "
-            f"cluster for good and remove {NAME} there"
+            f"the backups at {self.location} belong to another cluster, which was running under the peer name "
+            f"{escaped(found.peers[0][:253])} while this server was running under {me.peers[0]}. Use a different "
+            f"--backup-to. To take over that cluster's data instead, stop it permanently and remove {NAME} from the "
+            "target"
         )
 
     def note_replaced(self, is_replaced: bool) -> None:

@@ -57,7 +57,7 @@ STEP_S: Final = 0.02
 RETRY_S: Final = 0.5
 RETRY_MAX_S: Final = 4.0
 
-_NOT_RELEASED: Final = "the ownership lease is not released, so new servers wait until it is stale"
+_NOT_RELEASED: Final = "the ownership lease was not released, so new servers will have to wait until it expires"
 
 _log = logger("quorate.backups")
 
@@ -200,18 +200,18 @@ class FinalActor(Actor):
             pass
         finally:
             self._limit = None
-        self._warn("no final backup so far", self._progress.why_not)
+        self._warn("the final backup is not stored yet", self._progress.why_not)
         return False
 
     async def _save(self) -> FinalProgress:
         if not first_seal(level := await self._level()):
             why_not = await self._back_up(final=False)
             made = f"an ordinary backup failed too ({why_not})" if why_not else "the last backup is not final"
-            needs = f"refusing writes takes level {SEAL_FROM_LEVEL}, and the cluster is at level {level}"
+            needs = f"refusing writes requires level {SEAL_FROM_LEVEL}, but the cluster is at level {level}"
             return FinalProgress(why_not=f"{made}: {needs}; upgrade every server", is_over=True)
         if not (await self._view()).seal:
             await self._set(first_seal(level))
-            _log.info("the quorum is about to end: the cluster is sealed, and takes no more writes")
+            _log.info("the cluster is about to lose its quorum, so it is now sealed and accepts no more writes")
         seal = (await self._view()).seal
         if seal == "saved":
             self._is_shipped = level >= HELD_FROM_LEVEL  # another leader may have stored it
@@ -250,9 +250,9 @@ class FinalActor(Actor):
         self._is_shipped = tail.ships and not (tail.why_not or self._flaw)
         if self._is_shipped:
             self._progress = FinalProgress(is_stored=True)
-            _log.info("the last changes are shipped, up to revision %d", tail.revision)
+            _log.info("shipped the last changes, up to revision %d", tail.revision)
             if why_not := await self._back_up_in_spare_time():
-                _log.info("no whole backup follows, and none is needed: %s", why_not)
+                _log.info("skipping the full backup, which is not needed after that: %s", why_not)
             return ""
         backup = await self._sealed_backup()
         # The tail is tried again meanwhile.  Either of the two saves the cluster, unless the target has a flaw.
@@ -279,7 +279,9 @@ class FinalActor(Actor):
             self.context.ref("backups").tell(BreakOff())
             await asyncio.wait([self._backup[2]])
             self._backup = None
-        return "the target limits writes" if self._throttled.done() else "it does not fit into --stop-timeout"
+        return (
+            "the target limits writes" if self._throttled.done() else "there is not enough time within --stop-timeout"
+        )
 
     async def _sealed_backup(self) -> asyncio.Task[str]:
         """Begin the final backup, unless an earlier attempt has done so under this very seal.
@@ -293,7 +295,7 @@ class FinalActor(Actor):
 
     async def _ask_lease(self, question: Hold | Release, timeout_s: float = LEASE_TIMEOUT_S) -> Permit:
         """Ask, and again if the target fails."""
-        permit, until = Permit("the target has not answered in time"), self.context.now() + timeout_s
+        permit, until = Permit("the backup target did not answer in time"), self.context.now() + timeout_s
         with suppress(AskError):
             for _ in range(LEASE_TRIES):
                 permit = await self.context.ref("mark").ask(question, timeout_s=max(STEP_S, until - self.context.now()))
@@ -313,14 +315,16 @@ class FinalActor(Actor):
             return False
         await self._set("")
         self._said = ""
-        _log.info("a quorum stays: the seal is lifted, and the cluster takes writes")
+        _log.info("the cluster keeps its quorum after all, so the seal is lifted and writes are accepted again")
         return True
 
     async def _may_serve(self, seal: Seal) -> bool:
         """Try to take the ownership lease back; returns whether the seal may be lifted."""
         permit = await self._ask_lease(Hold(), lease_messages.ASK_TIMEOUT_S if needs_target(seal) else LEASE_TIMEOUT_S)
         if not (next_seal := seal_after_claim(seal, permit)):
-            self._warn("the cluster has not released its target, and goes on without it", permit.why_not)
+            self._warn(
+                "the cluster has not released its backup target, and continues to serve without it", permit.why_not
+            )
             return True
         if next_seal != seal:
             await self._set(next_seal)

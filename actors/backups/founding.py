@@ -112,7 +112,7 @@ class Restorer:
         restored = evolve(me, restored=backups[-1].name if backups else "")
         await self._lease.claim(restored, lambda lease, _: with_previous_owners(lease, done.source))
         if me.ships and done.takeover and not await self._lease.retry(partial(self._fence, done.takeover)):
-            _log.info("the log at %s has grown during the restore, which begins again", self._target)
+            _log.info("the log at %s grew during the restore, so the restore is starting over", self._target)
             return None
         await end_restore(self._raft, me.term)
         return done.status
@@ -160,7 +160,7 @@ async def restore_latest(
     try:
         async with fetched(target, scratch_in(folder), reaches=reaches) as found:
             if not (found.base or found.is_replayed):
-                line = f"{target} has no backup: the cluster begins with an empty store"
+                line = f"{target} has no backup, so the cluster starts with an empty store"
                 status = LeaseStatus(
                     restored=f"{line}; {found.lacks}" if found.lacks else line, is_whole=not found.lacks
                 )
@@ -172,7 +172,7 @@ async def restore_latest(
             level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).level
             done, parts = _upload(found, checked, survey, store, level, earlier)
             if why := await _send(raft, me.term, done, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
-                raise BackupError(f"{shown} cannot be restored ({why}): repair that, or {how_to_skip(backups)}")
+                raise BackupError(f"{shown} cannot be restored ({why}). Fix the cause, or {how_to_skip(backups)}")
     except DamagedBaseError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
     except BrokenLogError as error:
@@ -187,15 +187,16 @@ async def restore_latest(
 def how_to_repair(error: BrokenLogError) -> str:
     """The ways on for founders. A merged object can only be moved away whole, with the sound changes in it."""
     if error.is_spare:
-        return "move it away: other files there have the same changes"
+        return "move the file away, because other files at the target contain the same changes"
     name, kept = (error.part[0].name, error.part[1]) if error.part else (part_name(error.number), error.moment)
     lost = f"the changes after {moment_text(kept)}" if kept else "all changes"
     advice = (
-        f"put a good copy there; or give up {lost}: move away all files of {FOLDER}/ from {name} on, and remove {NAME}"
+        f"replace the file with a good copy. Or, to give up {lost}, move away all files in {FOLDER}/ from {name} "
+        f"onwards, and remove {NAME}"
     )
     if error.moment > kept:
         advice += (
-            ". To keep the sound changes in that file, copy the target first, and when the servers are ready run "
+            ". To keep the undamaged changes in that file, copy the target first, and when the servers are ready run "
             f"`quorate restore COPY --at {moment_text(error.moment)} --replace --force`"
         )
     return advice
@@ -223,8 +224,8 @@ def _check(
     head = checked.head
     if (head.app or STORE) != app:
         raise BackupError(
-            f"{shown} is of the app {shortened(head.app or STORE)}, and this cluster runs {app}: use another "
-            "--backup-to, or start that app on empty data directories"
+            f"{shown} is a backup of the app {shortened(head.app or STORE)}, but this cluster runs {app}. Use a "
+            "different --backup-to, or start that app on empty data directories"
         )
     if head.doubt or head.stale:
         raise BackupError(f"{shown} is {'of a copy in doubt' if head.doubt else 'stale'}: {how_to_skip(backups)}")
@@ -253,7 +254,7 @@ def _upload(
         return UploadProgress(begin), parts
     upload = partial(upload_of_keys, found.read(), survey, STORE, level=level, alive={*store["leases"]})
     if earlier and earlier.begin.plan and earlier.begin.upload == survey.upload_id(earlier.begin.plan):
-        _log.info("the restore goes on after part %d of %d", earlier.parts, earlier.begin.parts)
+        _log.info("resuming the restore after part %d of %d", earlier.parts, earlier.begin.parts)
         return earlier, upload(earlier.begin.plan)[1]
     now_us, first = next_epoch(checked.head, store["revision"])
     plan = StorePlan("replace", now_us, first, first + len(survey.places))
@@ -293,7 +294,7 @@ async def _take_step(raft: Ref, term: int, step: Step) -> dict[str, Any]:
 async def _ask(raft: Ref, message: FoundingStep | EndRestore) -> dict[str, Any]:
     answer: dict[str, Any] | None = (await raft.ask(message, timeout_s=STEP_TIMEOUT_S)).value
     if answer is None:
-        raise InterruptedRestoreError("this server does not lead a cluster that restores")
+        raise InterruptedRestoreError("this server is not the leader of a cluster that is being restored")
     return answer
 
 
@@ -314,13 +315,13 @@ def _status(found: Found, checked: BackupReader | Overlaid, shown: str, *, has_e
         worth = f"later writes are lost: {found.lacks}"
     elif is_whole:
         # Servers that lift their seal without the target leave no trace in the ownership lease.
-        worth = "it was final, so no write is lost, unless its servers ran again without this target"
+        worth = "it was a final backup, so no writes are lost, unless its servers later ran without this target"
     elif head.final:
-        worth = "it was final, but a cluster may have served since"
+        worth = "it was a final backup, but a cluster may have accepted writes since then"
     elif was_shipped:
-        worth = "it was not final, so any writes that had not been shipped are lost"
+        worth = "it was not a final backup, so any writes that had not been shipped are lost"
     else:
-        worth = "it was not final, so any later writes are lost"
+        worth = "it was not a final backup, so any later writes are lost"
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
     when = f"{'last changed' if found.is_replayed else 'made'} {_age(head.made_at)} ({made})"
     line = f"restored {content}, {amount(checked.bytes)}, from {shown}, {when}; {worth}"

@@ -46,11 +46,11 @@ def why_not_yet(fingerprint: str, servers: Servers, level: int, *, is_new: bool)
     is_new: the cluster has stored nothing at the target yet. A silent server must not make it begin with plain files.
     """
     if level < SHIPS_FROM_LEVEL:
-        return f"it needs level {SHIPS_FROM_LEVEL}, so upgrade every server"
+        return f"encryption requires level {SHIPS_FROM_LEVEL}, so upgrade every server"
     if lacking := [address for address, keys in servers.items() if keys and keys.own != fingerprint]:
-        return f"give it to {', '.join(lacking)} too"
+        return f"give the same key to {', '.join(lacking)} too"
     silent = [address for address, keys in servers.items() if keys is None]
-    return f"it waits for an answer from {', '.join(silent)}" if silent and not is_new else ""
+    return f"waiting for an answer from {', '.join(silent)}" if silent and not is_new else ""
 
 
 class BackupKeyActor(Actor):
@@ -83,7 +83,7 @@ class BackupKeyActor(Actor):
                 raft = await self._raft_status()
                 await self._decide(self._keys.own, raft, await self._ask_servers(raft))
             except (AskError, LeaseRefusedError) as error:
-                raise TargetError(f"cannot begin to encrypt: {error}") from None
+                raise TargetError(f"cannot start encrypting backups: {error}") from None
 
     async def _keep(self, own: BackupKey) -> None:
         while True:
@@ -106,21 +106,22 @@ class BackupKeyActor(Actor):
             await self._list()
             self._listed_in_term = raft.term
         if keys.in_use and keys.in_use not in keys.known:
-            return KeyNews([_not_in_use(own, f"to replace key {keys.in_use}, give that one as --old-backup-key")])
+            return KeyNews([_not_in_use(own, f"to replace key {keys.in_use}, pass that key as --old-backup-key")])
         servers = await self._ask_servers(raft)
         await self._decide(own, raft, servers)
         if keys.in_use != own.fingerprint:
-            return KeyNews([_not_in_use(own, self._why_not) + ("" if keys.in_use else "; backups are plain")])
+            return KeyNews([_not_in_use(own, self._why_not) + ("" if keys.in_use else "; backups are not encrypted")])
         warnings = [
-            f"{address} lacks the backup key {keys.in_use}, and ships nothing if it leads: give it --backup-key"
+            f"{address} does not have the backup key {keys.in_use}, so it cannot ship changes if it becomes the "
+            "leader. Start it with --backup-key"
             for address, has in servers.items()
             if has and keys.in_use not in has.known
         ]
         plain, outdated = await self._survey()
         if plain:
             warnings.append(
-                f"plain files remain at {self._target}, such as {plain}: they are not encrypted, and stay until they "
-                "are pruned or removed"
+                f"{self._target} still has unencrypted files, such as {plain}. They stay there until they are pruned "
+                "or you remove them"
             )
         return KeyNews(warnings, outdated)
 

@@ -177,7 +177,7 @@ def decode(data: bytes, location: str) -> OwnershipLease:
     except ValueError:
         pass
     raise LeaseRefusedError(
-        f"{NAME} at {location} is damaged: make sure that no other cluster backs up there, and remove it"
+        f"{NAME} at {location} is damaged. Make sure that no other cluster backs up there, and then remove the file"
     )
 
 
@@ -255,18 +255,21 @@ def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, loca
     """What an operator has to know of a successor.  revision: this cluster's last, if that is known."""
     owner = f"the ownership lease at {location} belongs to cluster {escaped(lease.cluster_id[:120])}"
     if recovers_owner(me, lease):
-        return f"{owner}, which restores this one's data: this one takes no writes; to keep it, stop the new servers"
+        return (
+            f"{owner}, which is restoring this cluster's data, so this cluster accepts no writes. To keep this "
+            "cluster, stop the new servers"
+        )
     restored = lease.previous_owners.get(me.cluster_id)
     if restored is None:
-        lacks = "may lack its last writes"
+        lacks = "may be missing its last writes"
     elif revision is None or revision - restored > COUNTED_MAX:
-        lacks = f"lacks any writes after revision {restored}"
+        lacks = f"is missing any writes after revision {restored}"
     else:
-        lacks = f"lacks {counted(max(0, revision - restored), 'write')} of it"
+        lacks = f"is missing {counted(max(0, revision - restored), 'write')} made here"
     return (
-        f"{owner}, which has replaced this one and {lacks}: save this one's data with `backup FILE --consistency "
-        f"stale`, then empty its data directories; or to take the target back and give up that cluster's writes, stop "
-        f"it and remove {NAME} there"
+        f"{owner}, which has replaced this cluster and {lacks}. Save this cluster's data with `backup FILE "
+        "--consistency stale`, then empty its data directories. Or, to take the target back and give up the other "
+        f"cluster's writes, stop the other cluster and remove {NAME} from the target"
     )
 
 
@@ -307,7 +310,8 @@ def claim(
     if found is None:
         if me.is_empty and backups and not is_stale:
             raise MustWaitError(
-                f"{location} has backups but no {NAME}: waiting {stale_s:g} s to see if a living cluster writes it"
+                f"{location} has backups but no {NAME}; waiting {stale_s:g} s to see whether a running cluster writes "
+                "that file"
             )
     elif found.cluster_id == me.cluster_id:
         _check_own(me, found, backups, location)
@@ -380,7 +384,7 @@ def released(lease: OwnershipLease, backups: Sequence[Backup], *, is_shipped: bo
 def _check_restored(me: Claimant, found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:
     """Another cluster may have been the owner during the restore, or a paused owner may have ended its upload."""
     if found is None or found.cluster_id != me.cluster_id or me.restored != (backups[-1].name if backups else ""):
-        raise MustWaitError(f"{location} has changed during the restore, which begins again")
+        raise MustWaitError(f"{location} changed during the restore, so the restore is starting over")
 
 
 def is_latest_gone(lease: OwnershipLease, backups: Sequence[Backup]) -> bool:
@@ -391,35 +395,37 @@ def is_latest_gone(lease: OwnershipLease, backups: Sequence[Backup]) -> bool:
 def _check_latest(found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:
     """Raise LeaseRefusedError unless founders may restore the last of these backups, or begin empty without any."""
     if found and is_latest_gone(found, backups):
-        instead = f"restore {backups[-1].name}" if backups else "begin with an empty store"
+        instead = f"restore {backups[-1].name}" if backups else "start with an empty store"
         raise LeaseRefusedError(
-            f"the latest backup, {_shown(found.latest)}, has gone from {location}: put it back, or remove {NAME} there "
-            f"to {instead}"
+            f"the latest backup, {_shown(found.latest)}, is missing from {location}. Put it back, or remove {NAME} "
+            f"from the target to {instead}"
         )
     if backups and not backups[-1].is_good:
-        flaw = "of a copy in doubt" if backups[-1].is_in_doubt else "stale"
+        flaw = "from a copy of the store that is in doubt" if backups[-1].is_in_doubt else "stale"
         raise LeaseRefusedError(
-            f"the latest backup at {location}, {backups[-1].name}, is {flaw}: {how_to_skip(backups)}; to use it, start "
-            "without --backup-to and run `restore`"
+            f"the latest backup at {location}, {backups[-1].name}, is {flaw}. You can {how_to_skip(backups)}. To use "
+            "this backup anyway, start without --backup-to and run `restore`"
         )
 
 
 def how_to_skip(backups: Sequence[Backup]) -> str:
     """The way out when the latest backup is of no use."""
-    instead = "restore the one before" if len(backups) > 1 else "begin with an empty store"
-    return f"move it away and remove {NAME} there to {instead}"
+    instead = "restore the previous backup" if len(backups) > 1 else "start with an empty store"
+    return f"move the backup away and remove {NAME} from the target to {instead}"
 
 
 def _check_own(me: Claimant, found: OwnershipLease, backups: Sequence[Backup], location: str) -> None:
     if found.term > me.term:
         raise LeaseRefusedError(
-            f"a leader of term {found.term} has written {NAME} at {location}, and this one leads in term {me.term}: if "
-            f"the data directories were put back to an earlier state on purpose, remove {NAME} there"
+            f"a leader of term {found.term} has written {NAME} at {location}, but this server leads in term "
+            f"{me.term}. If you rolled the data directories back to an earlier state on purpose, remove {NAME} from "
+            "the target"
         )
     if found.restoring and (backups or found.ships) and not me.is_empty:
         raise LeaseRefusedError(
-            f"this cluster began without the latest backup at {location}, since a founder had no --backup-to, and "
-            f"writes none: start all with it on empty data directories, or remove {NAME} there to back up this state"
+            "this cluster makes no backups, because one of its founders had no --backup-to and so it started without "
+            f"the latest backup at {location}. Start all servers with --backup-to on empty data directories, or "
+            f"remove {NAME} from the target to back up the current state"
         )
 
 
@@ -428,7 +434,7 @@ def _check_name(me: Claimant, found: OwnershipLease, location: str) -> None:
         stored = escaped(found.cluster_name[:NAME_CHARS_MAX])
         own = f"is named {present(me.cluster_name)}" if me.cluster_name else "has no name"
         raise LeaseRefusedError(
-            f"the backups at {location} are of the cluster named {stored}, and this one {own}: use another "
+            f"the backups at {location} belong to the cluster named {stored}, but this cluster {own}. Use a different "
             f"--backup-to, or {ways_out(stored, me.cluster_name)}"
         )
 
@@ -437,26 +443,27 @@ def _check_vacated(me: Claimant, found: OwnershipLease, location: str, *, is_sta
     _check_name(me, found, location)
     if (found.keys or me.keys) and not {*found.keys} & {*me.keys, *me.retired_keys}:
         raise LeaseRefusedError(
-            f"the backups at {location} are of a cluster with {_key(found.keys)}, and this server has {_key(me.keys)}: "
-            f"use the same, or another --backup-to, or remove {NAME} there to restore them here"
+            f"the backups at {location} belong to a cluster with {_key(found.keys)}, but this server has "
+            f"{_key(me.keys)}. Use the same key or a different --backup-to, or remove {NAME} from the target to "
+            "restore the backups here"
         )
     if found.app != me.app:
         raise LeaseRefusedError(
-            f"the backups at {location} are of the app {shortened(found.app)}, and this server runs {me.app}: use the "
-            "same, or another --backup-to"
+            f"the backups at {location} belong to the app {shortened(found.app)}, but this server runs {me.app}. Run "
+            "the same app, or use a different --backup-to"
         )
     if not (found.released or is_stale):
         if found.leaderless_s:
             raise MustWaitError(
                 f"cluster {_shown(found.cluster_id)} holds the ownership lease at {location}, and a server with its "
-                f"data has shown life without a leader: if this lasts, see `health` there, which says when to run "
-                f"`recover`"
+                "data was recently running without a leader. If this continues, run `health` on that server, which "
+                "tells you when to run `recover`"
             )
         joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
         raise MustWaitError(
-            f"cluster {_shown(found.cluster_id)} holds the ownership lease at {location}: waiting until it has stopped "
-            f"renewing that for {stale_s:g} s; if it is gone, just wait; if it lives, {joining}, or use another "
-            f"--backup-to"
+            f"cluster {_shown(found.cluster_id)} holds the ownership lease at {location}; waiting until the lease has "
+            f"not been renewed for {stale_s:g} s. If that cluster is gone, just wait. If it is still running, "
+            f"{joining}, or use a different --backup-to"
         )
 
 
@@ -471,8 +478,9 @@ def _check_inherited(
     owner = _shown(found.cluster_id)
     if not may_take:
         raise LeaseRefusedError(
-            f"the ownership lease at {location} belongs to cluster {owner}, so this cluster makes no backups: use "
-            f"another --backup-to, or if this cluster has the right data, stop that one and remove {NAME} there"
+            f"the ownership lease at {location} belongs to cluster {owner}, so this cluster makes no backups. Use a "
+            f"different --backup-to. Or, if this cluster has the right data, stop the other cluster and remove {NAME} "
+            "from the target"
         )
     if not (found.released or is_stale):
         raise MustWaitError(

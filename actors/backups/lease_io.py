@@ -114,7 +114,7 @@ class LeaseClient:
             except TargetError:
                 self._failed()
                 raise
-        raise MustWaitError(f"others keep writing {NAME} at {self._target}")
+        raise MustWaitError(f"other servers keep writing {NAME} at {self._target}")
 
     async def probe(self) -> bool | None:
         """Whether the target honours the conditions of a put; None if that is still unknown.
@@ -188,7 +188,7 @@ class LeaseClient:
         if found and not needs_put(me, found, keeps_release=keeps_release):
             return found, []
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
-            self._context.ref("shipper").tell(Mistrust(f"{NAME} was missing, or another cluster's"))
+            self._context.ref("shipper").tell(Mistrust(f"{NAME} was missing or belonged to another cluster"))
         backups = await recent_backups(self._target) if change or needs_listing(me, found) else []
         if me.is_empty:
             self._target.check_key()

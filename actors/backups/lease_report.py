@@ -73,9 +73,9 @@ class LeaseReport:
             self.restore_error, self._founders = "", {peer.id for peer in peers}
         if fences is False:
             warning = (
-                f"the target {self._location} ignores the conditions of a put: backups go on, but two clusters can "
-                f"take it at once, and a former leader can overwrite later changes there; use a service that honours "
-                "If-Match and If-None-Match, or gs:// at Google"
+                f"the backup target {self._location} ignores the conditions of a put. Backups continue, but two "
+                "clusters could claim the target at the same time, and a former leader could overwrite newer "
+                "changes. Use a service that honours If-Match and If-None-Match, or gs:// for Google Cloud Storage"
             )
         error, cannot_restore = self.lease_error or self.restore_error, self._cannot_restore and self.restore_error
         self._note(

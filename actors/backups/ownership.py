@@ -432,7 +432,8 @@ class Ownership:
         if found is None:
             if self._watch.is_replaced and self._watch.unchanged_s < self.stale_s / 2:
                 raise MustWaitError(
-                    f"{self._location} has no {NAME}: waiting to see if the successor lives and writes it"
+                    f"{self._location} has no {NAME}; waiting to see whether the successor cluster is running and "
+                    "writes that file"
                 )
             return is_stale
         if not me.is_empty:

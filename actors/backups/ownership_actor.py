@@ -158,7 +158,7 @@ class OwnershipActor(Actor):
         def record(lease: OwnershipLease, backups: Sequence[Backup]) -> OwnershipLease:
             backup = next((one for one in backups if one.name == msg.name), None)
             if backup is None:
-                raise TargetError(f"{self._target} does not list {msg.name}, which was uploaded")
+                raise TargetError(f"{self._target} does not list {msg.name}, although the file was uploaded")
             return recorded(lease, backup)
 
         return await self._permit(record)
@@ -213,7 +213,7 @@ class OwnershipActor(Actor):
         try:
             raft = await self._ask_raft()
             if not raft.established:
-                return Permit("this server does not lead")
+                return Permit("this server is not the leader")
             if raft.restoring:
                 return Permit("this cluster has not restored its backup yet")
             if self._core.must_ask_voters(raft, self._now()):

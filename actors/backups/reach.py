@@ -21,12 +21,12 @@ LOOK_BACK: Final = 64
 
 OUTRUN: Final = "the backup target has later writes than this server"
 WAYS_ON: Final = (
-    "Keep its data directory, and start the servers on empty ones: they restore those writes. To give them up, add "
-    "--force"
+    "Keep its data directory, and start the servers on empty directories so that they restore those writes. To give "
+    "up the writes instead, add --force"
 )
 GIVEN_UP: Final = f"{OUTRUN}, and the recovery gives them up"
 MAY_BE_OUTRUN: Final = "the backup target may have later writes, which the recovery gives up"
-NOT_COMPARABLE: Final = "its last changes do not name their place in this server's log"
+NOT_COMPARABLE: Final = "the target's last changes do not record their position in this server's log"
 
 _Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]
 

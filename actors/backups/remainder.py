@@ -28,7 +28,7 @@ RETRY_S: Final = 2.0
 RETRIAL_S: Final = 60.0
 """The pause after a trial restore has shown a flaw.  Each trial downloads the whole store."""
 NOT_ASKED: Final = "the backup target has not answered yet"
-NOT_SHIPPED: Final = "the last writes are not shipped yet"
+NOT_SHIPPED: Final = "the latest writes have not been shipped yet"
 
 
 class Remainder:
@@ -50,7 +50,7 @@ class Remainder:
         self._observed_at, self._is_free, self._is_released = now, is_free, bool(found and found.released)
         self._has_answer, self._why_unfit, self._may_ship, self._restored = True, "", False, None
         if not me.ships:
-            self._why_unfit = f"the cluster ships no single writes below level {SHIPS_FROM_LEVEL}"
+            self._why_unfit = f"the cluster does not ship individual writes below level {SHIPS_FROM_LEVEL}"
         elif found is None:
             self._why_unfit = f"the backup target has no {NAME}"
         elif not _honours_conditions(found):
@@ -86,13 +86,13 @@ class Remainder:
 
     def tried(self, why_not: str, now: float) -> None:
         """Take the outcome of a trial restore."""
-        self._trial_error = why_not and f"the backup target does not restore: {why_not}"
+        self._trial_error = why_not and f"a trial restore from the backup target failed: {why_not}"
         self._retrial_at = now + RETRIAL_S if why_not else inf
 
     def _fault(self, raft: RaftStatus) -> str:
         """What is wrong with this server's data or with the target, or ""."""
         if doubt := _doubt(raft):
-            return f"the copy is in doubt: {doubt}"
+            return f"this server's copy of the store is in doubt: {doubt}"
         if why := self._why_unfit or self._trial_error:
             return why
         return "" if self._is_shipped(raft) else self._ship_error
@@ -116,7 +116,7 @@ class Remainder:
         why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
         is_blocked = bool(self._fault(raft))
         if not why and self._successor_lacks(revision):
-            why, is_blocked = "the successor lacks writes of this cluster", True
+            why, is_blocked = "the successor is missing writes of this cluster", True
         return Prospect(True, why, self._is_free, self._restored is not None, is_blocked, silent_s)
 
     def _is_shipped(self, raft: RaftStatus) -> bool:

@@ -54,8 +54,10 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
         return found.lacks
     cluster_id, revision = state
     if found.head.cluster_id != cluster_id:
-        return "its latest state is not of this cluster"
-    return f"it has revision {found.head.revision}, and not yet {revision}" if found.head.revision < revision else ""
+        return "its latest state belongs to another cluster"
+    return (
+        f"it has only reached revision {found.head.revision}, not {revision}" if found.head.revision < revision else ""
+    )
 
 
 def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str:

@@ -189,7 +189,7 @@ class ShipperActor(Actor):
                 # Crashes would add up and end the server, which is worse than shipping nothing.
                 if not self._is_failing:
                     _log.exception("shipping has failed unexpectedly")
-                self._fail(f"this server cannot ship: {type(error).__name__}; see its log")
+                self._fail(f"this server cannot ship changes because of {type(error).__name__}; see its log")
 
     def _answer_askers(self, *, is_over: bool) -> None:
         for revision, answer in self._askers:
@@ -201,7 +201,7 @@ class ShipperActor(Actor):
         self._core.failed(self.context.boot_now(), why)
         if not self._is_failing and self._core.tail(self.context.boot_now()).why_not:
             self._is_failing = True
-            _log.warning("changes are not shipped, and are kept for the next try: %s", why)
+            _log.warning("cannot ship changes, so they are kept for the next attempt: %s", why)
 
     async def _take(self, step: Step) -> None:
         began, stored, self._just_stored = self.context.boot_now(), self._just_stored, None
@@ -235,7 +235,7 @@ class ShipperActor(Actor):
             async with self._patience(last.entry.size):
                 found = await self._folder.read(last.name, last.entry.size)
             if found is None:
-                raise TargetError(f"{self._folder} lists {last.name}, but does not have it")
+                raise TargetError(f"{self._folder} lists {last.name}, but the file is missing")
             return await in_thread(lambda: [*map(End.of, segments_in(last.name, found.data))][-1])
         except LogError as error:
             _log.warning("%s at %s", error, self._target)
@@ -257,7 +257,7 @@ class ShipperActor(Actor):
             raise BackupError(permit.why_not)
         await self._cut()
         if self._core.confirmed():
-            _log.info("the log at %s goes on from a new backup: %s", self._target, why)
+            _log.info("the log at %s will continue from a new backup: %s", self._target, why)
 
     async def _put(self, segment: Segment) -> None:
         data = segment.encode()
@@ -271,7 +271,7 @@ class ShipperActor(Actor):
         self._core.stored(self.context.boot_now(), segment)
         if self._is_failing:
             self._is_failing = False
-            _log.info("changes are shipped to %s again", self._target)
+            _log.info("shipping changes to %s works again", self._target)
 
     @asynccontextmanager
     async def _patience(self, size: int = 0) -> AsyncIterator[None]:

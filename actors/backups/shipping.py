@@ -44,7 +44,7 @@ LATE_S: Final = 3.0
 SILENCE_S: Final = 30.0
 RETRY_MIN_S: Final = 0.25
 RETRY_MAX_S: Final = 2.0
-NO_BASE: Final = "the log at the target has a gap, and the backup that repairs it is not stored yet"
+NO_BASE: Final = "the log at the backup target has a gap, and the backup that repairs the gap has not been stored yet"
 
 
 @frozen
@@ -230,7 +230,7 @@ class Shipping:
         if self._has_caught_up(before):
             self._end = None
         if cut.differences > before.differences:
-            self.mistrust("copies of the store have differed")
+            self.mistrust("the servers' copies of the store have differed")
         for frame in self._dated(before, cut):
             self.backlog.add(frame, now)
             self.revision = frame.revision
@@ -308,16 +308,16 @@ class Shipping:
                 return self._sending
             if self._recalled is None:
                 return Recall(end.revision)
-            why = "the store was restored, or its unshipped changes were too many to keep"
+            why = "the store was restored, or there were too many unshipped changes to keep"
         # A sealed cluster may have released the ownership lease. Its final backup needs no gap.
         return Confirm(why) if server.leads and not server.is_sealed else None
 
     def _why_not_continued(self, end: End) -> str:
         server = self.server
         if end.cluster_id != server.cluster_id:
-            return "it does not end with a segment of this cluster"
+            return "its last segment does not belong to this cluster"
         if server.leads and (end.term > server.term or end.revision > min(self._led_from, server.revision)):
-            return "it has changes that this cluster lacks"
+            return "it has changes that this cluster does not have"
         return self._mistrust if server.leads else ""
 
     def found(self, now: float, end: End) -> None:

@@ -69,7 +69,7 @@ class Spool:
         """Write a page, and after the last one the end. It blocks."""
         disk = os.fstatvfs(self.file.fileno())
         if disk.f_bavail * disk.f_frsize < min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 20):
-            raise OSError("its disk is nearly full, and the rest is kept for the log")
+            raise OSError("the disk is nearly full, and the remaining space is reserved for the Raft log")
         if isinstance(page, StatePage):
             self._writer.add_chunks(page.chunks)
             self._hash.update(b"".join(map(encode, page.chunks)))
@@ -123,7 +123,7 @@ class OwnCopy:
         deadline = time.monotonic() + ASK_TIMEOUT_S
         while (status := await self._status()).applied_index < index:
             if time.monotonic() > deadline:
-                raise BackupError("this server stays behind its cluster")
+                raise BackupError("this server did not catch up with its cluster in time")
             await asyncio.sleep(0.02)
         page = decode_result(answers[0]) if queries else None
         return Position(page.revision if isinstance(page, Page) else index, status.doubt)
@@ -146,7 +146,7 @@ class OwnCopy:
                 page = await self._page(view, page.next)
                 await in_thread(partial(spool.add, page))
             if not head.doubt and (await self._status()).doubt:
-                raise BackupError("this server's copy has come into doubt while it was read")
+                raise BackupError("this server's copy of the store came into doubt while it was being read")
             yield spool
 
     @asynccontextmanager
@@ -156,14 +156,16 @@ class OwnCopy:
             with _closing_in_thread(await in_thread(lambda: tempfile.TemporaryFile(dir=self._folder))) as file:
                 yield file
         except OSError as error:
-            raise BackupError(f"cannot hold a backup in {self._folder.absolute()}: {error.strerror or error}") from None
+            raise BackupError(
+                f"cannot write a temporary backup file in {self._folder.absolute()}: {error.strerror or error}"
+            ) from None
 
     async def _await_seal(self) -> None:
         while (status := await self._status()).sealed and status.established:
             if status.applied_index >= status.configuration_index:
                 return
             await asyncio.sleep(0.02)
-        raise BackupError("this server does not lead a sealed cluster")
+        raise BackupError("this server is not the leader of a sealed cluster")
 
     async def _status(self) -> RaftStatus:
         status: RaftStatus = await self._raft.ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
@@ -174,7 +176,9 @@ class OwnCopy:
         request = BackupRequest(view, start, "keys" if of_keys else "state")
         page = (await self._raft.ask(request, timeout_s=ASK_TIMEOUT_S)).value
         if page is None:
-            raise BackupError("this server's copy is being repaired, or too many other backups read it")
+            raise BackupError(
+                "this server's copy of the store is being repaired, or too many other backups are reading it"
+            )
         if not isinstance(page, BackupPage | StatePage):
             raise BackupError(page["reason"])
         return page

@@ -52,7 +52,9 @@ def _check(page: Address, secret: str) -> Middleware:
             entry.set_cookie(cookie, secret, httponly=True, samesite="Strict")
             return entry
         if not _is(request.cookies.get(cookie, ""), secret):
-            return web.Response(status=403, text="the console's command `web` shows the address of this page\n")
+            return web.Response(
+                status=403, text="to open this page, use the address that the console command `web` prints\n"
+            )
         return await handler(request)
 
     return answer

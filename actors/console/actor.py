@@ -53,7 +53,11 @@ class ConsoleActor(Actor):
         monitor._event_loop_thread_id = threading.get_ident()
         self._monitor = monitor
         mark_ports(CONSOLE_HOST, range(self._first_port, self._first_port + CONSOLE_PORTS))
-        log.info("console: %s console --monitor-port %d (its command web shows a page)", PROGRAM, self._first_port)
+        log.info(
+            "console: %s console --monitor-port %d (type web there for the address of its web page)",
+            PROGRAM,
+            self._first_port,
+        )
 
     async def on_stop(self) -> None:
         """Close the console's ports and end its thread."""

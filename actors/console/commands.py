@@ -141,17 +141,17 @@ async def mailboxes(monitor: NodeMonitor) -> str:
 
 
 async def dead_letters(monitor: NodeMonitor) -> str:
-    """Show what could not be delivered"""
+    """Show the messages that could not be delivered"""
     return dead_letters_view(await monitor.answer("actors.dead_letters"))
 
 
 async def kill_actor(monitor: NodeMonitor, target: str) -> str:
-    """Kill one incarnation of an actor, NAME@INCARNATION; its supervisor starts the next"""
+    """Kill an actor, given as NAME@INCARNATION (such as raft@1); its supervisor restarts it"""
     return str((await monitor.answer("actors.kill", target=target))["result"])
 
 
 async def web(monitor: NodeMonitor) -> str:
-    """Show the address of the web page, which is for this machine's browsers alone"""
+    """Show the address of the web page, which only a browser on this machine can open"""
     return f"http://{monitor.page}/?{SECRET}={monitor.secret}"
 
 

@@ -30,6 +30,6 @@ def check_console_ports(first_port: int) -> None:
         error = why_not_free(Address(CONSOLE_HOST, port))
         if error is not None:
             raise ConsoleError(
-                f"the console cannot use port {CONSOLE_HOST}:{port} ({error.strerror}): "
-                f"give the first of three free ports with --monitor-port, or leave it out"
+                f"the console cannot use port {CONSOLE_HOST}:{port} ({error.strerror}). Set --monitor-port to the "
+                "first of three consecutive free ports, or remove the option"
             )

@@ -158,7 +158,7 @@ def _backups(backups: BackupStatus) -> str:
 
 def _shipping(unshipped_s: float) -> str:
     age = _duration(max(unshipped_s, 1))
-    return f"the oldest write that is not shipped is {age} old" if unshipped_s else "every write is shipped"
+    return f"the oldest unshipped write is {age} old" if unshipped_s else "every write is shipped"
 
 
 def _store(raft: RaftStatus) -> str:
@@ -170,7 +170,7 @@ def _store(raft: RaftStatus) -> str:
 
 def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tuple[str, str]]:
     if servers is None:
-        yield "releases", "unknown: ask a server of 0.2.0 or later"
+        yield "releases", "unknown: ask a server that runs 0.2.0 or later"
         return
     names: dict[str, list[str]] = {}
     for server in servers:
@@ -178,19 +178,21 @@ def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tu
     yield "releases", "; ".join(f"{release}: {', '.join(names[release])}" for release in sorted(names))
     if upgrade:
         awaited = ", ".join(upgrade["waits_for"]) or "the leader"
-        yield "upgrade", f"level {upgrade['level']} waits for {awaited}; it brings {', '.join(upgrade['brings'])}"
+        yield "upgrade", f"level {upgrade['level']} is waiting for {awaited}; it adds {', '.join(upgrade['brings'])}"
 
 
 def _quorum(raft: RaftStatus) -> str:
     if not raft.voters:
-        return "NO: this server is in no Raft configuration"
+        return "NO: this server is not in a Raft configuration"
     return "yes" if raft.quorum else "NO: writes and linearizable reads cannot be served"
 
 
 def _unjoined(status: ServerStatus) -> str:
     mustering = "; ".join(status.mustering)
     return (
-        f"none yet: it starts one when all are ready ({mustering})" if mustering else "none yet: it has not joined one"
+        f"none yet: this server will start a cluster when all founders are ready ({mustering})"
+        if mustering
+        else "none yet: this server has not joined a cluster"
     )
 
 

@@ -89,7 +89,7 @@ class Auth:
         self._tokens = tokens
 
     async def authenticate(self, request: m.AuthenticateRequest, _caller: EtcdCaller) -> m.AuthenticateResponse:
-        """The user is a token's name, the password is the token."""
+        """Log in with a token's name as the user, and the token itself as the password."""
         if self._tokens is None:
             raise EtcdError(*errors.AUTH_OFF)
         grant = self._tokens.grant(f"Bearer {request.password}")
@@ -98,7 +98,7 @@ class Auth:
         return m.AuthenticateResponse(token=quote(request.password, safe=""))
 
     async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthStatusResponse:
-        """Say whether this server asks for tokens."""
+        """Report whether this server requires tokens."""
         return m.AuthStatusResponse(enabled=self._tokens is not None)
 
     async def users(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthUserListResponse:
@@ -106,15 +106,15 @@ class Auth:
         return m.AuthUserListResponse(users=sorted(self._grants()))
 
     async def roles(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthRolesResponse:
-        """List the roles: each token has one of its own name."""
+        """List the roles.  Each token has one role, which has the same name as the token."""
         return m.AuthRolesResponse(roles=sorted(self._grants()))
 
     async def user(self, request: m.AuthUserGetRequest, caller: EtcdCaller) -> m.AuthRolesResponse:
-        """Name a token's role.  That of another token needs `write` for all keys."""
+        """Get a token's role.  To look up a token other than your own, you need `write` for all keys."""
         return m.AuthRolesResponse(roles=[self._named(request.name, caller, errors.NO_SUCH_USER).name])
 
     async def role(self, request: m.AuthRoleGetRequest, caller: EtcdCaller) -> m.AuthRoleGetResponse:
-        """Show a token's prefixes.  Those of another token need `write` for all keys."""
+        """Get a token's prefixes.  To look up a token other than your own, you need `write` for all keys."""
         grant = self._named(request.role, caller, errors.NO_SUCH_ROLE)
         kind = m.PermissionType.READWRITE if grant.role == "write" else m.PermissionType.READ
         prefixes = map(key_bytes, grant.prefixes)

@@ -36,7 +36,7 @@ class Cluster:
         self._store = backend.store
 
     async def members(self, request: m.MemberListRequest, caller: EtcdCaller) -> m.MemberListResponse:
-        """List the servers.  Without a token it shows ids and client URLs alone, which Patroni asks for first."""
+        """List the servers.  Without a token you get only ids and client URLs, which Patroni asks for first."""
         caller.require_if_closed()
         if request.linearizable:
             await self._store.call(RevisionsRequest())
@@ -48,7 +48,7 @@ class Cluster:
         return m.MemberListResponse(members=members)
 
     async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.StatusResponse:
-        """Show this server's state, also without a leader.  The size is that of its files."""
+        """Show this server's state, even if there is no leader.  The reported size is the size of its files."""
         header = ResponseHeader()
         with suppress(EtcdError, TimeoutError):
             async with asyncio.timeout(2 * CATCH_UP_S):
@@ -77,7 +77,9 @@ class Cluster:
         raised = {kind for kind, _ in _alarms(status.raft) if request.alarm in (m.AlarmType.NONE, kind)}
         if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):
             raise EtcdError(
-                errors.UNIMPLEMENTED, "quorate: an alarm begins and ends with its cause: see `quorate health`"
+                errors.UNIMPLEMENTED,
+                "quorate: alarms cannot be set or cleared by hand, because an alarm lasts as long as its cause: see "
+                "`quorate health`",
             )
         return m.AlarmResponse(alarms=[m.AlarmMember(self._backend.member_id, kind) for kind in sorted(raised)])
 
@@ -87,12 +89,12 @@ class Cluster:
         return m.Reply()
 
     async def hash(self, _request: m.Empty, caller: EtcdCaller) -> m.HashResponse:
-        """The same as HashKV at the present revision."""
+        """The same as HashKV at the current revision."""
         answer = await self.hash_kv(m.HashKVRequest(), caller)
         return m.HashResponse(answer.header, answer.hash)
 
     async def hash_kv(self, request: m.HashKVRequest, _caller: EtcdCaller) -> m.HashKVResponse:
-        """A checksum of this server's keys at a revision, to compare with other servers of Quorate."""
+        """Get a checksum of this server's keys at a revision.  Compare it only with other Quorate servers."""
         now = await self._backend.revisions()
         query = RangeRequest(b"\0", b"\0", 1_000, request.revision or now.revision, serializable=True)
         checksum = 0
@@ -104,7 +106,7 @@ class Cluster:
             query.key = page.kvs[-1].key + b"\0"
 
     async def move_leader(self, request: m.MoveLeaderRequest, _caller: EtcdCaller) -> m.Reply:
-        """Hand the lead to a voter.  Any server takes this call."""
+        """Transfer the leadership to a voter.  You can send this call to any server."""
         target = next((row for row in await self._servers() if number_of(row["id"]) == request.targetID), None)
         if target is None or target["role"] == "standby":
             raise EtcdError(*errors.BAD_TRANSFEREE)

@@ -95,7 +95,7 @@ class GrpcApi:
         elif call.stream.timeout_s < inf and not call.keep_deadline():
             pass
         elif connection.is_refused and path != grpc_health.CHECK:
-            call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
+            call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another server")
         elif path in (grpc_health.CHECK, grpc_health.WATCH):
             call.start(self._serve_health)
         elif not (call.stream.is_whole and self._begin_direct(call, self._direct_methods.get(path))):
@@ -246,7 +246,7 @@ async def _send_in_parts(call: GrpcCall, caller: EtcdCaller, codec: Codec, found
     await found.keep_view()
     size = sum([len(codec.encode(part)) async for part in found.parts()])
     if size > limits.ANSWER_BYTES_MAX:
-        why = "quorate: the answer is over gRPC's limit of 2 GiB: read the range in parts, with a limit"
+        why = "quorate: the response exceeds gRPC's limit of 2 GiB: set a limit, and read the range in parts"
         raise EtcdError(errors.RESOURCE_EXHAUSTED, why)
     await caller.send(call, call.send(b"", more=size))
     async for part in found.parts():
@@ -255,7 +255,10 @@ async def _send_in_parts(call: GrpcCall, caller: EtcdCaller, codec: Codec, found
 
 def _size(prefix: bytes, bytes_max: int) -> int:
     if prefix[0]:
-        raise EtcdError(errors.UNIMPLEMENTED, "quorate: the request is compressed: switch compression off, as for etcd")
+        raise EtcdError(
+            errors.UNIMPLEMENTED,
+            "quorate: compressed requests are not supported: turn compression off, as you would for etcd",
+        )
     size = int.from_bytes(prefix[1:])
     if size > bytes_max:
         raise EtcdError(*TOO_LARGE)

@@ -106,7 +106,9 @@ class JsonApi:
         try:
             check_request(request, self._bound, self._names)
             if is_over and path not in ABOUT_THE_SERVER:
-                reply = _error(503, errors.UNAVAILABLE, "quorate: too many connections: ask another server")
+                reply = _error(
+                    503, errors.UNAVAILABLE, "quorate: this server has too many connections: try another server"
+                )
             else:
                 reply = await handler(exchange) if handler else self._no_route(path)
         except EtcdError as error:
@@ -122,7 +124,9 @@ class JsonApi:
             if (verb, path) in self._routes:
                 return _error(405, errors.UNIMPLEMENTED, f"quorate: {path} takes a {verb}", {"Allow": verb})
         return _error(
-            404, errors.NOT_FOUND, f"quorate: {shortened(path)} is no path of etcd's v3 API, as /v3/kv/put is"
+            404,
+            errors.NOT_FOUND,
+            f"quorate: {shortened(path)} is not a path of etcd's v3 API; a valid path looks like /v3/kv/put",
         )
 
     async def _unary(self, method: Method, exchange: Exchange) -> Reply | None:
@@ -303,7 +307,9 @@ async def _requests(method: Method, exchange: Exchange, caller: EtcdCaller) -> A
     if deadline and not rest and method.request is Empty:
         yield Empty()
     elif rest or deadline:
-        raise EtcdError(errors.INVALID_ARGUMENT, f"quorate: the body ends without a whole {method.request.__name__}")
+        raise EtcdError(
+            errors.INVALID_ARGUMENT, f"quorate: the body ended before a complete {method.request.__name__} had arrived"
+        )
 
 
 def _split(text: bytes) -> Iterator[bytes]:

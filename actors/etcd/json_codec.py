@@ -47,7 +47,7 @@ def decode(kind: type[Struct], body: bytes) -> Any:
             _check_lists(given)
         return _read_message(kind, given)
     except (ValueError, RecursionError) as error:
-        raise EtcdError(INVALID_ARGUMENT, f"quorate: the body is no {kind.__name__}: {error}") from None
+        raise EtcdError(INVALID_ARGUMENT, f"quorate: the body is not a valid {kind.__name__}: {error}") from None
 
 
 def plain(message: Struct) -> dict[str, Any]:
@@ -147,7 +147,7 @@ def _read_number(allowed: range, given: Any) -> int:
     if (type(given) is str and re.fullmatch("-?[0-9]{1,20}", given)) or (type(given) is float and given.is_integer()):
         given = int(given)
     if type(given) is not int or given not in allowed:
-        raise ValueError("expected a whole number of 64 bits")
+        raise ValueError("expected a 64-bit integer")
     return given
 
 

@@ -47,7 +47,7 @@ class Keys:
         self._store = backend.store
 
     async def range(self, request: kv.RangeRequest, caller: EtcdCaller) -> Any:
-        """Read keys, linearizably unless `serializable` is set."""
+        """Read keys.  The read is linearizable unless you set `serializable`."""
         caller.check("read", request)
         read = self._read_own_copy if request.serializable else self._store.range
         if request.range_end:
@@ -61,21 +61,27 @@ class Keys:
             await caller.answer.wait(size)
 
     async def write(self, request: kv.Command, caller: EtcdCaller) -> Any:
-        """Applied once, also if the leader changes meanwhile."""
+        """The write is applied only once, even if the leader changes during the call."""
         caller.check("write", request)
         has_lease = type(request) is kv.PutRequest and request.lease
         return await self._store.call(request, caller.lease_rights() if has_lease else None)
 
     async def load(self, request: kv.LoadRequest, caller: EtcdCaller) -> Any:
-        """Quorate's own, in JSON only: `quorate move` sets keys with their revisions.  It drops the history."""
+        """Set keys together with their revisions, and drop the history.
+
+        This is a Quorate extension for `quorate move`, and is only available as JSON.
+        """
         return await self.write(request, caller)
 
     async def deadlines(self, request: kv.DeadlinesRequest, _caller: EtcdCaller) -> Any:
-        """Quorate's own, in JSON only: when keys expire, and how many do.  `quorate move` refuses a source with any."""
+        """Report when keys expire, and how many keys have an expiry time.
+
+        This is a Quorate extension, and is only available as JSON.  `quorate move` refuses a source with such keys.
+        """
         return await self._store.call(request)
 
     async def txn(self, request: kv.TxnRequest, caller: EtcdCaller) -> Any:
-        """A transaction with a put or a delete in any branch needs `write`."""
+        """Run a transaction.  If any branch has a put or a delete, the token also needs `write`."""
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
         if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
@@ -118,7 +124,7 @@ class Leases:
         self._renewals = Pipeline(RENEWALS_MAX)
 
     async def grant(self, request: kv.LeaseGrantRequest, caller: EtcdCaller) -> Any:
-        """Begin a lease.  A token for some prefixes cannot choose the id."""
+        """Grant a lease.  A token that is limited to prefixes cannot choose the lease's id."""
         owner = _owner_prefix_of(caller)
         if owner is None:
             return await self._store.call(request, caller.lease_rights())
@@ -134,13 +140,13 @@ class Leases:
                     raise
 
     async def revoke(self, request: kv.LeaseRevokeRequest, caller: EtcdCaller) -> Any:
-        """End a lease.  A token for some prefixes ends only its own."""
+        """Revoke a lease.  A token that is limited to prefixes can only revoke its own leases."""
         if not (caller.lease_rights() or _owns(caller, request.ID)):
             raise EtcdError(*errors.DENIED)
         return await self._store.call(request, caller.lease_rights())
 
     def keep_alive(self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: EtcdCaller) -> AsyncGenerator[Any]:
-        """Renew leases.  Each renewal is a write to the log.  They are made together, and answered in order."""
+        """Renew leases.  Each renewal is a write to the log.  Renewals run concurrently, and are answered in order."""
 
         async def renew(request: kv.LeaseKeepAliveRequest) -> Any:
             await self._check(caller, "write", request.ID)
@@ -149,7 +155,7 @@ class Leases:
         return self._renewals.results(caller.client, requests, renew)
 
     async def time_to_live(self, request: kv.LeaseTimeToLiveRequest, caller: EtcdCaller) -> Any:
-        """Say how long a lease still lasts, and list its keys."""
+        """Get a lease's remaining time, and list its keys."""
         await self._check(caller, "read", request.ID)
         lease = await self._store.call(request, caller.lease_rights())
         caller.check("read", *map(kv.RangeRequest, lease.keys))

@@ -59,12 +59,12 @@ class Locks:
         self._waiting = Slots()
 
     async def lock(self, request: m.LockRequest, caller: EtcdCaller) -> m.LockResponse:
-        """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME, with NAME percent-encoded."""
+        """Wait for a lock.  The name lock/NAME refers to Quorate's own lock NAME, with NAME percent-encoded."""
         header, won = await self._win(request.name, request.lease, None, caller)
         return m.LockResponse(header, won.key)
 
     async def unlock(self, request: m.UnlockRequest, caller: EtcdCaller) -> m.Reply:
-        """Delete the holder's key."""
+        """Release a lock by deleting the holder's key."""
         delete = kv.DeleteRangeRequest(request.key)
         caller.check("write", delete)
         return m.Reply((await self._store.call(delete)).header)
@@ -83,7 +83,7 @@ class Locks:
         return m.Reply(answer.header)
 
     async def resign(self, request: m.ResignRequest, caller: EtcdCaller) -> m.Reply:
-        """Delete the leader's key, unless it was created anew."""
+        """Delete the leader's key, unless that key has been created again since the election."""
         return m.Reply((await self._store.call(_withdrawal(_checked(request.leader, caller)))).header)
 
     async def leader(self, request: m.LeaderRequest, caller: EtcdCaller) -> m.LeaderResponse:

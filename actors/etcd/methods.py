@@ -65,13 +65,17 @@ class Method:
         return [f"/{version}/{end}" for version in ("v3", "v3beta", "v3alpha") for end in ends]
 
 
-_JOIN: Final = "a server joins by itself: start it with --peer"
-_LEAVE: Final = "servers are removed at their own port: use `quorate leave`, or `quorate force-leave` for a dead one"
-_MOVE: Final = "a server tells its address itself: start it again with another --bind or --advertise"
-_PROMOTE: Final = "a standby gets a vote by itself, up to --max-voters"
-_RELEASES: Final = f"etcd's releases mean nothing here: see {MANUAL}/how-to/upgrades.md"
-_SWITCH: Final = "authentication is on where a server is started with --http-tokens FILE"
-_USERS: Final = "users and roles are the tokens of --http-tokens FILE: use `quorate tokens generate`, or edit the file"
+_JOIN: Final = "a new server joins by itself: start it with --peer"
+_LEAVE: Final = (
+    "servers are removed through Quorate's own port: use `quorate leave`, or `quorate force-leave` for a dead server"
+)
+_MOVE: Final = "each server announces its own address: restart the server with a different --bind or --advertise"
+_PROMOTE: Final = "standbys are promoted automatically, up to --max-voters"
+_RELEASES: Final = f"etcd's versions do not apply to Quorate: see {MANUAL}/how-to/upgrades.md"
+_SWITCH: Final = "you turn authentication on by starting a server with --http-tokens FILE"
+_USERS: Final = (
+    "users and roles come from the tokens in --http-tokens FILE: use `quorate tokens generate`, or edit the file"
+)
 
 # fmt: off
 METHODS: Final = (

@@ -36,10 +36,11 @@ PIECE_BYTES: Final = 32 << 10
 _LOWEST_KEY: Final = "\0"
 """Where the second reading starts: "" would begin another view."""
 _DIGEST_BYTES: Final = sha256().digest_size
-_BEHIND: Final = errors.UNAVAILABLE, "quorate: this server is behind its cluster: save the snapshot from another one"
+_BEHIND: Final = errors.UNAVAILABLE, "quorate: this server is behind its cluster: save the snapshot from another server"
 _VIEW_LOST: Final = (
-    f"quorate: this server has no view of the store for the snapshot: it keeps {VIEWS_MAX} at once, each for "
-    f"{UNREAD_S:g} s without a read, and none while it repairs its copy; save it again"
+    "quorate: this server has no read view of the store for the snapshot, so try saving it again. A server keeps at "
+    f"most {VIEWS_MAX} views, drops a view after {UNREAD_S:g} s without a read, and keeps none while it repairs its "
+    "copy"
 )
 
 
@@ -50,7 +51,7 @@ class Snapshots:
         self._backend = backend
 
     async def save(self, requests: AsyncIterator[m.Empty], caller: EtcdCaller) -> AsyncGenerator[m.SnapshotResponse]:
-        """Stream a backup for `quorate restore`.  It has all acknowledged writes, so it needs a leader."""
+        """Stream a backup for `quorate restore`.  This needs a leader, because it includes every acknowledged write."""
         await anext(requests)
         await self._catch_up()
         view = secrets.randbits(63)

@@ -371,5 +371,8 @@ def _size(kvs: Iterable[etcd.KeyValue]) -> int:
 
 def _check_size(size: int) -> None:
     if size > RANGE_BYTES_MAX:
-        why = f"quorate: the answer has more than {RANGE_BYTES_MAX >> 20} MiB: read the range in parts, with a limit"
+        why = (
+            f"quorate: the response is larger than {RANGE_BYTES_MAX >> 20} MiB: set a limit, and read the range in "
+            "parts"
+        )
         raise EtcdError(etcd.RESOURCE_EXHAUSTED, why)

@@ -66,7 +66,7 @@ class Watches:
     def watch(
         self, requests: AsyncIterator[WatchRequest], caller: EtcdCaller
     ) -> AsyncGenerator[WatchResponse | Fanout]:
-        """Follow ranges.  With `progress_notify` a quiet watch hears its revision about twice a minute."""
+        """Watch ranges of keys.  With `progress_notify`, an idle watch gets its revision about twice a minute."""
         return _WatchStream(self, caller).responses(requests)
 
 
@@ -206,7 +206,7 @@ class _WatchStream:
         query = RangeWatch(request.key or b"\0", request.range_end, start - 1)
         reason = self._why_not(request.watch_id, query)
         if not reason and not self._service.slots.take(self._client, WATCHERS_MAX):
-            reason = f"quorate: {WATCHERS_MAX} watches are open here: try another server"
+            reason = f"quorate: this server has reached its limit of {WATCHERS_MAX} open watches: try another server"
         if reason:
             self._send(now.revision, _NO_ID, created=True, canceled=True, cancel_reason=reason)
             return
@@ -237,7 +237,7 @@ class _WatchStream:
         if watch_id and watch_id in self._watchers:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if len(query.key) + len(query.range_end) > 2 * SMALL_ANSWER_BYTES:
-            return "quorate: no key is as long as that of this watch"
+            return "quorate: the key of this watch is longer than any key can be"
         return ""
 
     def _cancel(self, watch_id: int, revision: int, compact_revision: int = 0) -> None:

@@ -177,7 +177,7 @@ class EventsActor(Actor):
     def _on_follow(self, msg: FollowQuery, sender: Sender) -> Json | None:
         feed = self._replies.get(msg.query)
         if feed is None:
-            return Json({"ok": False, "reason": f"query {msg.query} is not known here any more; ask again"})
+            return Json({"ok": False, "reason": f"this server no longer knows query {msg.query}; send the query again"})
         self.context.spawn(self._answer(sender, feed, msg.cursor, msg.wait_s), name="follow")
         return None
 

@@ -15,7 +15,7 @@ RESTART: Final = "restart"
 
 def restart_json() -> EventJson:
     """The first event after a restart of the events actor."""
-    return {"event": RESTART, "reason": "the server began its events anew: some may have been lost"}
+    return {"event": RESTART, "reason": "the server restarted its event stream, so some events may have been lost"}
 
 
 def json_of(told: Decided | EventHeard | QueryHeard | QueryReplied | QueryDone) -> EventJson:

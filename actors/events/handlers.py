@@ -86,9 +86,7 @@ def parse_handler(text: str) -> Handler:
     try:
         words = tuple(shlex.split(command))
     except ValueError as error:
-        raise HandlerError(
-            f"--event-handler {_without_command(text)}: the command is not understood: {error}"
-        ) from None
+        raise HandlerError(f"--event-handler {_without_command(text)}: cannot parse the command: {error}") from None
     if not words:
         raise HandlerError(f"--event-handler {_without_command(text)} has no command: write FILTER=COMMAND")
     return Handler(parsed, words, text)
@@ -104,8 +102,8 @@ def _parse_filter(text: str, one: str) -> Filter:
     kind, colon, name = one.partition(":")
     if kind not in _KINDS or (colon and (kind not in (USER, QUERY) or not name)):
         raise HandlerError(
-            f"--event-handler {_without_command(text)}: {shortened(one)} is no event; use {', '.join(_KINDS)}, "
-            "user:NAME or query:NAME, several with commas between, before the = and the command"
+            f"--event-handler {_without_command(text)}: {shortened(one)} is not an event. Before the = and the "
+            f"command, write one or more of {', '.join(_KINDS)}, user:NAME or query:NAME, separated by commas"
         )
     return Filter(kind, name)
 

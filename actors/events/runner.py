@@ -93,7 +93,8 @@ class Runner:
         # Logged are the first, the second, the fourth, ...: a flood must not fill the log.
         if self.dropped & (self.dropped - 1) == 0:
             _log.warning(
-                "event handler %s was not run: %d run and %d wait already (dropped so far: %d)",
+                "event handler %s was not run, because %d handlers are already running and %d are waiting (dropped "
+                "so far: %d)",
                 _program(job),
                 self._limits.running_max,
                 self._limits.waiting_max,
@@ -138,10 +139,10 @@ class Runner:
         if code == 0:
             return Outcome(output, "")
         why = said.decode(errors="replace").strip()[-200:]
-        ended = f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
+        ended = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         if not why:
             return Outcome(output, ended)
-        return Outcome(output, f"{ended}: {why}", f"{ended}; what it said on stderr may be secret, and is not logged")
+        return Outcome(output, f"{ended}: {why}", f"{ended}; its stderr is not logged, because it may contain secrets")
 
     async def _read(self, stream: asyncio.StreamReader) -> bytes:
         """The beginning of a stream.  The rest is read and dropped, so that the process can go on."""

@@ -73,7 +73,7 @@ class EventFeed:
         if page.entries or wait_s <= 0:
             return page
         if len(self._waiting) >= READERS_MAX:
-            raise MailboxFull(f"{READERS_MAX} clients follow this already; try again later")
+            raise MailboxFull(f"{READERS_MAX} clients are already following this stream; try again later")
         future = asyncio.get_running_loop().create_future()
         self._waiting.add(future)
         try:

@@ -181,7 +181,7 @@ class Gateway(Actor):
         try:
             code, why = Code.TOO_LARGE, why_too_large(request, self._limits, is_store=self._app == STORE)
         except ValueError as error:
-            code, why = Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}"
+            code, why = Code.BAD_REQUEST, f"cannot decode the {request.op} request: {error}"
         if why:
             self.context.reply(sender, refusal(request.id, code, why))
         else:
@@ -365,7 +365,7 @@ class Gateway(Actor):
 
     def _operate(self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None) -> None:
         if self._operations_running >= self._limits.operations_max:
-            why = f"{self._operations_running} operators' requests are in progress; try again later"
+            why = f"{self._operations_running} administrative requests are already in progress; try again later"
             log_answer(change, Code.OVERLOADED)
             self.context.reply(sender, Response(request_id, Code.OVERLOADED, b"", why))
             return

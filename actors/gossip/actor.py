@@ -1,4 +1,15 @@
-"""The gossip actor: hands messages and time to the gossip core (core.py), and carries out what the core wants done."""
+"""The gossip actor finds the other servers and keeps track of which of them are alive.
+
+Servers probe each other regularly and pass on what they learn, so every server gets the list of members without needing
+a leader. The protocol is SWIM with the Lifeguard extensions, as in HashiCorp's Serf. Gossip also handles joining and
+leaving, and carries tags, user events and queries. It does not decide who votes: the reconciler actor does that, based
+on the members that gossip reports.
+
+The protocol itself is in the gossip core (core.py), which has no clock and no network, so that tests can simulate both.
+This actor passes each incoming message and the current time to the core. It then carries out the effects that the core
+returns, such as sending a message, telling other actors that a member has changed, or having the persistence actor save
+the members in serf.db. After a restart, the actor loads serf.db and contacts the members that it knew.
+"""
 
 from __future__ import annotations
 
@@ -159,7 +170,7 @@ class GossipActor(Actor):
         holders = [one for one in self._swim.report.members(self.context.now()) if one.address == msg.address]
         should_answer = any(one.status == Status.ALIVE and not self._has_announced_stop(one) for one in holders)
         if (should_answer or not self._identity.cluster_id) and self._no_link_rate.take("no link") is not None:
-            _log.warning("this server needs %s, and has no link to it: %s", msg.address, msg.reason)
+            _log.warning("this server needs to reach %s, but has no link to it: %s", msg.address, msg.reason)
 
     @handles(messages.MemberStops)
     def _on_member_stops(self, msg: messages.MemberStops, sender: Sender) -> None:
@@ -415,9 +426,12 @@ def outlook(beginning: Beginning) -> str:
     cluster_id, remembered, wanted = beginning.cluster_id, beginning.remembered, beginning.wanted
     named = ", ".join(wanted.peers)
     if not cluster_id and wanted.expect == 1:
-        return "starting a cluster of this server alone, once the backup target allows it"
+        return "starting a cluster with only this server, as soon as the backup target allows it"
     if not cluster_id and wanted.expect:
-        return f"starting a cluster of {wanted.expect} servers with {named}; asking each whether it has one already"
+        return (
+            f"starting a cluster of {wanted.expect} servers with {named}; first asking each of them whether it "
+            "already has a cluster"
+        )
     if not cluster_id:
         return f"joining the cluster of {named}, and waiting for an answer"
     if remembered or wanted.peers:
@@ -449,7 +463,7 @@ class SerfWriter:
         tags = tags_at_start(state.tags, state.given_tags, identity.tags)
         error = tags_error(tags)
         if error:
-            raise TagsError(f"{error} (--tag, and what was set while the server ran)")
+            raise TagsError(f"{error} (counting both --tag and the tags that were set while the server was running)")
         own = MemberRecord(identity.id, identity.name, identity.address, tags, state.incarnation + 1, lamport=0)
         error = record_error(own)
         if error:
@@ -478,7 +492,7 @@ class SerfWriter:
     async def written(self, write: SerfWrite) -> None:
         """Send a write, and wait until it is on disk."""
         while refusal := await self.refusal(write):
-            _log.warning("serf.db was not written, trying again: %s", refusal)
+            _log.warning("cannot write serf.db, and will try again: %s", refusal)
             await asyncio.sleep(DISK_RETRY_S)
 
     async def refusal(self, write: SerfWrite) -> str:

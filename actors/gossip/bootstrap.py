@@ -67,14 +67,20 @@ FOUNDERS_MAX: Final = 64
 SEEDS_MAX: Final = 4 * FOUNDERS_MAX
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
-_DEAD_ADDRESS = "no answer yet; it may be a member of a cluster, so founders wait until it answers or leaves the name"
-_SAME_LIST = "founders need the same --peer options, so restart each server whose list is outdated with the new list"
-_REACH_OWNER = "if that cluster lives, let this server reach it by --peer"
+_DEAD_ADDRESS = (
+    "no answer yet; it may belong to an existing cluster, so the founders wait until it answers or is removed from "
+    "the DNS name"
+)
+_SAME_LIST = (
+    "all founders need the same --peer options, so restart each server whose list is outdated with the new list"
+)
+_REACH_OWNER = "if that cluster is still running, let this server reach it with --peer"
 _SHOWN_PEERS_CHARS = 200
-_NOT_MEANT = "has called, and is not followed: this server's peers do not lead to its cluster"
+_NOT_MEANT = "has invited this server, but is ignored because this server's peers do not lead to its cluster"
 _IN_DOUBT = (
-    "which may be a neighbour that had this address; founders wait until DNS or the backup target tells. To join it, "
-    "run `join` with its address; to stay apart, give each cluster its own --cluster-name or --backup-to"
+    "which may be an unrelated cluster that used to have this address. The founders wait until DNS or the backup "
+    "target settles the question. To join that cluster, run `join` with its address; to stay separate, give each "
+    "cluster its own --cluster-name or --backup-to"
 )
 
 
@@ -186,7 +192,7 @@ class Bootstrap:
         self._consider(now)
         if now >= self._warns_at and not self._callers:
             for line in self._obstacles(now):
-                self._shared.note_once(WARNING, f"starting no cluster yet: {line}")
+                self._shared.note_once(WARNING, f"not starting a cluster yet: {line}")
 
     def _ask(self, now: float, addresses: Iterable[str]) -> None:
         for address in addresses:
@@ -322,12 +328,15 @@ class Bootstrap:
         for address, call in list(self._calls_heard.items()):
             is_meant, record = call.is_from_peer or self._is_meant(call.join), call.join.record
             if is_meant is None:
-                self._doubts.append(f"{address}: has called for cluster {call.cluster_id}, {_IN_DOUBT}")
+                self._doubts.append(f"{address}: has invited this server to cluster {call.cluster_id}, {_IN_DOUBT}")
             elif not is_meant:
                 self._shared.note_once(INFO, f"{record.name} at {address} {_NOT_MEANT}")
             elif address in self._callers or len(self._callers) < CALLERS_MAX:
                 if address not in self._callers:
-                    line = f"{record.name} has called: joining its cluster {call.cluster_id}, starting none"
+                    line = (
+                        f"{record.name} has invited this server: joining its cluster {call.cluster_id} instead of "
+                        "starting a new cluster"
+                    )
                     self._shared.note(INFO, line)
                     self._joiner.call_back(now, address, record.id)
                 self._callers[address] = self._calls_heard.pop(address)
@@ -353,8 +362,8 @@ class Bootstrap:
         if status.app != self._config.app:
             self._shared.note_once(
                 WARNING,
-                f"{record.name} at {record.address} runs the app {shortened(status.app)}, and this server runs "
-                f"{self._config.app}: no cluster is started; give all the same --app",
+                f"{record.name} at {record.address} runs the app {shortened(status.app)}, but this server runs "
+                f"{self._config.app}, so no cluster is started. Give all servers the same --app",
             )
             return
         if not self._is_on:
@@ -363,8 +372,9 @@ class Bootstrap:
             self._heard.pop(record.id, None)
             self._shared.note_once(
                 WARNING,
-                f"{record.name} at {record.address} starts the cluster named {present(status.cluster_name)}, not "
-                f"{present(name)}: the two start none together; check --peer, or give all the same --cluster-name",
+                f"{record.name} at {record.address} is starting the cluster named {present(status.cluster_name)}, not "
+                f"{present(name)}, so this server will not start a cluster with it. Check --peer, or give all servers "
+                "the same --cluster-name",
             )
             return
         if status.is_answer:
@@ -383,8 +393,8 @@ class Bootstrap:
             other = f"expects {status.expect} servers" if status.expect else "was started without --bootstrap-expect,"
             self._shared.note_once(
                 WARNING,
-                f"{record.name} at {record.address} {other} and this server expects {self._expect}: no cluster is "
-                "started; give all the same --bootstrap-expect",
+                f"{record.name} at {record.address} {other} but this server expects {self._expect}, so no cluster is "
+                "started. Give all servers the same --bootstrap-expect",
             )
 
     def _answered(self, now: float, status: BootstrapStatus) -> None:
@@ -461,7 +471,7 @@ class Bootstrap:
         for peer in self._peers:
             lookup = self._names.get(peer)
             if not lookup.addresses and not (are_enough and self._is_name_passed(peer)):
-                yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
+                yield f"{peer}: the name does not resolve to an address yet ({lookup.error or 'no answer from DNS'})"
         for address, seed in self._others():
             if (gap := self._gap(now, seed)) and not (are_enough and self._is_passed(now, seed)):
                 yield f"{_label(address, seed)}: {gap}"
@@ -487,9 +497,12 @@ class Bootstrap:
     def _fault(self, members: list[MemberRecord]) -> str:
         """Why these servers cannot be a cluster's founders, or ""."""
         if len(members) < self._expect:
-            return f"the peers lead to {len(members)} of the {self._expect} servers that are expected"
+            return f"the peers lead to only {len(members)} of the {self._expect} expected servers"
         if len(members) > FOUNDERS_MAX or len(self._seeds) >= SEEDS_MAX:
-            return f"more than {FOUNDERS_MAX} servers are named; start fewer, and add the others later"
+            return (
+                f"the peers name more than {FOUNDERS_MAX} servers; start the cluster with fewer, and add the others "
+                "later"
+            )
         for what, values in (("name", [m.name for m in members]), ("address", [m.address for m in members])):
             twice = next((value for value in values if values.count(value) > 1), None)
             if twice is not None:
@@ -513,7 +526,10 @@ class Bootstrap:
             return []
         if self._callers:
             callers = self._callers.items()
-            return [f"{address}: has called, so its cluster {one.cluster_id} is joined" for address, one in callers]
+            return [
+                f"{address}: has invited this server, which is joining its cluster {one.cluster_id}"
+                for address, one in callers
+            ]
         obstacles = self._obstacles(now)
         if obstacles and (self._goes_by_name or self._gate):
             return obstacles
@@ -537,8 +553,12 @@ class Bootstrap:
 
     def _want(self, seed: _Seed) -> str:
         if self._listens_until != inf:
-            return "listens for a cluster that exists already"
-        return "is ready" if self._ready and self._heard[seed.member_id].ready == self._ready else "waits for others"
+            return "is waiting to hear from an existing cluster"
+        return (
+            "is ready"
+            if self._ready and self._heard[seed.member_id].ready == self._ready
+            else "is waiting for other servers"
+        )
 
 
 def _is_sound(status: BootstrapStatus) -> bool:

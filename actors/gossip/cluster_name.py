@@ -33,13 +33,13 @@ def setting_error(written: str, tags: Mapping[str, str]) -> str:
     """Why a server with these tags cannot have this --cluster-name, or ""."""
     if not is_sound(written):
         return (
-            f"--cluster-name {shortened(written)} is no name: use up to {NAME_CHARS_MAX} letters, digits and . _ - /, "
-            "or OLD:NEW to rename a cluster"
+            f"--cluster-name {shortened(written)} is not a valid name: use up to {NAME_CHARS_MAX} letters, digits and "
+            ". _ - /, or OLD:NEW to rename a cluster"
         )
     if CLUSTER_TAG in tags:
-        return f"--tag {CLUSTER_TAG} is set by the server: give --cluster-name instead"
+        return f"--tag {CLUSTER_TAG} is set by the server itself: use --cluster-name instead"
     error = written and tags_error({**tags, CLUSTER_TAG: written})
-    return error and f"--cluster-name adds the tag {CLUSTER_TAG}, and then {error}"
+    return error and f"--cluster-name adds the tag {CLUSTER_TAG}, and with that tag {error}"
 
 
 def present(written: str) -> str:
@@ -72,7 +72,7 @@ def names_of(records: Iterable[MemberRecord]) -> list[str]:
 def ways_out(stored: str, given: str) -> str:
     """The end of a refusal: how to adopt the stored name, and how to change it."""
     old, new = present(stored), present(given) or "NEW"
-    return f"give --cluster-name {old} to adopt that name, or --cluster-name {old}:{new} to change it"
+    return f"use --cluster-name {old} to adopt that name, or --cluster-name {old}:{new} to change it"
 
 
 def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[str, str]]) -> str:
@@ -84,7 +84,7 @@ def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[
     if not (given and stored) or any(covers(given, name) for name in stored):
         return ""
     return (
-        f"belongs to the cluster named {present(stored[0])}, not {present(given)}: use another --data-dir, or "
+        f"belongs to the cluster named {present(stored[0])}, not {present(given)}. Use a different --data-dir, or "
         f"{ways_out(stored[0], given)}"
     )
 
@@ -98,7 +98,10 @@ def dispute(records: Iterable[MemberRecord]) -> str:
     if not holders or any(all(covers(name, other) for other in holders) for name in holders):
         return ""
     named = ", ".join(f"{holder} calls it {present(name)}" for name, holder in sorted(holders.items()))
-    return f"this cluster has several names ({named}): restart the wrong servers with --cluster-name WRONG:RIGHT"
+    return (
+        f"the servers disagree about this cluster's name ({named}): restart those that have the wrong name with "
+        "--cluster-name WRONG:RIGHT"
+    )
 
 
 class ClusterName:

@@ -309,10 +309,12 @@ class Swim:
 
     def _must_be_ready(self) -> None:
         if not self.cluster_id:
-            raise DispatchError("this server has not joined a cluster yet: 'status' says whom it is looking for")
+            raise DispatchError(
+                "this server has not joined a cluster yet: run 'status' to see which servers it is looking for"
+            )
         if self._shared.user_broadcasts.is_busy:
             raise DispatchError(
-                f"{len(self._shared.user_broadcasts)} events and queries are still on their way: try again soon"
+                f"{len(self._shared.user_broadcasts)} events and queries are still waiting to be sent: try again soon"
             )
 
     # --- messages that concern more than one part ---

@@ -116,7 +116,7 @@ class UserEvents:
         if error:
             raise DispatchError(f"event {name[:40]!r}: {error}")
         if name.startswith(INTERNAL):
-            raise DispatchError(f"event {name[:40]!r}: names that begin with {INTERNAL} are Quorate's own")
+            raise DispatchError(f"event {name[:40]!r}: names that begin with {INTERNAL} are reserved for Quorate")
         self._take(event)
         return event
 
@@ -126,7 +126,7 @@ class UserEvents:
             if error:
                 self._shared.counts["unsound events"] += 1
                 name = self._shared.roster.name_of(teller)
-                self._shared.note_once(WARNING, f"dropped a user event of {name}: {error}")
+                self._shared.note_once(WARNING, f"dropped a user event from {name}: {error}")
             else:
                 self._take(event)
 
@@ -216,14 +216,14 @@ class Queries:
             query = replace(query, timeout_s=self._shared.config.query_s(self._roster.live_count))
         error = query_error(query)
         if not error and query.name.startswith(INTERNAL) and query.name != PING:
-            error = f"names that begin with {INTERNAL} are Quorate's own"
+            error = f"names that begin with {INTERNAL} are reserved for Quorate"
         if not error and len(self._asked) >= ASKED_MAX:
-            error = f"{ASKED_MAX} queries of this server wait for answers already; try again later"
+            error = f"{ASKED_MAX} queries from this server are already waiting for answers; try again later"
         if error:
             raise DispatchError(f"query {query.name[:40]!r}: {error}")
         for node in query.nodes:
             if not self._roster.named(node):
-                raise DispatchError(f"no member is called {node!r}; 'members' lists them")
+                raise DispatchError(f"there is no member named {node!r}; run 'members' to list them")
         expected = {record.id for record in self._roster if record.is_live and _matches_filters(query, record)}
         self._asked[query.id] = AskedQuery(query, now + query.timeout_s, expected, set(), set(), set())
         started = QueryStarted(query.id, query.timeout_s, self._roster.names_of(expected))
@@ -268,7 +268,7 @@ class Queries:
             error = query_error(query)
             if error:
                 self._shared.counts["unsound queries"] += 1
-                self._shared.note_once(WARNING, f"dropped a query of {self._roster.name_of(teller)}: {error}")
+                self._shared.note_once(WARNING, f"dropped a query from {self._roster.name_of(teller)}: {error}")
             else:
                 self._take(now, query)
 
@@ -276,9 +276,9 @@ class Queries:
         """Answer a query that was heard; why not, or ""."""
         query, until = self._open.pop(query_id, (None, 0.0))
         if query is None or until <= now:
-            return "it was answered before, or its time is up"
+            return "the query was already answered, or has timed out"
         if len(payload) > ANSWER_BYTES_MAX:
-            payload, error = b"", f"the answer has {len(payload)} bytes: at most {ANSWER_BYTES_MAX} are allowed"
+            payload, error = b"", f"the answer has {len(payload)} bytes, but at most {ANSWER_BYTES_MAX} are allowed"
         own = self._roster.own_id
         self._reply(query, QueryReply(query_id, own, is_ack=False, payload=payload, error=error[:200]))
         return error

@@ -182,7 +182,7 @@ class Joiner:
         silence = f"no answer within {self._config.join_timeout_s:g} s"
         if target.attempts == 1:
             return silence  # the link may only just have come up
-        return f"{silence}: can it reach this server at {self._roster.own.address}?"
+        return f"{silence}: check that it can reach this server at {self._roster.own.address}"
 
     # --- answers ---
 
@@ -448,36 +448,39 @@ class JoinHandshake:
         elsewhere = refusal.code in (OTHER_CLUSTER, NEIGHBOUR) and refusal.cluster_id != self._shared.cluster_id
         member = self._roster.get(source.id)
         if elsewhere and member is not None and member.is_live:
-            theirs = f"cluster {refusal.cluster_id}" if refusal.cluster_id else "a cluster of another name"
+            theirs = f"cluster {refusal.cluster_id}" if refusal.cluster_id else "a cluster with a different name"
             self._shared.note(WARNING, f"{member.name} at {source.address} belongs to {theirs}")
             self._states.announce_for(now, source.id, Intent.LEFT)
 
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
         """The code and the line of a refusal, or two empty strings."""
         record, own, cluster_id = join.record, self._roster.own, self._shared.cluster_id
-        error = record_error(record) or ("" if record.id == source.id else "the member record is about another server")
+        error = record_error(record) or (
+            "" if record.id == source.id else "the member record describes a different server"
+        )
         if error or not is_sound(join.cluster_name):
-            return UNSOUND, error or "the cluster's name is not a name"
+            return UNSOUND, error or "the cluster name is invalid"
         if record.id == own.id and record.address == own.address:
             return MYSELF, "that is this server itself"
         if record.id == own.id:
             return ID_TAKEN, (
-                f"{own.name} at {own.address} has the same id {own.id}: one data directory is a copy of the other. "
+                f"{own.name} at {own.address} has the same id {own.id}, so one data directory is a copy of the other. "
                 "Start the copy with an empty --data-dir"
             )
         if cluster_id and (elsewhere := self._belongs_elsewhere(source, join)):
             return elsewhere
         if join.app != self._shared.config.app:
             return OTHER_APP, (
-                f"{record.name} at {record.address} runs the app {shortened(join.app)} and {own.name} at {own.address} "
-                f"runs {self._shared.config.app}: all servers of a cluster run the same (start --app)"
+                f"{record.name} at {record.address} runs the app {shortened(join.app)}, but {own.name} at "
+                f"{own.address} runs {self._shared.config.app}. All servers of a cluster must run the same app (start "
+                "--app)"
             )
         if not cluster_id:
             return NOT_READY, f"{own.name} at {own.address} has not joined a cluster itself yet"
         if self._local.is_leaving:
             return NOT_READY, f"{own.name} at {own.address} is leaving"
         if not join.cluster_id and self._shared.may_end():
-            why = "is stopping or has no data, or its cluster is sealed or may be ending"
+            why = "is stopping or has no data, or its cluster is sealed or may be shutting down"
             return NOT_READY, f"{own.name} at {own.address} {why}"
         # Two sides of a split on which everybody has a namesake on the other would never meet again else.
         return ("", "") if join.has_met else self._name_taken(now, record)
@@ -490,13 +493,19 @@ class JoinHandshake:
         theirs, ours = (f"{record.name} at {record.address}" for record in (join.record, self._roster.own))
         if join.cluster_id:
             return NEIGHBOUR if self._other_clusters.deployment.is_stranger(source, join) else OTHER_CLUSTER, (
-                f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}: two clusters never "
-                "merge. To move a server, start it with an empty --data-dir"
+                f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}, and two clusters "
+                "never merge. To move a server, start it with an empty --data-dir"
             )
         if differ(join.cluster_name, name):
             return OTHER_NAME, _other_name(ours, name, join.cluster_name)
         if join.expects and cluster_id not in join.expects and not any(map(self._roster.get, join.expects)):
-            return NEIGHBOUR, f"{ours} is not of the cluster that has called {theirs}, or that holds its --backup-to"
+            return (
+                NEIGHBOUR,
+                (
+                    f"{ours} does not belong to the cluster that invited {theirs}, or to the cluster that owns its "
+                    "--backup-to"
+                ),
+            )
         return None
 
     def _name_taken(self, now: float, record: MemberRecord) -> tuple[str, str]:
@@ -512,15 +521,17 @@ class JoinHandshake:
         if namesake.status is not Status.ALIVE:
             return NOT_READY, taken
         if not self._name_conflicts.confirms_life(now, namesake):
-            return NOT_READY, f"{taken}, and is asked whether it still lives"
-        return NAME_TAKEN, f"{taken}. Start {record.address} with another --name, or stop the other server"
+            return NOT_READY, f"{taken}; checking whether that server is still alive"
+        return NAME_TAKEN, f"{taken}. Start {record.address} with a different --name, or stop the other server"
 
     def _refuse(self, now: float, source: Source, join: Join, code: str, reason: str) -> None:
         self._shared.counts["refused joins"] += 1
         if code == NEIGHBOUR:
-            self._shared.note_once(INFO, f"{source.address} looks here for a server of another cluster, and is ignored")
+            self._shared.note_once(
+                INFO, f"ignoring {source.address}, which is looking for a server of another cluster at this address"
+            )
         elif code != NOT_READY:
-            self._shared.note_once(WARNING, f"refused to let {source.address} in: {reason}")
+            self._shared.note_once(WARNING, f"refused to let {source.address} join: {reason}")
             # A record that is not sound may hold anything.
             self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.record.name, reason)
         self._shared.send(
@@ -554,7 +565,7 @@ class JoinHandshake:
         cluster_id = self._shared.cluster_id
         reason = (
             f"{source.address} belongs to cluster {joined.cluster_id} and this server, {self._roster.own.name}, to "
-            f"cluster {cluster_id}: two clusters never merge"
+            f"cluster {cluster_id}, and two clusters never merge"
         )
         self._joiner.refused(now, joined.nonce, OTHER_CLUSTER, reason)
         self._shared.note_once(WARNING, reason)
@@ -563,6 +574,6 @@ class JoinHandshake:
 
 def _other_name(member: str, stored: str, given: str) -> str:
     return (
-        f"{member} belongs to the cluster named {present(stored)}, not {present(given)}: check --peer. "
-        f"Only if this server should share that data, {ways_out(stored, given)}"
+        f"{member} belongs to the cluster named {present(stored)}, not {present(given)}, so check --peer. Only if "
+        f"this server should share that cluster's data, {ways_out(stored, given)}"
     )

@@ -115,19 +115,20 @@ def to_force(roster: Roster, name: str, *, prune: bool) -> MemberRecord:
     live = [record for record in found if record.is_live]
     choice = exact or failed or live or found[:1]
     if not choice and name in (roster.own.name, roster.own_id):
-        raise ForceLeaveError(f"{name} is this server itself: it leaves with 'leave'")
+        raise ForceLeaveError(f"{name} is this server itself: use 'leave' instead")
     if not choice:
-        raise ForceLeaveError(f"no member is named {name}: 'members' lists them")
+        raise ForceLeaveError(f"there is no member named {name}; run 'members' to list them")
     if len(choice) > 1:
         ids = ", ".join(record.id for record in choice)
         raise ForceLeaveError(f"{len(choice)} members are named {name}: give the id of one of them ({ids})")
     member = choice[0]
     if member.status is Status.ALIVE:
         raise ForceLeaveError(
-            f"{member.name} is alive and would object: run 'leave' on it (--address {member.address}), or stop it first"
+            f"{member.name} is alive, so it cannot be forced to leave: run 'leave' on it (--address "
+            f"{member.address}), or stop it first"
         )
     if member.status is Status.SUSPECT or (member.status is Status.LEAVING and prune):
         raise ForceLeaveError(
-            f"{member.name} is {member.status.value}: try again when that is settled, in some seconds"
+            f"{member.name} is {member.status.value}: try again in a few seconds, when its status has settled"
         )
     return member

@@ -149,19 +149,19 @@ class GossipMember(Struct, frozen=True):
 def record_error(record: MemberRecord) -> str:
     """Which limit a record breaks, or "".  Such a record is dropped, since no correct member sends one."""
     if not (0 < len(record.id) <= ID_CHARS_MAX and 0 < len(record.name) <= NAME_CHARS_MAX):
-        return "id or name has a wrong length"
+        return "the id or the name has an invalid length"
     if not 0 < len(record.address) <= ADDRESS_CHARS_MAX:
-        return "the address has a wrong length"
+        return "the address has an invalid length"
     if sum(len(key) + len(value) for key, value in record.tags.items()) > TAG_CHARS_MAX:
         return f"the tags have more than {TAG_CHARS_MAX} characters"
     texts = (record.id, record.name, record.address, *record.tags, *record.tags.values())
     if not all(map(str.isprintable, texts)):
         # They are shown on terminals and written into logs, where a line break would begin a line of its own.
-        return "the name, the address or a tag has characters that cannot be printed"
+        return "the name, the address or a tag contains unprintable characters"
     if not (0 <= record.incarnation <= COUNTER_MAX and 0 <= record.lamport <= COUNTER_MAX):
         return "a counter is out of range"
     if len(record.accusers) > ACCUSERS_MAX or not all(accusation.is_sound for accusation in record.accusers):
-        return "the accusers are too many, too long or not printable"
+        return "the list of accusers is too long, or an accuser is too long or unprintable"
     return "" if 0 <= record.age_s <= AGE_S_MAX else "the age is out of range"
 
 

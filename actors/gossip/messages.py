@@ -109,22 +109,22 @@ def event_error(event: UserEvent) -> str:
     """Which limit an event breaks, or ""."""
     size = len(event.name.encode(errors="replace")) + len(event.payload)
     if size > EVENT_BYTES_MAX:
-        return f"its name and payload have {size} bytes: at most {EVENT_BYTES_MAX} are allowed"
+        return f"its name and payload have {size} bytes, but at most {EVENT_BYTES_MAX} are allowed"
     return _name_error(event.name) or _time_error(event.ltime)
 
 
 def query_error(query: Query) -> str:
     """Which limit a query breaks, or ""."""
     if not 0 < query.timeout_s <= QUERY_TIMEOUT_S_MAX:
-        return f"its timeout is {query.timeout_s:g} s: it has to lie between 0 and {QUERY_TIMEOUT_S_MAX:g}"
+        return f"its timeout is {query.timeout_s:g} s, but must be between 0 and {QUERY_TIMEOUT_S_MAX:g}"
     if len(query.nodes) > FILTERS_MAX or len(query.tags) > FILTERS_MAX:
-        return f"it has more than {FILTERS_MAX} filters of a kind"
+        return f"it has more than {FILTERS_MAX} filters of one kind"
     if not 0 <= query.relays <= RELAYS_MAX:
-        return f"its relay factor is {query.relays}: it has to lie between 0 and {RELAYS_MAX}"
+        return f"its relay factor is {query.relays}, but must be between 0 and {RELAYS_MAX}"
     texts = (query.name, *query.nodes, *query.tags, *query.tags.values())
     size = sum(len(text.encode(errors="replace")) for text in texts) + len(query.payload)
     if size > QUERY_BYTES_MAX:
-        return f"its name, payload and filters have {size} bytes: at most {QUERY_BYTES_MAX} are allowed"
+        return f"its name, payload and filters have {size} bytes, but at most {QUERY_BYTES_MAX} are allowed"
     if not (0 < len(query.origin) <= ID_CHARS_MAX and 0 <= query.id <= COUNTER_MAX):
         return "its origin or id is out of range"
     return _name_error(query.name) or _time_error(query.ltime) or _pattern_error(query)
@@ -138,9 +138,9 @@ def reply_error(reply: QueryReply) -> str:
 
 def _name_error(name: str) -> str:
     if not 0 < len(name) <= NAME_CHARS_MAX:
-        return f"its name has {len(name)} characters: 1 to {NAME_CHARS_MAX} are allowed"
+        return f"its name has {len(name)} characters, but must have 1 to {NAME_CHARS_MAX}"
     # It is shown on terminals and handed to commands as an environment variable.
-    return "" if name.isprintable() else "its name has characters that cannot be printed"
+    return "" if name.isprintable() else "its name contains unprintable characters"
 
 
 def _time_error(ltime: int) -> str:

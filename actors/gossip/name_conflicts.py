@@ -92,8 +92,8 @@ class NameConflicts:
         if other is not None and record.is_live:
             self._shared.note_once(
                 WARNING,
-                f"two live servers are named {record.name}: {_place(other)} and {_place(record)}; "
-                "one of them will yield",
+                f"two live servers are named {record.name}: {_place(other)} and {_place(record)}; one of them will "
+                "have to stop",
             )
 
     def on_ask(self, now: float, source: Source, ask: NameAsk) -> None:
@@ -150,7 +150,7 @@ class NameConflicts:
             return
         own = self._roster.own
         self._shared.note_once(
-            WARNING, f"{_place(rival)} has this server's name {own.name} too: asking the others whose it is"
+            WARNING, f"{_place(rival)} is also named {own.name}; asking the other members which server owns the name"
         )
         judges = [record.id for record in self._roster.others() if record.is_live and record.id != rival.id]
         conflict.sequence = self._shared.sequence()
@@ -179,18 +179,22 @@ class NameConflicts:
             self._conflict = NameConflict(rival.id, now + self._config.join_timeout_s, counted=counted)
             return
         loses = theirs > mine + open_ or (mine == theirs and not open_ and self._roster.own_id > rival.id)
-        count = f"{mine} of {len(answers)} members know this server under that name, and {theirs} the other"
+        count = (
+            f"{mine} of {len(answers)} members know this server by that name, and {theirs} know the other server by it"
+        )
         name = self._roster.own.name
         if not loses:
-            self._shared.note_once(WARNING, f"this server stays {name}, and {_place(rival)} should yield: {count}")
+            self._shared.note_once(
+                WARNING, f"this server keeps the name {name}, and {_place(rival)} should stop: {count}"
+            )
             # A rival that should have yielded and still lives is told the same again later.
             self._conflict = NameConflict(rival.id, now + self._config.join_retry_max_s)
             return
         self._conflict = None
         self._shared.out.append(
             EndProcess(
-                f"the name {name} belongs to {_place(rival)}, and this server yields: {count}. Start it again with "
-                "another --name: it keeps its id and its data"
+                f"this server is stopping, because the name {name} belongs to {_place(rival)}: {count}. Restart it "
+                "with a different --name; it will keep its id and its data"
             )
         )
 
@@ -244,16 +248,17 @@ class IdConflicts:
             return
         self._shared.out.append(
             EndProcess(
-                f"the server {own.id} runs at {source.address} already, for {other.ran_s:.0f} s, and the data "
-                f"directory of {own.name} at {own.address} is a copy of its. Start the copy with an empty --data-dir"
+                f"the server {own.id} has already been running at {source.address} for {other.ran_s:.0f} s, and the "
+                f"data directory of {own.name} at {own.address} is a copy of that server's directory. Start the copy "
+                "with an empty --data-dir"
             )
         )
 
     def _note(self, now: float, address: str) -> None:
         own = self._roster.own
         reason = (
-            f"{address} has the same id {own.id} as {own.name} at {own.address}: one data directory is a copy of the "
-            "other, and whichever was started later ends. Start the copy with an empty --data-dir"
+            f"{address} has the same id {own.id} as {own.name} at {own.address}, so one data directory is a copy of "
+            "the other. The server that was started later will stop. Start the copy with an empty --data-dir"
         )
         self._shared.note_once(WARNING, reason)
         self._shared.turned_away.add(now, address, own.name, reason)

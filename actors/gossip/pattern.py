@@ -77,7 +77,7 @@ def compiled(text: str) -> Pattern:
 class _Parser:
     def __init__(self, text: str) -> None:
         if len(text) > PATTERN_CHARS_MAX:
-            raise PatternError(f"a pattern has at most {PATTERN_CHARS_MAX} characters, not {len(text)}")
+            raise PatternError(f"a pattern can have at most {PATTERN_CHARS_MAX} characters, not {len(text)}")
         self._whole = text
         self._text = text.removeprefix("^")
         if self._text.endswith("$") and not self._text.endswith("\\$"):
@@ -113,7 +113,7 @@ class _Parser:
         char = self._next()
         if char == "(":
             if self._peek() == "?":
-                raise self._wrong("groups that begin with '(?' are not known")
+                raise self._wrong("groups that begin with '(?' are not supported")
             piece = self._alternatives()
             if self._next() != ")":
                 raise self._wrong("a '(' is not closed")
@@ -121,7 +121,7 @@ class _Parser:
         if char in "*+?":
             raise self._wrong(f"{char!r} repeats nothing")
         if char in "{}^$":
-            raise self._wrong(f"{char!r} is not known here: write '\\{char}' for the character")
+            raise self._wrong(f"{char!r} is not supported here: write '\\{char}' to match the character itself")
         test = self._test(char)
         return lambda then: _NfaState(test, then)
 
@@ -140,7 +140,7 @@ class _Parser:
         if known is not None:
             return known if char.islower() else lambda other: not known(other)
         if char == "" or char.isalnum():
-            raise self._wrong(f"'\\{char}' is not known")
+            raise self._wrong(f"'\\{char}' is not supported")
         return char.__eq__
 
     def _class(self) -> _Test:
@@ -176,7 +176,7 @@ class _Parser:
         return char
 
     def _wrong(self, what: str) -> PatternError:
-        return PatternError(f"{self._whole!r} is no pattern: {what}")
+        return PatternError(f"{self._whole!r} is not a valid pattern: {what}")
 
 
 def _repeated(piece: _Piece, sign: str) -> _Piece:

@@ -65,15 +65,23 @@ class Report:
         for name in (start, to or self._roster.own_id):
             found = self._roster.named(name)
             if not found:
-                return {"ok": False, "reason": f"no member is called {name!r}; 'members' lists them"}
+                return {"ok": False, "reason": f"there is no member named {name!r}; run 'members' to list them"}
             ends.append(found[0])
         if ends[0].id == ends[1].id:
-            return {"ok": False, "reason": f"{ends[0].name} is {ends[0].name}: name two different members"}
+            return {
+                "ok": False,
+                "reason": (
+                    f"both ends are the same member ({ends[0].name} and {ends[0].name}): name two different members"
+                ),
+            }
         places = [self._place(end.id) for end in ends]
         if places[0] is None or places[1] is None:
             missing = ends[places.index(None)].name
             own = self._roster.own.name
-            why = f"{own} has not measured {missing} yet: it does when a probe of its own is answered"
+            why = (
+                f"{own} has not measured the round trip to {missing} yet, because that needs an answer to one of its "
+                "own probes"
+            )
             return {"ok": False, "reason": f"{why}. Try again in a few seconds"}
         ms = _ms(places[0].distance_s(places[1]))
         return {"ok": True, "from": ends[0].name, "to": ends[1].name, "rtt_ms": ms}

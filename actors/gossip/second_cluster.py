@@ -221,8 +221,9 @@ class OtherClusters:
             return  # an empty server follows a recovery by itself
         line = (
             f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
-            f"cluster {shared.cluster_id}: the two share no data. Before you stop either, see with `status` which has "
-            f"a quorum, and with `kv list` which has your data ({MANUAL}/reference/recovery.md#two-clusters-have-met)"
+            f"cluster {shared.cluster_id}, and the two clusters share no data. Before you stop either of them, use "
+            "`status` to see which has a quorum, and `kv list` to see which has your data "
+            f"({MANUAL}/reference/recovery.md#two-clusters-have-met)"
         )
         servers = self._met.pop(cluster_id, {})
         if said.is_replaced:

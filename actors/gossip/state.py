@@ -160,7 +160,9 @@ class MemberStates:
         if not record.is_live and record.age_s >= self._reap_limit_s(record):
             return
         if len(self._roster) >= MEMBERS_MAX:
-            self._shared.note_once(WARNING, f"more than {MEMBERS_MAX} members are known: new ones are not let in")
+            self._shared.note_once(
+                WARNING, f"more than {MEMBERS_MAX} members are known, so new members are not admitted"
+            )
             return
         if record.intent is not Intent.PRUNED:
             self._shared.add_step(now, record.id, "met", first_seen(record.status, record.address), by=teller)

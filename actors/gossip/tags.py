@@ -26,13 +26,15 @@ def tags_error(tags: Mapping[Any, Any]) -> str:
     for key, value in tags.items():
         tag = shortened(f"{key}={value}")
         if not (isinstance(key, str) and isinstance(value, str)):
-            return f"tag {tag} is not made of two texts: both KEY and VALUE are str"
+            return f"tag {tag} is invalid: both KEY and VALUE must be str"
         if not key or "=" in key:
-            return f"tag {tag} has no proper name: write KEY=VALUE"
+            return f"tag {tag} does not have a valid name: write KEY=VALUE"
         if not (key.isprintable() and value.isprintable()):
-            return f"tag {tag} has characters that cannot be printed: leave them out"
+            return f"tag {tag} contains unprintable characters: remove them"
     chars = sum(len(key) + len(value) for key, value in tags.items())
-    return f"the tags have {chars} characters together: at most {TAG_CHARS_MAX} are allowed" * (chars > TAG_CHARS_MAX)
+    return f"the tags have {chars} characters in total, but at most {TAG_CHARS_MAX} are allowed" * (
+        chars > TAG_CHARS_MAX
+    )
 
 
 def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[str]) -> Tags:
@@ -44,7 +46,7 @@ def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[st
             raise TagsError(f"there is no tag {shortened(key)} ({known}); nothing was changed")
         del after[key]
     if after.get(CLUSTER_TAG) != tags.get(CLUSTER_TAG):
-        raise TagsError(f"the tag {CLUSTER_TAG} follows --cluster-name; nothing was changed")
+        raise TagsError(f"the tag {CLUSTER_TAG} can only be changed with --cluster-name; nothing was changed")
     error = tags_error(after)
     if error:
         raise TagsError(f"{error}; nothing was changed")

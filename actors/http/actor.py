@@ -82,7 +82,9 @@ class Connections:
         is_over = len(self._open) >= self._max and not self._make_room()
         was_full, self._is_full = self._is_full, is_over
         if is_over and not was_full:
-            log.warning("%s has %d connections, which is the limit: further ones are turned away", self._api, self._max)
+            log.warning(
+                "%s has reached its limit of %d connections, so new connections are rejected", self._api, self._max
+            )
         if is_over and len(self._open) >= self._max + SPARE:
             return None
         self._open[transport] = transport.get_extra_info("socket")

@@ -172,7 +172,7 @@ class HttpApi:
     async def watch(self, request: web.Request) -> web.StreamResponse:
         """Send what changes, as server-sent events (watch.py)."""
         if "key" in request.query and "prefix" in request.query:
-            raise ApiError(400, Code.BAD_REQUEST, "a watch is of a key or of a prefix, not of both")
+            raise ApiError(400, Code.BAD_REQUEST, "you can watch a key or a prefix, but not both")
         is_of_key = "key" in request.query
         watched = _valid_key(request.query["key"]) if is_of_key else prefix_of(request)
         try:
@@ -185,7 +185,11 @@ class HttpApi:
     async def _watch(self, request: web.Request, watched: str, *, is_prefix: bool) -> web.StreamResponse:
         client = request[CALLER].client
         if not self._counts.streams.take(client, STREAMS_MAX):
-            raise ApiError(503, Code.OVERLOADED, f"{self._counts.streams.used} watches are open here; try again later")
+            raise ApiError(
+                503,
+                Code.OVERLOADED,
+                f"this server already has {self._counts.streams.used} open watches; try again later",
+            )
         try:
             stream = WatchStream(watched, is_prefix=is_prefix, after=await self._since(request))
             return await stream.run(request, partial(self._watched, request))
@@ -226,7 +230,9 @@ class HttpApi:
         """The store's result, and `age_s` of a stale one, which belongs into the body."""
         consistency = request.query.get("consistency", _CONSISTENCIES[0])
         if consistency not in _CONSISTENCIES:
-            raise ApiError(400, "bad_request", f"consistency is {' or '.join(_CONSISTENCIES)}, not {consistency!r}")
+            raise ApiError(
+                400, "bad_request", f"consistency must be {' or '.join(_CONSISTENCIES)}, not {consistency!r}"
+            )
         result, _, age_ms = await self._ask(request, "read", [query, consistency])
         age = {"age_s": age_s(age_ms)} if consistency == STALE else {}
         return _checked(result, **age), age
@@ -398,8 +404,8 @@ def _with_rights(request: web.Request, message: Request) -> Request:
 
 
 def _precondition_failed(key: str, revision: int) -> ApiError:
-    there = f"has the ETag {tag_of(revision)}" if revision else "is not there"
-    why = f"key {store.shown(key)} {there}: that is not what {MATCH}, {NONE_MATCH} or `revision` asks for"
+    there = f"has the ETag {tag_of(revision)}" if revision else "does not exist"
+    why = f"key {store.shown(key)} {there}, so the condition in {MATCH}, {NONE_MATCH} or `revision` is not met"
     return ApiError(412, "precondition_failed", why, revision=revision)
 
 
@@ -424,13 +430,18 @@ def _decoded(result: bytes) -> store.KvResult:
     try:
         return store.decode_result(result)
     except ValueError:
-        raise ApiError(500, Code.FAILED, "this server has another state machine than the key-value store") from None
+        raise ApiError(
+            500, Code.FAILED, "this server runs a custom state machine instead of the key-value store"
+        ) from None
 
 
 async def _body(request: web.Request) -> bytes:
     encoding = request.headers.get("Content-Encoding", "identity")
     if encoding != "identity":
-        why = f"the body is stored as it is, and this one is encoded ({shortened(encoding)}): send it plain"
+        why = (
+            f"the body has a Content-Encoding ({shortened(encoding)}), but the server stores bodies without decoding "
+            "them: send the body unencoded"
+        )
         raise ApiError(415, "unsupported_media_type", why)
     size = request.content_length or (store.VALUE_BYTES_MAX if request.body_exists else 0)
     if size > store.VALUE_BYTES_MAX:
@@ -455,7 +466,7 @@ async def _body(request: web.Request) -> bytes:
 
 
 def _too_large() -> ApiError:
-    return ApiError(413, Code.TOO_LARGE, f"the body is larger than {store.VALUE_BYTES_MAX} bytes, which is the limit")
+    return ApiError(413, Code.TOO_LARGE, f"the body is larger than the limit of {store.VALUE_BYTES_MAX} bytes")
 
 
 async def continue_later(_request: web.Request) -> None:
@@ -501,15 +512,15 @@ def flag(request: web.Request, name: str) -> bool:
     """A parameter that is true or false."""
     text = request.query.get(name, "false")
     if text not in ("true", "false"):
-        raise ApiError(400, Code.BAD_REQUEST, f"{name} is true or false, not {shortened(text)}")
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} must be true or false, not {shortened(text)}")
     return text == "true"
 
 
 def _integer(name: str, text: str, most: int = INTEGER_MAX) -> int:
     if not (text.isascii() and text.isdigit()):
-        raise ApiError(400, Code.BAD_REQUEST, f"{name} is a number, not {shortened(text)}")
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} must be a number, not {shortened(text)}")
     if len(text) > len(str(most)) or int(text) > most:
-        raise ApiError(400, Code.BAD_REQUEST, f"{name} is too large: at most {most}, not {shortened(text)}")
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} is too large: it must be at most {most}, not {shortened(text)}")
     return int(text)
 
 
@@ -524,7 +535,9 @@ def _ttl_ms(request: web.Request) -> int:
     except (ValueError, OverflowError):
         ttl_ms = 0
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
-        why = f"ttl is seconds, {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000}, not {shortened(text)}"
+        why = (
+            f"ttl must be a number of seconds from {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000}, not {shortened(text)}"
+        )
         raise ApiError(400, Code.BAD_REQUEST, why)
     return ttl_ms
 
@@ -533,7 +546,10 @@ def _cursor(request: web.Request) -> str:
     """The cursor, if it has the form of one.  With one from before a restart, all kept events are the answer."""
     cursor = request.query.get("cursor", "")
     if not re.fullmatch(CURSOR, cursor):
-        why = f"cursor is the `cursor` of an answer before, not {shortened(cursor)}; without it you get what is kept"
+        why = (
+            f"cursor must be the `cursor` of an earlier response, not {shortened(cursor)}; omit it to get all the "
+            "events that the server has kept"
+        )
         raise ApiError(400, Code.BAD_REQUEST, why)
     return cursor
 
@@ -546,6 +562,8 @@ def _timeout_s(request: web.Request) -> float:
         timeout_s = 0.0
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ApiError(
-            400, "bad_request", f"timeout is seconds, more than 0 and at most {TIMEOUT_MAX_S:g}, not {text!r}"
+            400,
+            "bad_request",
+            f"timeout must be a number of seconds above 0 and at most {TIMEOUT_MAX_S:g}, not {text!r}",
         )
     return timeout_s

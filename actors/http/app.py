@@ -51,14 +51,14 @@ _PARAMETERS: Final = {
 }
 """The query parameters that each operation takes, by its method and path."""
 
-_NO_DATE: Final = {"If-Unmodified-Since": "keys have no date: send the key's ETag as If-Match"}
-_NO_PART: Final = {"Content-Range": "a value is set as a whole"}
+_NO_DATE: Final = {"If-Unmodified-Since": "keys have no modification date, so send the key's ETag as If-Match instead"}
+_NO_PART: Final = {"Content-Range": "a value can only be set as a whole"}
 _REFUSED_HEADERS: Final = {
     ("PUT", _KEY): _NO_DATE | _NO_PART,
     ("DELETE", _KEY): _NO_DATE,
     ("POST", "/v1/txn"): _NO_DATE
     | _NO_PART
-    | dict.fromkeys((MATCH, NONE_MATCH), "a transaction has its conditions in `when`"),
+    | dict.fromkeys((MATCH, NONE_MATCH), "put the conditions of a transaction in `when`"),
 }
 """Headers that are refused, with the reason: a client that sends one relies on it."""
 
@@ -141,7 +141,7 @@ async def _check_parameters_and_headers(request: web.Request, handler: Handler) 
     )
     for name, why in _REFUSED_HEADERS.get(operation, {}).items():
         if name in request.headers:
-            raise ApiError(400, Code.BAD_REQUEST, f"{name} is not known here: {why}")
+            raise ApiError(400, Code.BAD_REQUEST, f"{name} is not supported here: {why}")
     taken = _PARAMETERS.get(operation)
     if taken is not None:
         for name in request.query:
@@ -173,7 +173,11 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
         try:
             check_request(request, bound, names)
             if request.match_info.http_exception and request.path.startswith(("/v3", "/version")):
-                raise ApiError(404, "not_found", "etcd's API has a port of its own: `start --etcd HOST:PORT` opens it")
+                raise ApiError(
+                    404,
+                    "not_found",
+                    "etcd's API is served on a separate port: open that port with `start --etcd HOST:PORT`",
+                )
             with Caller(admission, request.headers.get("Authorization", ""), request.transport) as caller:
                 request[CALLER] = caller
                 admit(request, caller)

@@ -123,7 +123,7 @@ class Certificates:
             refusal = await self._renew()
             if self._read or not self._refusal:  # a certificate that waits for its time is read at each look
                 Change("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
-            self._refusal = refusal and f"{refusal}; the certificates from before stay in force"
+            self._refusal = refusal and f"{refusal}; the previous certificates remain in use"
         logged, self._logged = self._logged, self.error
         if self._logged not in ("", logged):
             log.error("%s", self._logged)
@@ -142,7 +142,7 @@ class Certificates:
                 self._read = []  # each look tries again, until it is valid
             return reason
         self.context, self.http2_context, self._validities, self._crls = context, http2_context, validities, crls
-        log.info("the certificates were read anew: %s expires at %s", self.earliest.what, self.expires)
+        log.info("reloaded the certificates: %s expires at %s", self.earliest.what, self.expires)
         return ""
 
 
@@ -150,7 +150,7 @@ def reason_of(error: BaseException) -> str:
     """What OpenSSL or the system says, without numbers and places in their source."""
     if isinstance(error, ssl.SSLError):
         reason = getattr(error, "verify_message", None) or error.reason or "PEM_LIB"
-        return "it is cut off or damaged" if reason == "PEM_LIB" else reason.lower().replace("_", " ")
+        return "it is truncated or damaged" if reason == "PEM_LIB" else reason.lower().replace("_", " ")
     return getattr(error, "strerror", None) or str(error)
 
 
@@ -181,12 +181,14 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
             context.load_cert_chain(cert, key, _refuse_password)
         except ssl.SSLError as error:
             if error.reason in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
-                raise ValueError(f"it is not the key of the first certificate in {cert}") from None
+                raise ValueError(f"the key does not match the first certificate in {cert}") from None
             if error.reason in ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK"):
                 raise ConfigError(f"--tls-cert {cert} is too weak: use SHA-256, and 2048 bits for RSA") from None
             raise
     if not _can_shake_hands(context):
-        raise ConfigError(f"no TLS handshake can use --tls-key {key}: make a key of RSA, P-256, P-384 or Ed25519")
+        raise ConfigError(
+            f"--tls-key {key} cannot be used for a TLS handshake: create an RSA, P-256, P-384 or Ed25519 key"
+        )
     crls: dict[str, Crl] = {}
     if client_ca is not None:
         with _reading("--tls-client-ca", client_ca, _CERTIFICATE) as pem:
@@ -248,7 +250,7 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
         if block is None:
             tool = "pkey" if kind == _KEY else "x509"
             advice = f"; `openssl {tool} -inform der` converts DER" if data.startswith(b"\x30") else ""
-            raise ValueError(f"it has no whole {kind} in PEM format{advice}")
+            raise ValueError(f"it does not contain a complete {kind} in PEM format{advice}")
         yield data
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot use {option} {path}: {reason_of(error)}") from None
@@ -256,4 +258,4 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
 
 def _refuse_password() -> NoReturn:
     """Refuse an encrypted key: OpenSSL would prompt for its password at the terminal."""
-    raise ValueError("it is encrypted; `openssl pkey` writes it without its password")
+    raise ValueError("it is encrypted; use `openssl pkey` to write a copy without a password")

@@ -66,17 +66,19 @@ def check_request(request: RequestHead, bound: Address, names: Collection[str] |
         and not is_loopback(host)
         and host not in (bound.host.lower(), *map(_host, names or ()))
     ):
-        advice = "" if names is None else "; if that is its own name, start it with --http-host"
+        advice = "" if names is None else "; if that is a name of this server, start the server with --http-host"
         raise ApiError(
             web.HTTPMisdirectedRequest.status_code,
             "misdirected_request",
-            f"this server answers to localhost and {bound.host}, not to the Host {shortened(host)}{advice}",
+            f"this server only accepts requests for localhost and {bound.host}, not for the Host "
+            f"{shortened(host)}{advice}",
         )
     if _is_of_another_site(request, names or ()):
         raise ApiError(
             web.HTTPForbidden.status_code,
             "cross_site_request",
-            "a page of another site made this request: this server answers to programs and to its own page",
+            "this request came from a page of another site, but this server only accepts requests from programs and "
+            "from its own page",
         )
     target = request.raw_path
     if target.isascii() and "%" not in target:
@@ -113,7 +115,7 @@ def as_one_line(record: logging.LogRecord) -> bool:
     if isinstance(error, ConnectionError):
         return False
     if isinstance(error, HttpProcessingError):
-        record.msg, record.args = "%s: it is no proper HTTP (%s)", (record.getMessage(), type(error).__name__)
+        record.msg, record.args = "%s: the request is not valid HTTP (%s)", (record.getMessage(), type(error).__name__)
         if record.levelno > logging.WARNING:
             record.levelno, record.levelname = logging.WARNING, "WARNING"
         record.exc_info = record.exc_text = None

@@ -63,9 +63,12 @@ _VALUE: Final[Json] = {
     "value": _STRING | {"description": "The value, if it is UTF-8 text."},
     "value_base64": _STRING | {"description": "The value in base64, if it is not text.", "contentEncoding": "base64"},
 }
-_REVISION: Final[Json] = _COUNT | {"description": "A revision of the store. It rises with every change."}
+_REVISION: Final[Json] = _COUNT | {"description": "A revision of the store. The revision increases with every change."}
 _ITEMS: Final = _object(
-    {"prefix": _STRING, "count": {"type": ["integer", "null"], "description": "Null without the right to `prefix`."}}
+    {
+        "prefix": _STRING,
+        "count": {"type": ["integer", "null"], "description": "Null if the caller may not read `prefix`."},
+    }
 )
 
 
@@ -87,43 +90,59 @@ SCHEMAS: Final[Json] = {
             "test": {
                 "enum": ["==", "!=", "<", ">"],
                 "default": "==",
-                "description": "How the key's revision or value compares with the one given.",
+                "description": "How to compare the key's revision or value with the given revision or value.",
             },
             "revision": _COUNT
-            | {"description": "The revision to compare with; 0 for an absent key. Give this or a value."},
+            | {
+                "description": (
+                    "The revision to compare with, where 0 means that the key does not exist. Give either this field "
+                    "or a value."
+                )
+            },
             **_VALUE,
         },
     ),
     "Operation": _object(
-        {"op": {"enum": ["put", "delete", "get"], "description": "Only a put has a value."}, "key": _STRING},
-        {**_VALUE, "lease": _LEASE_ID | {"description": "For a put: delete the key when this lease ends."}},
+        {
+            "op": {
+                "enum": ["put", "delete", "get"],
+                "description": "What to do with the key. Only a put takes a value.",
+            },
+            "key": _STRING,
+        },
+        {
+            **_VALUE,
+            "lease": _LEASE_ID | {"description": "For a put: delete the key when this lease expires or is revoked."},
+        },
     ),
     "Transaction": _object(
         {},
         {
-            "when": _operands("Compare", "Comparisons that all have to hold."),
-            "then": _operands("Operation", "The operations to run if all comparisons hold."),
-            "otherwise": _operands("Operation", "The operations to run if a comparison fails."),
+            "when": _operands("Compare", "The comparisons, all of which must be true."),
+            "then": _operands("Operation", "The operations to run if all comparisons are true."),
+            "otherwise": _operands("Operation", "The operations to run if any comparison is false."),
         },
     )
     | {"required": ["then"]},
     "Answered": _object(
         {
-            "succeeded": _BOOLEAN | {"description": "Whether every comparison held."},
+            "succeeded": _BOOLEAN | {"description": "Whether all comparisons were true."},
             "revision": _REVISION,
             "results": _list({"anyOf": [_ref("Pair"), _BOOLEAN, {"type": "null"}]})
             | {
-                "description": "One for each operation: the key that a get found, or null; whether a delete found its "
-                "key; null for a put."
+                "description": (
+                    "One result for each operation. A get returns the key that it found, or null. A delete returns "
+                    "whether the key existed. A put returns null."
+                )
             },
         }
     ),
     "Lease": _object(
         {
-            "lease": _LEASE_ID | {"description": "The lease's id, to pass as `lease` of a put."},
-            "ttl_s": {"type": "number", "description": "Its time to live, in seconds."},
-            "left_s": {"type": "number", "description": "Seconds until it expires."},
-            "keys": _COUNT | {"description": "The number of keys attached to it."},
+            "lease": _LEASE_ID | {"description": "The lease's id. Pass it as the `lease` of a put."},
+            "ttl_s": {"type": "number", "description": "The lease's time to live, in seconds."},
+            "left_s": {"type": "number", "description": "Seconds until the lease expires."},
+            "keys": _COUNT | {"description": "The number of keys attached to the lease."},
         },
         {"age_s": _SECONDS},
     ),
@@ -170,7 +189,7 @@ SCHEMAS: Final[Json] = {
     "Mailbox": _object({"name": _STRING, **_all(_COUNT, "depth", "limit", "refused")}, is_open=True),
     "Event": _object(
         {
-            "time": _STRING | {"format": "date-time", "description": "When this server saw it."},
+            "time": _STRING | {"format": "date-time", "description": "When this server saw the event."},
             "event": _STRING | {"description": "`member-failed`, `user`, ..."},
         },
         is_open=True,
@@ -202,7 +221,10 @@ SCHEMAS: Final[Json] = {
             **_all(_STRING, "class", "instance", "name", "prefix"),
             "kind": {"enum": ["queue"]},
             **_all(_ITEMS, "ready", "delayed", "claimed", "failed"),
-            "oldest_s": {"type": "number", "description": "How long the oldest ready item has waited at least."},
+            "oldest_s": {
+                "type": "number",
+                "description": "A lower bound on how long the oldest ready item has been waiting.",
+            },
         },
         {"first": _ref("Row")},
         is_open=True,
@@ -211,7 +233,8 @@ SCHEMAS: Final[Json] = {
         {
             "items": _list(_ref("Queue")),
             "total": _COUNT | {"description": "The number of queues that have items."},
-            "age_s": _SECONDS | {"description": "The age of the count; null while the first one runs."},
+            "age_s": _SECONDS
+            | {"description": "How long ago the queues were counted, or null while the first count is running."},
         },
         {"overall": _ref("AllQueues")},
         is_open=True,
@@ -219,22 +242,29 @@ SCHEMAS: Final[Json] = {
     "AllQueues": _object(
         {
             **_all(_COUNT, "ready", "delayed", "claimed", "failed"),
-            "retried": _COUNT | {"description": "At least so many items have failed and are being retried."},
-            "oldest_s": _SECONDS | {"description": "The oldest ready item has waited at least so long."},
-            "oldest_max_s": _SECONDS | {"description": "It has waited at most so long; null if unknown."},
-            "oldest_in": {"type": ["object", "null"], "description": "Its queue's `class`, `instance` and `name`."},
-            "is_partial": _BOOLEAN | {"description": "Whether the caller's rights may hide items."},
+            "retried": _COUNT
+            | {"description": "A lower bound on the number of items that have failed and are being retried."},
+            "oldest_s": _SECONDS | {"description": "A lower bound on how long the oldest ready item has been waiting."},
+            "oldest_max_s": _SECONDS
+            | {"description": "An upper bound on how long the oldest ready item has been waiting, or null if unknown."},
+            "oldest_in": {
+                "type": ["object", "null"],
+                "description": "The `class`, `instance` and `name` of that item's queue.",
+            },
+            "is_partial": _BOOLEAN
+            | {"description": "Whether some items may be hidden because the caller may not read them."},
         },
         is_open=True,
     ),
-    "Rows": _page(_ref("Row"), total=_COUNT, before=_COUNT | {"description": "The rows before this page."}),
+    "Rows": _page(_ref("Row"), total=_COUNT, before=_COUNT | {"description": "The number of rows before this page."}),
     "Row": _object(
         {
-            "key": _STRING | {"description": "The key for people to read. Its type is guessed."},
+            "key": _STRING | {"description": "The key in readable form. The server guesses the key's type."},
             "stored_key": _STRING | {"description": "The key in the store, for `/v1/kv/{key}`."},
             "value": _STRING | {"description": "The beginning of the value's JSON."},
             "revision": _REVISION,
-            "left_s": _SECONDS | {"description": "Seconds until it expires, or its delay or claim ends."},
+            "left_s": _SECONDS
+            | {"description": "Seconds until the row expires, or until the item's delay or claim runs out."},
             "failures": _COUNT | {"description": "How often an item's handler has failed."},
             "error": _STRING_OR_NULL | {"description": "Why an item was dead-lettered."},
         },
@@ -246,25 +276,34 @@ SCHEMAS: Final[Json] = {
 # --- operations -------------------------------------------------------------------------------------------------------
 
 _ERRORS: Final = {
-    400: "The request is invalid. The body is plain text if it was not HTTP, or its first line exceeded 8,190 bytes.",
-    401: "No bearer token, or one that this server does not know.",
-    403: "The token does not allow this, or a page of another site made the request.",
+    400: (
+        "The request is invalid. The error is plain text if the request was not HTTP, or if its first line exceeded "
+        "8,190 bytes."
+    ),
+    401: "The bearer token is missing, or this server does not recognize it.",
+    403: "The token does not allow this request, or the request came from a page of another site.",
     404: "There is no such key, lease, member or path.",
-    408: f"The body did not arrive within {BODY_TIMEOUT_S:g} s, whatever `timeout` is; nothing was changed.",
-    409: "A conflict: the key has another revision, which is in the body.",
-    410: "The revision was compacted. The body has the oldest revision that is still available.",
-    412: "`If-Match`, `If-None-Match` or `revision` does not hold: the key's revision is in the body, 0 without a key.",
-    413: f"The body is larger than a value may be, or a key longer than {KEY_BYTES_MAX} bytes.",
+    408: (
+        f"The body did not arrive within {BODY_TIMEOUT_S:g} s, and nothing was changed. `timeout` does not affect "
+        "this limit."
+    ),
+    409: "The key has a different revision than expected. The response contains the key's current revision.",
+    410: "The revision was compacted. The response contains the oldest revision that is still available.",
+    412: (
+        "The condition in `If-Match`, `If-None-Match` or `revision` is not met. The response contains the key's "
+        "revision, or 0 if the key does not exist."
+    ),
+    413: f"The body exceeds the size limit for a value, or a key is longer than {KEY_BYTES_MAX} bytes.",
     415: "The body has a `Content-Encoding`, which the server does not decode.",
     417: "`Expect` is not `100-continue`.",
     421: "The `Host` header is not a name of this server: see `--http-host`.",
-    429: "This client is over `--rate-limit`: nothing was done. Try again after `Retry-After`.",
-    500: "The server failed.",
-    503: "Nothing was done: there is no leader, or the server is overloaded or has diverged. Try again.",
-    504: "No answer in time: a write may or may not have been done.",
-    507: "The store has reached `--quota` or its memory budget: nothing was done.",
+    429: "This client has exceeded `--rate-limit`, and nothing was done. Try again after the time in `Retry-After`.",
+    500: "The server had an internal error.",
+    503: "Nothing was done, because there is no leader, or the server is overloaded or has diverged. Try again.",
+    504: "The request timed out. A write may or may not have been applied.",
+    507: "Nothing was done, because the store has reached `--quota` or its memory budget.",
 }
-NO_METHOD: Final = (405, "The path has no such method; the header `Allow` names those that it has.")
+NO_METHOD: Final = (405, "The path does not support this method. The `Allow` header lists the supported methods.")
 """The response to an unsupported method, which belongs to every path and to no operation."""
 
 
@@ -275,10 +314,12 @@ def _parameter(name: str, schema: Json, text: str, place: str = "query") -> Json
 _TIMEOUT: Final = _parameter(
     "timeout",
     {"type": "number", "exclusiveMinimum": 0, "maximum": TIMEOUT_MAX_S, "default": 5},
-    "How many seconds to wait for the answer.",
+    "How many seconds to wait for the response.",
 )
-_AT: Final = _parameter("revision", _COUNT, "Read the store as it was at this revision; 0 is the present.")
-_IF: Final = _parameter("revision", _COUNT, "Write only if this is the key's revision; 0 for an absent key.")
+_AT: Final = _parameter("revision", _COUNT, "Read the store as it was at this revision. 0 reads the current state.")
+_IF: Final = _parameter(
+    "revision", _COUNT, "Write only if the key has this revision. Use 0 to require that the key does not exist."
+)
 _TAGS: Final[Json] = _STRING | {"pattern": r'^(\*|(W/)?"[!#-~]*"(, ?(W/)?"[!#-~]*")*)$'}
 
 
@@ -289,27 +330,33 @@ def _header(name: str, text: str) -> Json:
 _WRITE_IF: Final = (
     _IF,
     _header(
-        "If-Match", 'Write only if the key has one of these ETags (its revision in quotes: `"7"`). `*`: if it exists.'
+        "If-Match",
+        'Write only if the key has one of these ETags. An ETag is the key\'s revision in quotes, such as `"7"`. With '
+        "`*`, write only if the key exists.",
     ),
-    _header("If-None-Match", "Write only if the key has none of these ETags. `*`: if it does not exist."),
+    _header(
+        "If-None-Match",
+        "Write only if the key has none of these ETags. With `*`, write only if the key does not exist.",
+    ),
 )
 _READ_IF: Final = (
-    _header("If-Match", "Answer 412 if the key has none of these ETags."),
-    _header("If-None-Match", "Answer 304 without a body if the key has one of these ETags."),
+    _header("If-Match", "Respond with 412 if the key has none of these ETags."),
+    _header("If-None-Match", "Respond with 304 and no body if the key has one of these ETags."),
 )
 _ETAG: Final[Json] = {
-    "ETag": {"description": "The key's revision in quotes; a weak ETag for a stale read.", "schema": _STRING}
+    "ETag": {"description": "The key's revision in quotes. A stale read returns a weak ETag.", "schema": _STRING}
 }
-_PREFIX: Final = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, "Only keys with this prefix.")
+_PREFIX: Final = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, "List only the keys with this prefix.")
 _CONSISTENCY: Final = _parameter(
     "consistency",
     {"enum": ["linearizable", "stale"], "default": "linearizable"},
-    "`stale` reads this server's own copy, which needs no leader. `age_s` then gives its age in seconds.",
+    "With `stale`, the server reads its own copy, which works without a leader but may be out of date. `age_s` in "
+    "the response then gives the age of that copy in seconds.",
 )
 _KEY: Final = _parameter(
     "key",
     _STRING | {"minLength": 1, "maxLength": KEY_BYTES_MAX},
-    f"The whole rest of the path, slashes included; at most {KEY_BYTES_MAX} bytes as UTF-8.",
+    f"The rest of the path, including any slashes. A key can have at most {KEY_BYTES_MAX} bytes in UTF-8.",
     "path",
 )
 
@@ -341,7 +388,7 @@ def _operation(
 def _tagged(operation: Json) -> Json:
     """An operation whose answer has an ETag, and which answers 304 to a client that has it already."""
     responses = operation["responses"]
-    known = {"description": "`If-None-Match` has the ETag: nothing has changed.", "headers": _ETAG}
+    known = {"description": "The key has not changed: its ETag matches `If-None-Match`.", "headers": _ETAG}
     tagged = {"200": responses["200"] | {"headers": _ETAG}, "304": known}
     return operation | {"responses": tagged | {code: one for code, one in responses.items() if code not in tagged}}
 
@@ -352,22 +399,33 @@ def _report(name: str, summary: str, schema: Json, *parameters: Json, errors: tu
 
 def _either(operation: Json, content: Json) -> Json:
     """An operation that answers 503 with its report if a check fails."""
-    either = {"description": "A check fails, or did not answer.", "content": content | _json({"type": "object"})}
+    either = {"description": "A check failed or did not respond.", "content": content | _json({"type": "object"})}
     return operation | {"responses": operation["responses"] | {"503": either}}
 
 
 def _browsing(name: str, summary: str, schema: str, prefix: str, *parameters: Json) -> Json:
     where = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, prefix)
-    summary += " It shows this server's own copy, as far as the caller may read it."
+    summary += " The result comes from this server's own copy, and includes only what the caller may read."
     return _report(name, summary, _ref(schema), where, *parameters, errors=(404, 413, 429))
 
 
-_CLASS: Final = "`replicated/` (the default) for all classes, or the `prefix` of one."
-_START: Final = _parameter("start", _STRING, "The `next` of a page or, with `reverse`, its `previous`.")
+_CLASS: Final = "`replicated/` (the default) for all classes, or the `prefix` of a single class."
+_START: Final = _parameter(
+    "start", _STRING, "Where to start. Pass the `next` of an earlier page or, with `reverse`, its `previous`."
+)
 _PAGING: Final = (
     _START,
-    _parameter("reverse", _BOOLEAN | {"default": False}, "`true` gives the page before `start`, or the last."),
-    _parameter("find", _STRING, "Instead of `start`: a name or key as people read it, or its beginning."),
+    _parameter(
+        "reverse",
+        _BOOLEAN | {"default": False},
+        "`true` returns the page before `start`, or the last page if there is no `start`.",
+    ),
+    _parameter(
+        "find",
+        _STRING,
+        "Start at this name or key instead of `start`. Write it in its readable form; the first few characters are "
+        "enough.",
+    ),
 )
 
 _TXN_EXAMPLE: Final[Json] = {
@@ -378,7 +436,10 @@ _TXN_EXAMPLE: Final[Json] = {
 _BODY: Final = (408, 413, 415, 417)
 _RAW_BODY: Final[Json] = {
     "required": False,
-    "description": f"The raw value, whatever its Content-Type; at most {VALUE_BYTES_MAX} bytes.",
+    "description": (
+        "The body is stored unchanged as the value, regardless of its Content-Type. It can have at most "
+        f"{VALUE_BYTES_MAX} bytes."
+    ),
     "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}},
 }
 
@@ -392,8 +453,8 @@ PATHS: Final[Json] = {
         _parameter(
             "limit",
             _COUNT | {"default": LIST_LIMIT_MAX},
-            f"The most keys in a page, up to {LIST_LIMIT_MAX}. A page also ends once its keys and values exceed "
-            f"{LIST_BYTES_MAX >> 20} MiB.",
+            f"The maximum number of keys in a page, up to {LIST_LIMIT_MAX}. A page is also cut short once its keys "
+            f"and values exceed {LIST_BYTES_MAX >> 20} MiB.",
         ),
         _parameter(
             "reverse",
@@ -422,7 +483,7 @@ PATHS: Final[Json] = {
             "Set a key.",
             _json(_ref("Changed")),
             *_WRITE_IF,
-            _parameter("lease", _LEASE_ID, "Delete the key when this lease ends; 0 for no lease."),
+            _parameter("lease", _LEASE_ID, "Delete the key when this lease expires or is revoked. 0 means no lease."),
             errors=(404, 409, 412, 429, 507, *_BODY),
             requestBody=_RAW_BODY,
         ),
@@ -433,7 +494,8 @@ PATHS: Final[Json] = {
     "/v1/txn": {
         "post": _operation(
             "transact",
-            "Run a transaction: `then` if all comparisons hold, else `otherwise`. It is atomic, at one revision.",
+            "Run a transaction. If all comparisons in `when` are true, the server runs the operations in `then`, and "
+            "otherwise those in `otherwise`. The whole transaction is atomic, and happens at a single revision.",
             _json(_ref("Answered")),
             errors=(404, 429, 507, *_BODY),
             requestBody={
@@ -445,12 +507,12 @@ PATHS: Final[Json] = {
     "/v1/leases": {
         "post": _operation(
             "grantLease",
-            "Grant a lease. The keys that are put with it are deleted when it ends.",
+            "Grant a lease. Keys that you put with this lease are deleted when the lease expires or is revoked.",
             _json(_ref("Lease")),
             _parameter(
                 "ttl",
                 {"type": "number", "minimum": TTL_MIN_MS / 1000, "maximum": TTL_MAX_MS / 1000, "default": TTL_S},
-                "Seconds after which it ends, unless it is renewed.",
+                "The number of seconds after which the lease expires, unless you renew it.",
             ),
             errors=(413, 429, 507),
         )
@@ -471,10 +533,11 @@ PATHS: Final[Json] = {
     "/v1/watch": {
         "get": _operation(
             "watch",
-            "Follow changes as server-sent events, whose ids are revisions. `update` has {revision, changes}. "
-            "`bookmark` says that nothing changed up to its revision. `compacted` ends the stream, since changes are "
-            "missing. With `Accept: text/event-stream`, as from an `EventSource`, a 410 becomes the event `compacted`, "
-            "and a 503 or 504 becomes an empty stream, so that the browser reconnects.",
+            "Follow changes as server-sent events. The id of each event is a revision. An `update` event contains "
+            "{revision, changes}. A `bookmark` event tells you that nothing changed up to its revision. A "
+            "`compacted` event means that some changes are no longer available, and closes the stream. If you send "
+            "`Accept: text/event-stream`, as an `EventSource` does, you get the `compacted` event instead of a 410. "
+            "You also get an empty stream instead of a 503 or 504, so that the browser reconnects.",
             {"text/event-stream": {"schema": _STRING}},
             _parameter("key", _STRING | {"minLength": 1, "maxLength": KEY_BYTES_MAX}, "Watch only this key."),
             _parameter(
@@ -482,20 +545,31 @@ PATHS: Final[Json] = {
                 _STRING | {"maxLength": KEY_BYTES_MAX},
                 "Watch the keys with this prefix. Without `prefix` and `key`, all keys are watched.",
             ),
-            _parameter("since", _COUNT, "Start after this revision instead of now. `Last-Event-ID` overrides it."),
+            _parameter(
+                "since",
+                _COUNT,
+                "Start after this revision instead of the current revision. The `Last-Event-ID` header overrides "
+                "this parameter.",
+            ),
             errors=(410, 413),
         )
     },
     "/v1/replicated/names": _browsing(
-        "listNames", "List the replicated classes, or the instances of one.", "Names", _CLASS, *_PAGING
+        "listNames", "List the replicated classes, or the instances of one class.", "Names", _CLASS, *_PAGING
     ),
     "/v1/replicated/fields": _browsing(
         "listFields", "List the fields of an instance.", "Fields", "The `prefix` of an instance.", _START
     ),
     "/v1/replicated/rows": _browsing(
-        "listRows", "List rows or items.", "Rows", "The `prefix` of a table, or of a queue's state.", *_PAGING
+        "listRows",
+        "List the rows of a table, or the items of a queue.",
+        "Rows",
+        "The `prefix` of a table, or of a queue's items in one state.",
+        *_PAGING,
     ),
-    "/v1/replicated/queues": _browsing("listQueues", "List the fullest queues, failed ones first.", "Queues", _CLASS),
+    "/v1/replicated/queues": _browsing(
+        "listQueues", "List the fullest queues, starting with those that have failed items.", "Queues", _CLASS
+    ),
     "/v1/status": _report("getStatus", "Get the status of this server and its cluster.", _ref("Status")),
     "/v1/members": _report(
         "listMembers",
@@ -505,7 +579,9 @@ PATHS: Final[Json] = {
         errors=(404,),
     ),
     "/v1/raft/peers": _report(
-        "listPeers", "List the servers of the Raft configuration, and why each votes or not.", _list(_ref("Peer"))
+        "listPeers",
+        "List the servers in the Raft configuration, with the reason why each server does or does not vote.",
+        _list(_ref("Peer")),
     ),
     "/v1/info": _report("getInfo", "Get a detailed report on this server.", _ref("Report")),
     "/v1/requests": _report("getRequests", "Get the counts and durations of requests.", _ref("Report")),
@@ -513,12 +589,12 @@ PATHS: Final[Json] = {
     "/v1/actors/mailboxes": _report("listMailboxes", "List the actors' mailboxes.", _list(_ref("Mailbox"))),
     "/v1/events": _report(
         "listEvents",
-        "List recent events, each with the `time` at which this server saw it, or wait for the next.",
+        "List recent events, or wait for the next event. Each event has the `time` at which this server saw it.",
         _ref("Events"),
         _parameter(
             "cursor",
             _STRING | {"pattern": CURSOR},
-            "List only events after this `cursor`, taken from the previous answer.",
+            "List only the events after this `cursor`, which you take from the previous response.",
         ),
         _parameter("wait", _COUNT, "Wait up to this many seconds for an event, but no longer than `timeout`."),
     ),
@@ -526,7 +602,8 @@ PATHS: Final[Json] = {
         "get": _either(
             _operation(
                 "getHealth",
-                "Run the health checks: 200 if all pass, else 503. OPTIONS gives the same status.",
+                "Run the health checks. The status is 200 if all checks pass, and 503 otherwise. OPTIONS returns the "
+                "same status.",
                 _json(_ref("Health")),
             ),
             {},
@@ -536,7 +613,8 @@ PATHS: Final[Json] = {
         "get": _either(
             _operation(
                 "getReady",
-                "200 if the server is ready, else 503, with one line per check. OPTIONS gives the same status.",
+                "Check whether the server is ready. The status is 200 if it is, and 503 otherwise, and the body has "
+                "one line per check. OPTIONS returns the same status.",
                 _TEXT,
             ),
             _TEXT,
@@ -557,7 +635,13 @@ DOCUMENT: Final[Json] = {
     "paths": PATHS,
     "components": {
         "schemas": SCHEMAS,
-        "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "Only with --http-tokens."}},
+        "securitySchemes": {
+            "token": {
+                "type": "http",
+                "scheme": "bearer",
+                "description": "Required only if the server was started with --http-tokens.",
+            }
+        },
     },
     "security": [{}, {"token": []}],
 }

@@ -30,8 +30,10 @@ def check_http(address: str, api: str = "HTTP") -> None:
 
 def why_not_served(address: Address, error: OSError, api: str = "HTTP") -> HttpError:
     """The error for the person who starts the server."""
-    advice = f"choose another address with --{api.lower()} HOST:PORT" + ", or none with --http off" * (api == "HTTP")
+    advice = f"choose another address with --{api.lower()} HOST:PORT" + ", or turn HTTP off with --http off" * (
+        api == "HTTP"
+    )
     if error.errno == errno.EADDRINUSE:
         return HttpError(f"the {api} address {address} is in use: {advice}")
-    reason = "the name is not known" if isinstance(error, socket.gaierror) else error.strerror or str(error)
+    reason = "the host name cannot be resolved" if isinstance(error, socket.gaierror) else error.strerror or str(error)
     return HttpError(f"cannot serve {api} on {address} ({reason}): {advice}")

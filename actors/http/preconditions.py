@@ -129,7 +129,7 @@ def _tags(request: web.Request, name: str) -> Tags | None:
     tags = _TAG.findall(text)
     # What is between two commas is one tag or nothing; no header has a NUL.
     if not tags or any(part.strip(" \t") not in ("", "\0") for part in _TAG.sub("\0", text).split(",")):
-        why = f'{name} is * or the ETag of an answer, as in {name}: "7", not {shortened(text)}'
+        why = f'{name} must be * or an ETag from a response, as in {name}: "7", not {shortened(text)}'
         raise ApiError(400, Code.BAD_REQUEST, why)
     revisions = [(weak, int(tag)) for weak, tag in tags if re.fullmatch("[1-9][0-9]{0,17}", tag)]
     strong = frozenset(revision for weak, revision in revisions if not weak)

@@ -15,7 +15,9 @@ Headers = Collection[tuple[bytes, bytes]]
 try:
     from opentelemetry.propagate import get_global_textmap
 except ValueError:
-    logger("quorate.http").warning("OTEL_PROPAGATORS names a propagator that is not installed: tracecontext is used")
+    logger("quorate.http").warning(
+        "OTEL_PROPAGATORS names a propagator that is not installed, so tracecontext is used instead"
+    )
 
     def get_global_textmap() -> TextMapPropagator:
         """The default.  A platform's variable must not keep a server from starting."""

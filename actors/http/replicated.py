@@ -127,8 +127,8 @@ def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str
     prefix = prefix_of(request) or ROOT
     if not (prefix.startswith(ROOT) and prefix.endswith("/") and prefix.count("/") in depths):
         forms = {1: ROOT, 2: f"{ROOT}CLASS/", 3: f"{ROOT}CLASS/INSTANCE/", 4: f"{ROOT}CLASS/INSTANCE/FIELD/"}
-        known = " or ".join(forms.get(depth, "that of a queue's state") for depth in depths)
-        raise ApiError(400, Code.BAD_REQUEST, f"the prefix here is {known}")
+        known = " or ".join(forms.get(depth, "the prefix of a queue's items in one state") for depth in depths)
+        raise ApiError(400, Code.BAD_REQUEST, f"the prefix for this request must be {known}")
     # The errors of failed items lie beside them.
     wanted = [prefix, prefix.removesuffix("failed/") + "errors/"] if _state(prefix) == "failed" else [prefix]
     within = {
@@ -139,7 +139,7 @@ def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str
     }
     request[CALLER].require("read", within or [prefix])
     if not within:
-        raise ApiError(403, "forbidden", f"this key file may read nothing under {shortened(prefix)}")
+        raise ApiError(403, "forbidden", f"this key file does not allow reading anything under {shortened(prefix)}")
     return prefix, sorted(within)
 
 
@@ -245,5 +245,7 @@ def stored_key(typed: str, texts: list[str]) -> str:
 
 def _stored_int(typed: str) -> str:
     if not _TYPED_INT.fullmatch(typed):
-        raise ApiError(400, Code.BAD_REQUEST, f"this table's keys need a whole number of up to {DIGITS} digits there")
+        raise ApiError(
+            400, Code.BAD_REQUEST, f"this part of the table's keys must be a whole number with up to {DIGITS} digits"
+        )
     return int_text(int(typed))

@@ -94,7 +94,10 @@ async def reserve(reservation: Reservation, size: int) -> None:
         async with asyncio.timeout(TIMEOUT_MAX_S):
             await reservation.wait(size)
     except TimeoutError:
-        why = f"slow transfers have left no memory for {TIMEOUT_MAX_S:g} s; nothing was changed, try again later"
+        why = (
+            f"no memory became available within {TIMEOUT_MAX_S:g} s, because slow transfers are using all of it; "
+            "nothing was changed, so try again later"
+        )
         raise ApiError(503, Code.OVERLOADED, why) from None
 
 
@@ -115,4 +118,4 @@ async def send_within_budget(request: web.Request, handler: Handler) -> web.Stre
         del response, body
         await reserve(caller.answer, size)
         if request.transport is None:
-            raise ApiError(503, Code.OVERLOADED, "the client has gone while its answer waited for memory")
+            raise ApiError(503, Code.OVERLOADED, "the client disconnected while its response was waiting for memory")

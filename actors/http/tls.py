@@ -66,7 +66,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             self._decrypt()
         elif self._step is None and bytes(self._buffer[:1]).isalpha():
             self._socket.write(_NOT_TLS)
-            self._refuse("it speaks no TLS, and needs https:// in its URL")
+            self._refuse("the client does not use TLS, and needs https:// in its URL")
         else:
             # Nothing else may touch OpenSSL's objects while the thread has them.
             self._socket.pause_reading()
@@ -163,7 +163,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def _check(self) -> None:
         """End the connection if the client's certificate is no longer valid.  `close` would wait for a slow reader."""
         if self._client and (error := self._certificates.client_error(self._client, self._context)):
-            request_log.warning("the TLS connection of %s is closed: %s", self._host(), error)
+            request_log.warning("closed the TLS connection from %s: %s", self._host(), error)
             self.abort()
 
     def _host(self) -> str:

@@ -98,11 +98,11 @@ class KeyringActor(Actor):
                 KeyringWrite(encode_ring(joined)), timeout_s=DISK_TIMEOUT_S
             )
         except AskError as error:
-            raise RefusedError(f"it is unknown whether the ring is on the disk: {error}") from error
+            raise RefusedError(f"cannot tell whether the keyring was written to disk: {error}") from error
         if written.error:
             raise RefusedError(written.error)
         self._keyring.ring = joined
-        _log.info("this server is %s now (%s)", joined, joined.stage)
+        _log.info("this server is now %s (%s)", joined, joined.stage)
         self.context.spawn(self._apply(), name="apply")
 
     async def _apply(self) -> None:
@@ -178,7 +178,7 @@ class KeyringActor(Actor):
         """
         other = self.context.ref(self.context.name, address)
         if other.address is None:
-            raise AskError(f"it is gone: {address} is this server's address now")
+            raise AskError(f"the server is gone: {address} is now this server's own address")
         return other
 
     def _row(self, report: KeysReport) -> dict[str, Any]:
@@ -202,9 +202,9 @@ class KeyringActor(Actor):
         if ring is None:
             raise RefusedError("this cluster runs without a key: start its servers with --key FILE")
         if not self._keyring.is_proven(msg.proof, msg.member, msg.stage, msg.new):
-            raise RefusedError("only a holder of the cluster key may rotate it: give its file with --key")
+            raise RefusedError("you need the cluster key to rotate it: pass its file with --key")
         if msg.stage not in set(Stage):
-            raise RefusedError(f"there is no stage {msg.stage[:40]!r} of a rotation")
+            raise RefusedError(f"{msg.stage[:40]!r} is not a stage of a key rotation")
         offer = KeysOffer(encode_ring(ring.at(parse(msg.new.encode(), "the new key"), Stage(msg.stage))))
         timeout_s = msg.timeout_s * SHARE
         if msg.member == self._server_id:
@@ -213,7 +213,7 @@ class KeyringActor(Actor):
             return self._report()
         address = next((member.address for member in await self._members() if member.id == msg.member), None)
         if address is None:
-            raise RefusedError(f"no member has the id {msg.member[:40]!r}; `members` lists them")
+            raise RefusedError(f"no member has the id {msg.member[:40]!r}; run `members` to list them")
         try:
             other = self._keys_at(address)
         except AskError as error:

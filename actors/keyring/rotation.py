@@ -124,7 +124,7 @@ class Rotation:
                 return self._tell(now, behind, STEPS[step - 1])
             unsettled = [row["name"] for row in live if not row["applied"]]
             if unsettled:
-                self._error = f"the sockets of {', '.join(unsettled)} do not go by it yet"
+                self._error = f"the sockets of {', '.join(unsettled)} have not applied the change yet"
                 self._look_at(now + RETRY_S)
                 return Wait(RETRY_S)
         if self._end is None:
@@ -144,8 +144,9 @@ class Rotation:
         off = self._off()
         if off and not self._force:
             self._end = Done(
-                f"{', '.join(off)} may have the old key only and would be locked out: start it, `force-leave` it if it "
-                "will not come back, or give --force and start it with --key NEW_KEY_FILE later",
+                f"{', '.join(off)} may only have the old key, and would be locked out. Start each such server, or use "
+                "`force-leave` if it will not come back. You can also add --force, and start the server with --key "
+                "NEW_KEY_FILE later",
                 off,
             )
         return self._end is None

@@ -1,9 +1,16 @@
-"""The raft actor: Raft among the other actors of a server.
+"""The Raft actor puts all writes in the same order on every server, and applies them to the state machine.
 
-The core (actors/raft/core/core.py) decides, and this actor carries it out: it hands the core what arrives, and after
-each batch of messages it sends, writes, applies and answers, in the order of turn.py. A proposal that finds the server
-idle is so appended at once, and while a turn runs the next batch gathers. Snapshots take longer than a turn
-(snapshot_tasks.py). Requests about backups and a new cluster only pass through: see backup_source.py, bootstrap.py and
+The servers elect a leader, which appends each write to a log and sends it to the other servers. An entry of the log is
+committed when a majority of the voters has it on disk. Every server applies the committed entries in order, so all
+servers reach the same state.
+
+The Raft core (actors/raft/core/core.py) makes the decisions, and this actor carries them out. The actor passes incoming
+messages to the core. After each batch of messages it takes a *turn*, in which it sends messages, writes to the log,
+applies entries and answers requests, in the order that turn.py defines. If the server is idle, a proposed write is
+therefore appended immediately. If the server is busy, the messages that arrive during one turn form the next batch.
+
+Snapshots take longer than a turn, so they are handled separately in snapshot_tasks.py. The actor also receives requests
+about backups and about starting a new cluster, but only passes them on to backup_source.py, bootstrap.py and
 restoring.py.
 """
 
@@ -514,7 +521,10 @@ class RaftActor(Actor):
                 *self._snapshots.warnings(),
                 *self._replays.warnings(self.context.now()),
                 *self._wall_clock.warnings(),
-                *(f"a store that differed is kept in {one}: remove it once examined" for one in evidence),
+                *(
+                    f"a copy of the store that differed is kept in {one}: remove it when you have examined it"
+                    for one in evidence
+                ),
                 *(() if self._comparison.needs_operator else self._comparison.lines()),
             ],
             evidence=evidence,
@@ -687,8 +697,8 @@ class RaftActor(Actor):
             core.took(now, entry[1], now - before)
             if now - before >= SLOW_ENTRY_S:
                 _log.warning(
-                    "the state machine took %.0f ms for one entry: all other requests wait meanwhile; let a "
-                    "command do less",
+                    "the state machine took %.0f ms for one entry, and all other requests had to wait; do less work "
+                    "in each command",
                     (now - before) * 1000,
                 )
             if entry[1] == self._comparison.digester.index:
@@ -734,7 +744,7 @@ class RaftActor(Actor):
             _log.error("%s", self._replays.failed(error, self.context.now()), exc_info=error.__cause__)
             is_lost = True
         except SystemExit:
-            _log.critical("the process exits while the state machine applies entry %d. %s", entry[1], WAY_OUT)
+            _log.critical("the process is exiting while the state machine applies entry %d. %s", entry[1], WAY_OUT)
             raise
         if self._mark is not None:
             self._mark.set(0)
@@ -787,7 +797,7 @@ class RaftActor(Actor):
         if this_thread.damaged_pages != self._damaged_pages:
             # No answer of this turn leaves: the clients ask again.
             _log.error("%s", self._replays.found_damage(applier.applied, self.context.now()))
-            raise StartAnew("its state was dropped for a damaged page")
+            raise StartAnew("its state was dropped because of a damaged page")
         if applier.answers:
             self._send_answers()
         if applier.has_due and not self._is_turn_for_reads_due:
@@ -838,7 +848,7 @@ class RaftActor(Actor):
 
     def _answer_transfer(self) -> None:
         lost_it = not self._core.state.engine.is_leader
-        why = "the other server did not take over within an election timeout; this one leads on"
+        why = "the other server did not take over within an election timeout, so this server remains the leader"
         answer = {"ok": True, "reason": ""} if lost_it else {"ok": False, "reason": why, "tried": True}
         for sender in self._handing_over:
             self.context.reply(sender, Json(answer))

@@ -47,7 +47,7 @@ class Disk:
                 self._refused(answer.sequence, answer.error)
             return None
         if self.error and answer.sequence >= self._stuck_at:
-            _log.info("raft.db takes writes again")
+            _log.info("raft.db accepts writes again")
             self.error = ""
         while self._open and self._open[0].sequence <= answer.sequence:
             self._open.popleft()
@@ -76,5 +76,5 @@ class Disk:
 
     def _refused(self, sequence: int, error: str) -> None:
         if not self.error:
-            _log.error("raft.db takes no writes: %s; trying again every %g s", error, RETRY_S)
+            _log.error("cannot write to raft.db: %s; trying again every %g s", error, RETRY_S)
         self._stuck_at, self.error = sequence, error

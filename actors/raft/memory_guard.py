@@ -159,7 +159,7 @@ class MemoryGuard:
             if budget.is_over:
                 _log.warning("alarm: %s", self._alarm())
             else:
-                _log.info("the alarm is over: the store is within its memory budget")
+                _log.info("the alarm is cleared: the store is within its memory budget again")
 
     # --- what a leader appends ----------------------------------------------------------------------------------------
 
@@ -192,7 +192,11 @@ class MemoryGuard:
             return True
         if self._now() >= self._log_refusal_at:
             self._log_refusal_at = self._now() + _REFUSAL_LOGGED_S
-            _log.warning("a new index of %s does not fit, so calls scan its table: %s", amount(needed), _ADVICE)
+            _log.warning(
+                "a new index of %s does not fit in memory, so calls will scan its table instead: %s",
+                amount(needed),
+                _ADVICE,
+            )
         return False
 
     def _screen_restore(self, envelope: bytes) -> bytes:
@@ -223,14 +227,19 @@ class MemoryGuard:
         if budget.is_over:
             return []
         if (share := budget.usage.share) >= WARNING_SHARE:
-            return [f"the store has taken {share:.0%} of its memory budget, and refuses growth at 100%: {_ADVICE}"]
+            return [f"the store has used {share:.0%} of its memory budget, and refuses growth at 100%: {_ADVICE}"]
         if self._own.share >= 1:
-            return ["this server has too little memory for the store, which grows on while a majority has room"]
+            return [
+                (
+                    "this server has too little memory for the store, which keeps growing as long as a majority of the "
+                    "servers has room"
+                )
+            ]
         return []
 
     def _alarm(self) -> str:
         usage = self._budget.usage
-        taken = f"its data takes {amount(int(usage.held))} of memory, and its budget is {amount(int(usage.allowed))}"
+        taken = f"its data uses {amount(int(usage.held))} of memory, and its budget is {amount(int(usage.allowed))}"
         if self._budget.is_full:
             return f"the store is full and refuses growth, because {taken}: {_ADVICE}"
-        return f"the store may not come back from a backup, because {taken}: {_ADVICE}"
+        return f"it may be impossible to restore the store from a backup, because {taken}: {_ADVICE}"

@@ -73,12 +73,14 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
     if own is None:
         known = ", ".join(server.name for server in configuration.servers) or "nobody"
         raise RecoveryError(
-            f"this server is not in the Raft configuration that its log holds ({known}): recover one that is"
+            f"this server is not in the Raft configuration stored in its log ({known}): recover a server that is in "
+            "that configuration"
         )
     survivors = survivors or {own.name: own_address}
     if own.name not in survivors:
         raise RecoveryError(
-            f"this is the directory of {own.name}: name it among the servers, or run this in another one's"
+            f"this data directory belongs to {own.name}: include that name in the list of servers, or run the command "
+            "on the directory of a listed server"
         )
     new = replace(configuration, servers=_chosen(configuration, survivors))
     new = replace(new, recovered=new.level >= EPOCHS_FROM_LEVEL)
@@ -112,12 +114,13 @@ def _chosen(configuration: Configuration, survivors: Mapping[str, str]) -> tuple
     if unknown:
         known = ", ".join(server.name for server in configuration.servers)
         raise RecoveryError(
-            f"there is no server named {', '.join(unknown)} in the configuration ({known}); a new server joins later"
+            f"there is no server named {', '.join(unknown)} in the configuration ({known}); new servers can join "
+            "after the recovery"
         )
     try:
         return checked([_server(configuration, name, address) for name, address in survivors.items()])
     except ChangeRefusedError as error:
-        raise RecoveryError(f"these servers make no cluster: {error}") from None
+        raise RecoveryError(f"these servers do not form a valid cluster: {error}") from None
 
 
 def _server(configuration: Configuration, name: str, address: str) -> Server:
@@ -244,14 +247,14 @@ def _life(evidence: Evidence) -> str:
             return f"{who} has a quorum, and {other.leader} leads it: repair the network between them"
     for who, other in others.items():
         if other.recovering or (other.cluster_id != own.cluster_id and other.id in ids and other.was_recovered):
-            return f"{who} is recovered instead: join it with an empty --data-dir"
+            return f"{who} was chosen for the recovery instead: join it with an empty --data-dir"
     for who, other in others.items():
         if other.quorum and not other.is_replaced:
-            origin = ", which a recovery has made" if other.was_recovered else ""
+            origin = ", which was created by a recovery" if other.was_recovered else ""
             return (
-                f"{who} serves another cluster, {other.cluster_id}{origin}. See what it holds with `backup FILE "
-                f"--address {other.address}` or `kv list`. If it has your data, join it with an empty --data-dir. "
-                "Only if it began without them, keep that backup, stop its servers and try again"
+                f"{who} serves another cluster, {other.cluster_id}{origin}. Check that cluster's data with `backup "
+                f"FILE --address {other.address}` or `kv list`, and if it has your data, join it with an empty "
+                "--data-dir. Only if it started without your data, keep that backup, stop its servers and try again"
             )
     return why_majority_runs(evidence)
 
@@ -262,7 +265,10 @@ def why_majority_runs(evidence: Evidence) -> str:
     voters = {peer.id for peer in evidence.peers if peer.voter}
     living = {one.id: one.node for one in (own, *evidence.answers.values()) if one.id in voters}
     if len(living) > len(voters) // 2:
-        return f"a majority of the voters runs ({', '.join(sorted(living.values()))}): `health` says what they lack"
+        return (
+            f"a majority of the voters is running ({', '.join(sorted(living.values()))}): run `health` to see why "
+            "they have no quorum"
+        )
     return ""
 
 
@@ -274,21 +280,23 @@ def _better_survivor(evidence: Evidence) -> str:
     if best is own:
         return ""
     if own.is_empty:
-        return f"it has no data, and {best.node} has: run `recover --address {best.address}`"
+        return f"it has no data, but {best.node} does: run `recover --address {best.address}`"
     return (
-        f"{best.node} has a later log, up to entry {best.last_index} against {own.last_index}: run `recover --address "
-        f"{best.address}`, or stop {best.node} to give its entries up"
+        f"{best.node} has a more recent log, which reaches entry {best.last_index} compared with {own.last_index} "
+        f"here: run `recover --address {best.address}`, or stop {best.node} to give up its entries"
     )
 
 
 def _unfitness(evidence: Evidence) -> str:
     own = evidence.own
     if all(peer.id != own.id for peer in evidence.peers):
-        return "it is in no Raft configuration, as an empty server is: recover a server that has the data"
+        return (
+            "it is not in a Raft configuration, which is normal for an empty server: recover a server that has the data"
+        )
     if own.quarantine:
         return f"its store differed from the majority's ({own.quarantine}): recover another server"
     if own.storage_error or own.disk_stuck_s:
-        return "its disk takes no writes: fix that, or save its data with `backup --consistency stale`"
+        return "its disk does not accept writes: fix the disk, or save the data with `backup --consistency stale`"
     return ""
 
 
@@ -299,8 +307,8 @@ def why_in_doubt(evidence: Evidence) -> str:
             continue
         if peer.address in evidence.silent:
             return (
-                f"something listens at {peer.address} and does not answer: {peer.name} may be starting, paused or "
-                "busy. Wait for it, or stop it"
+                f"something is listening at {peer.address} but does not answer, so {peer.name} may be starting, "
+                "paused or busy. Wait for that server, or stop it"
             )
         if peer.status == "alive" and peer.address not in evidence.answers:
             return f"gossip still takes {peer.name} for alive: try again when `members` shows that it has failed"

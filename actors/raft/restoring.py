@@ -20,7 +20,7 @@ from storage.backup.restorable_machine import StagingMachine
 from storage.envelope import RESTORE
 from transport.wire import Json
 
-NOT_RESTORED: Final = "the cluster serves nobody until it has restored its latest backup"
+NOT_RESTORED: Final = "the cluster does not serve requests until it has restored its latest backup"
 
 
 class Restoring:

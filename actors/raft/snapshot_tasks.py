@@ -67,8 +67,10 @@ LOOK_PERIOD_S = 30.0
 FREED_BYTES_MIN = 8 * 1024 * 1024
 _STAGED_BYTES_MAX = 1 << 30
 """So much of a restore may stay in the log. Under a memory limit it is an eighth of that limit at most."""
-_UNCONFIRMED = "no leader answered: the snapshot has what this server has applied, and may lack later writes"
-_OVERTAKEN = "a newer snapshot came from the leader meanwhile"
+_UNCONFIRMED = (
+    "no leader answered, so the snapshot contains only what this server has applied, and may be missing later writes"
+)
+_OVERTAKEN = "a newer snapshot arrived from the leader in the meantime"
 
 _log = logger("quorate.raft")
 
@@ -134,7 +136,7 @@ class SnapshotRestorer:
                 await loop.run_in_executor(None, self._load, machine, snapshot, loop)
         except _Replaced:
             self.is_under_way = False
-            _log.info("a newer snapshot came while that at index %d was restored", snapshot.index)
+            _log.info("a newer snapshot arrived while the snapshot at index %d was being restored", snapshot.index)
             self._replaced()
             return
         except BaseException:
@@ -262,7 +264,11 @@ class SnapshotMaker:
 
     def warnings(self) -> list[str]:
         """A line for `health` from a failed snapshot until one succeeds. Anybody may read it, so it quotes no error."""
-        return ["snapshots fail, so the Raft log grows: `raft snapshot` says why"] if self._is_failing else []
+        return (
+            ["snapshots are failing, so the Raft log keeps growing: run `raft snapshot` to see why"]
+            if self._is_failing
+            else []
+        )
 
     def make_if_due(self) -> None:
         """Begin a snapshot when enough has been applied since the last one.
@@ -348,7 +354,7 @@ class SnapshotMaker:
         if not is_overtaken:
             self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
         self._is_failing = not is_overtaken
-        _log.warning("gave up a snapshot at %d: %s", index, reason)
+        _log.warning("gave up on the snapshot at index %d: %s", index, reason)
         self._refuse(index, reason)
 
     def _store_bytes(self) -> int:

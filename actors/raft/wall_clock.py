@@ -25,8 +25,11 @@ STEP_PAUSE_S: Final = 0.002
 """The same while overdue keys are left."""
 SKEW_MAX_S: Final = 5.0
 """A clock that differs from the cluster's time by more causes a warning."""
-_ADVICE: Final = "keep all clocks in step with NTP"
-_SPLIT: Final = f"no majority of the voters' clocks agrees, so rows and delays end by elapsed time: {_ADVICE}"
+_ADVICE: Final = "keep all clocks synchronized with NTP"
+_SPLIT: Final = (
+    "the voters' clocks disagree and no majority has the same time, so rows and delays expire by elapsed time "
+    f"instead: {_ADVICE}"
+)
 
 
 class WallClock:

@@ -1,10 +1,18 @@
-"""The reconciler actor: on the leader, it brings the Raft configuration in line with gossip's members.
+"""The reconciler actor decides which servers belong to the Raft configuration, and which of them vote.
 
-In a pass it asks gossip and Raft for all they know, and makes the one change that plan.py allows.  There is a pass when
-leadership begins, after each event of gossip, and every `PASS_EVERY_S`.  So a lost or early event costs time, and never
-a server (the pattern of Consul and Nomad).
+Gossip knows which servers are alive, but Raft has its own list of servers, called the configuration. On the leader, the
+reconciler keeps the configuration in line with gossip's members. For example, it adds a new server as a standby, and
+gives that server a vote once it is healthy and stable.
 
-On every server it also waits for that server's readiness, and keeps the notices of stopping servers.
+The reconciler works in passes. In each pass it asks gossip and Raft for their complete current state, and makes the one
+change that the rules in plan.py allow. A pass runs when this server becomes the leader, after each gossip event, and
+every `PASS_EVERY_S` seconds. Because a pass looks at the whole state rather than at the event, an event that is lost or
+comes too early can only delay a change, and never causes a server to be overlooked. Consul and Nomad use the same
+pattern.
+
+The actor has two more jobs on every server, whether or not that server leads. It tracks whether the server has the vote
+that it needs to be ready (readiness.py), and it remembers which servers have announced that they are stopping
+(stop_plan.py).
 """
 
 import asyncio
@@ -136,7 +144,7 @@ class Reconciler(Actor):
         if view.seal and not self._policy.backs_up:
             # Without a target there is no ownership lease to wait for (actors/backups/final.py).
             if (await self.context.ref("raft").ask(SetSeal(self._term, ""), timeout_s=ASK_TIMEOUT_S)).value:
-                _log.info("this leader has no --backup-to: the seal is lifted, and the cluster takes writes")
+                _log.info("this leader has no --backup-to, so the seal is lifted and the cluster accepts writes again")
             return WAITING_PASS_S
         now = self.context.now()
         stopping = self._notices.stopping(now, members.members)
@@ -183,14 +191,17 @@ class Reconciler(Actor):
         if not view.is_leader:
             return "this server is not the leader"
         if not view.is_settled:
-            return "another change is under way, or this leader is new and does not know who answers it: try again soon"
+            return (
+                "another change is in progress, or the leader is new and does not know yet which servers respond: "
+                "try again soon"
+            )
         if server is None:
             return f"there is no server named {name} in the Raft configuration"
         member = next((member for member in members.members if member.id == server.id), None)
         if member is not None and member.status in ("alive", "suspect"):
-            return f"{name} is {member.status} and would be added again: run leave on it instead"
+            return f"{name} is {member.status}, so it would be added again: run `leave` on that server instead"
         refusal = self._planner.why_not_remove(server, members.members, view, self.context.now())
         if refusal:
             return refusal
         change = Configure("remove", view.configuration_index, server.id, server.name, server.address)
-        return await self._configure(change, "removing: an operator wants it")
+        return await self._configure(change, "removing: requested by an operator")

@@ -297,7 +297,7 @@ class ClusterView:
         if up * 2 <= len(voters):
             return RefusalReason(f"refused: only {up} of the {len(voters)} voters are up")
         if up_rest * 2 <= len(rest):
-            return RefusalReason(f"refused: only {up_rest} of the {len(rest)} voters left would be up")
+            return RefusalReason(f"refused: only {up_rest} of the {len(rest)} remaining voters would be up")
         return ""
 
     def is_needed_despite_stop(self, server: ServerView) -> bool:
@@ -452,7 +452,7 @@ def _hold_unproven(cluster: ClusterView, due: dict[Configure, str], reasons: dic
     if unproven:
         for change in changes:
             del due[change]
-            reasons[change.id] = WaitReason(f"waiting: {unproven[0].name} has to show that it stores entries")
+            reasons[change.id] = WaitReason(f"waiting: {unproven[0].name} must first show that it can store entries")
     return bool(unproven)
 
 
@@ -497,11 +497,15 @@ def _addition(cluster: ClusterView, member: GossipMember) -> Proposals:
     namesake = next((s for s in cluster.view.servers if s.name == member.name), None)
     for other, what in ((holder, "address"), (namesake, "name")):
         if other is not None and not cluster.is_alive(other) and not cluster.is_local(other):
-            why = f"removing: its {what} belongs to {member.id[:8]} now"
+            why = f"removing: its {what} now belongs to {member.id[:8]}"
             removal = _unless_needed(cluster, "remove", other, why)
             yield removal
             if removal[0] is not None or other is holder:
-                yield None, member.id, WaitReason(f"waiting: {other.name} has to be out first, which had its {what}")
+                yield (
+                    None,
+                    member.id,
+                    WaitReason(f"waiting: {other.name} must be removed first, because it had the same {what}"),
+                )
                 return
     if holder is not None:
         yield None, member.id, RefusalReason(f"refused: {holder.name} is alive at the same address {member.address}")
@@ -554,7 +558,7 @@ def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
         votes = cluster.votes_by_zone
         others.sort(key=lambda v: (-votes[cluster.zone(v)], v.match_index or 0, v.id))
         one = min(others, key=lambda v: (cluster.is_up(v), cluster.is_vote_of_side(v)))
-        why = f"demoting: {len(voters)} servers vote (--max-voters {policy.voters_max})"
+        why = f"demoting: there are {len(voters)} voters (--max-voters {policy.voters_max})"
         yield _unless_needed(cluster, "demote", one, why)
 
 
@@ -578,7 +582,11 @@ def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
         elif is_full:
             yield None, standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})"
         else:
-            yield None, standby.id, obstacles[standby.id] or WaitReason("waiting: others are promoted or demoted first")
+            yield (
+                None,
+                standby.id,
+                obstacles[standby.id] or WaitReason("waiting: other servers are promoted or demoted first"),
+            )
 
 
 def _is_move_due(cluster: ClusterView, standby: ServerView) -> bool:
@@ -605,7 +613,7 @@ def _move(cluster: ClusterView, standby: ServerView, obstacle: str) -> Proposal:
         return (
             None,
             standby.id,
-            WaitReason(f"waiting: votes are spread over {over} once {doubtful[0].name} has answered"),
+            WaitReason(f"waiting: votes will be spread over {over} once {doubtful[0].name} has answered"),
         )
     return cluster.change("promote", standby), standby.id, f"promoting: it spreads the votes over {over}"
 
@@ -625,7 +633,11 @@ def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> P
     elif not is_full and (refusal := cluster.why_not_promote(standby)):
         yield None, standby.id, refusal
     elif doubtful and replaces:
-        yield None, standby.id, WaitReason(f"waiting: takes the vote of {doubtful[0].name} if that does not come back")
+        yield (
+            None,
+            standby.id,
+            WaitReason(f"waiting: will take over the vote of {doubtful[0].name} if that server does not come back"),
+        )
     elif not is_full:
         yield cluster.change("promote", standby), standby.id, "promoting: healthy and stable"
 
@@ -648,10 +660,10 @@ def _dead_servers(cluster: ClusterView) -> Proposals:
     lost = [server for server in others if not server.voter and cluster.has_failed(server, cluster.policy.lost_s)]
     if len(lost) > FAILED_STANDBYS_MAX and dead_s != inf:
         oldest = max(lost, key=lambda server: cluster.members[server.id].status_age_s)
-        yield cluster.change("remove", oldest), oldest.id, f"removing: it failed first of {len(lost)} standbys"
+        yield cluster.change("remove", oldest), oldest.id, f"removing: it was the first of {len(lost)} standbys to fail"
     for server in others:
         if cluster.has_failed(server):
-            yield None, server.id, f"failed: {kept}, it is expected back"
+            yield None, server.id, f"failed: {kept}, because it is expected to return"
         elif server.id not in cluster.members:
             yield None, server.id, "kept, although gossip does not know it"
 
@@ -661,9 +673,12 @@ def _why_keep(cluster: ClusterView, server: ServerView) -> str:
     if not server.voter:
         return ""
     if voters - 1 < cluster.policy.voters_min:
-        return f"dead: kept, {voters} servers vote and fewer must not (--min-voters {cluster.policy.voters_min})"
+        return (
+            f"dead: kept, because only {voters} servers vote and removing it would leave too few (--min-voters "
+            f"{cluster.policy.voters_min})"
+        )
     if voters <= 2:
-        return f"dead: kept, one of {voters} voters is no minority"
+        return f"dead: kept, because one of {voters} voters is not a minority"
     return cluster.why_needed(server)
 
 

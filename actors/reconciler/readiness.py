@@ -21,7 +21,7 @@ class Readiness:
 
     server_id: str
     policy: Policy
-    why_wait: str = "no leader has said yet whether this server votes"
+    why_wait: str = "no leader has decided yet whether this server votes"
     """Why the server is not ready yet; empty once it is."""
     _first_look: float = inf
     _first_commit: int = 0

@@ -106,7 +106,7 @@ class Asks:
         Raises MailboxFull when too many asks are open.
         """
         if len(self._open) >= self._limit:
-            raise MailboxFull(f"{self._limit} asks are open on this server")
+            raise MailboxFull(f"this server has reached its limit of {self._limit} pending requests between actors")
         number = self._next
         self._next += 1
         future = self._loop.create_future()
@@ -198,13 +198,13 @@ class Ref:
         if self.address is not None:
             letter = Letter(self.actor, kind, body, self._owner, number)
             if not self._system.send(self.address, letter, urgent=route.urgent):
-                raise MailboxFull(f"no link takes {kind} to {self.label}")
+                raise MailboxFull(f"no link can carry {kind} to {self.label}")
         elif not self._system.post(self.actor, route, body, number):
             raise self._refusal(kind)
 
     def _refusal(self, kind: str) -> AskError:
         if self._system.serves(self.actor):
-            return MailboxFull(f"the mailbox of {self.actor} is full, {kind} was refused")
+            return MailboxFull(f"the mailbox of {self.actor} is full, so {kind} was refused")
         return ActorDied(f"there is no actor {self.actor}")
 
     def _expire(self, future: asyncio.Future[Any], msg: object, timeout_s: float) -> None:

@@ -97,7 +97,9 @@ class HandlerWatch:
             return
         stack = "".join(stack_of(self._watched_thread).format())
         self._reported = running
-        log.warning("%s has been handling %s for %.0f ms, it is at\n%s", actor, kind, elapsed_s * 1000, stack)
+        log.warning(
+            "%s has been handling %s for %.0f ms, and is currently at\n%s", actor, kind, elapsed_s * 1000, stack
+        )
 
     def look_at_loop(self) -> None:
         """Log a blocked loop with its stack, once. The blocking code may be the program's, outside of any handler."""
@@ -111,11 +113,11 @@ class HandlerWatch:
             stack = stack_of(self._watched_thread)
             where = stack[-1].name
             if why := self.explain():
-                log.error("%s. It is at\n%s", why, "".join(stack.format()))
+                log.error("%s. It is currently at\n%s", why, "".join(stack.format()))
             elif self.current is None:
                 log.warning(
-                    "the event loop has been blocked for %.0f s, and this server is silent meanwhile: move blocking "
-                    "calls to a thread. It is at\n%s",
+                    "the event loop has been blocked for %.0f s, and this server cannot respond until the loop continues. "
+                    "Move blocking calls to a thread. The loop is currently at\n%s",
                     blocked_s,
                     "".join(stack.format()),
                 )

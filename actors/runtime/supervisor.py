@@ -1,12 +1,21 @@
-"""Supervisors, after Erlang/OTP's: they start actors in order, restart them after crashes, and stop them in reverse.
+"""A supervisor starts a group of actors, restarts those that crash, and stops them in reverse order.
 
-1. Each child starts after the `on_start` of the one before it.  If one fails at its very first start, those before it
-   are stopped and the caller gets the error: restarts do not cure a taken port.
-2. `one_for_one` restarts the crashed child, `rest_for_one` also every child that is started after it.
-3. The delay before a restart grows with a child's crashes in a row, and starts small again after `calm_s` without one.
-4. More than `intensity` crashes within `period_s`, of all children together, are a failure that restarts do not cure:
-   the supervisor gives up.  It does so at the first crash when the error is final, since the error would come again.
-5. A kill by an operator and a `StartAnew` are restarted at once, and do not count as crashes.
+The design follows Erlang/OTP. An actor does not try to recover from an unexpected error. It crashes instead, and its
+supervisor replaces it with a fresh instance, so that a fault in one actor does not have to stop the whole server. The
+actors of a supervisor are called its children.
+
+1. Children start in order: each child starts after the `on_start` of the previous child has finished. If a child fails
+   at its very first start, the supervisor stops the earlier children and passes the error to the caller. Restarting
+   would not help with such an error, for example a port that is already in use.
+2. The strategy decides which children are restarted. `one_for_one` restarts only the child that crashed. `rest_for_one`
+   also restarts every child that was started after it.
+3. The delay before a restart grows with each consecutive crash of a child. The delay is reset when the child has run
+   for `calm_s` seconds without crashing.
+4. If the children together crash more than `intensity` times within `period_s` seconds, restarting is evidently not
+   helping, and the supervisor gives up. It gives up at the first crash if the error is final, because that error would
+   only occur again.
+5. An actor that an operator kills, or that raises `StartAnew` to ask for a restart, is restarted immediately. Neither
+   case counts as a crash.
 """
 
 from __future__ import annotations
@@ -110,7 +119,7 @@ class RestartPolicy:
         self._crashes.append(now)
         if len(self._crashes) > self.limits.intensity:
             return Escalate(
-                f"{len(self._crashes)} crashes within {self.limits.period_s:g} s, the last one of {child}: {error}"
+                f"{len(self._crashes)} crashes within {self.limits.period_s:g} s, most recently in {child}: {error}"
             )
         return Restart(self.affected(child), self._delay_s(self._streaks[child], now), len(self._crashes))
 
@@ -270,7 +279,7 @@ class Supervisor:
         try:
             await cell.start(self._specs[name].start_timeout_s)
         except _SiblingCrashed as reason:
-            log.info("start of %s broken off: %s", cell.label, reason)
+            log.info("the start of %s was interrupted: %s", cell.label, reason)
         except Exception as error:
             if cell.incarnation == 1 and not self._crashes:
                 # It failed by itself: no other child has crashed.
@@ -300,7 +309,7 @@ class Supervisor:
             log.warning("actor %s was killed by an operator", cell.label)
             return self._policy.killed(cell.name)
         if isinstance(error, StartAnew):
-            log.warning("actor %s starts anew: %s", cell.label, error)
+            log.warning("actor %s is restarting: %s", cell.label, error)
             return self._policy.killed(cell.name)
         if isinstance(error, QuorateError) and error.is_final:
             return Escalate(f"{cell.name}: {error}")
@@ -309,7 +318,7 @@ class Supervisor:
             log.critical("actor %s crashed: %s", cell.label, describe_error(error), exc_info=error)
         else:
             log.error(
-                "actor %s crashed (%d in %g s, %d are too many): %s; starting again in %.0f ms: %s",
+                "actor %s crashed (%d in %g s; the supervisor gives up at %d): %s; starting again in %.0f ms: %s",
                 cell.label,
                 decision.crashes,
                 self._policy.limits.period_s,

@@ -442,7 +442,7 @@ class Cell:
         """End the present incarnation because of `error`."""
         life = self._life
         if self.state not in ALIVE or life is None:
-            log.debug("%s failed after its end: %s", self.label, describe_error(error))
+            log.debug("%s failed after it had stopped: %s", self.label, describe_error(error))
             return
         running = self.is_running
         self._move(ActorEvent.CRASH)
@@ -459,7 +459,7 @@ class Cell:
             stopping.cancel()
             log.warning("%s did not stop within %g s", life.label, timeout_s)
         elif not stopping.cancelled() and (error := stopping.exception()):
-            log.warning("%s failed while it stopped: %s", life.label, describe_error(error), exc_info=error)
+            log.warning("%s failed while stopping: %s", life.label, describe_error(error), exc_info=error)
 
     def _tell_watchers(self, life: Life, reason: str) -> None:
         for watcher in self.watchers:
@@ -583,7 +583,9 @@ class Cell:
     def _crash_at(self, error: BaseException, delivery: _Delivery) -> None:
         kind = delivery.kind
         if delivery.frame is self.inbox.retried:
-            log.error("%s: %s is poison, it crashed its handler twice and is dead-lettered", self.label, kind)
+            log.error(
+                "%s: %s crashed its handler twice, so it is treated as poison and dead-lettered", self.label, kind
+            )
             self._bury(delivery, "poison: it crashed its handler twice", describe_error(error))
         elif delivery.sender.ask or not is_retried(kind):
             self._bury(delivery, "it crashed its handler", describe_error(error))
@@ -955,9 +957,9 @@ class System:
         """
         cell = self._running_cell(name)
         if cell.incarnation != incarnation:
-            raise ValueError(f"{name} is now incarnation {cell.incarnation}, not {incarnation}: nothing done")
+            raise ValueError(f"{name} is now incarnation {cell.incarnation}, not {incarnation}, so nothing was done")
         if cell.is_being_killed:
-            raise ValueError(f"{cell.label} is being killed already: nothing done")
+            raise ValueError(f"{cell.label} is already being killed, so nothing was done")
         cell.is_being_killed = True
         self.loop.call_later(self.limits.kill_delay_s, self._carry_out_kill, cell, incarnation)
         return f"killed {cell.label}; its supervisor starts {name}@{incarnation + 1}"
@@ -986,9 +988,9 @@ class System:
     def _running_cell(self, name: str) -> Cell:
         cell = self._cells.get(name)
         if cell is None:
-            raise ValueError(f"there is no actor {name}, only {', '.join(sorted(self._cells))}")
+            raise ValueError(f"there is no actor {name}; the actors are {', '.join(sorted(self._cells))}")
         if not cell.is_running:
-            raise ValueError(f"{cell.label} is {cell.state}: nothing done")
+            raise ValueError(f"{cell.label} is {cell.state}, so nothing was done")
         return cell
 
     # --- dead letters ---

@@ -63,8 +63,9 @@ class ContainerWatch:
 
     def _note_shell(self, shell: str) -> None:
         self._of_shell = shell and (
-            f"process 1 is the shell {shell}, which drops SIGTERM, so a stop of the container kills this server "
-            'without a handover or a final backup: put `exec` before the command, or write CMD ["program", "argument"]'
+            f"process 1 is the shell {shell}, which does not pass on SIGTERM. Stopping the container will therefore "
+            "kill this server without a handover or a final backup. Put `exec` before the command, or write CMD "
+            '["program", "argument"]'
         )
         if shell and not self._has_logged_shell:
             self._has_logged_shell = True
@@ -73,13 +74,13 @@ class ContainerWatch:
     def _note_memory(self, use: MemoryUse | None) -> None:
         if use is None or use.share < (_CLEAR_SHARE if self._of_memory else _NEAR_SHARE):
             if use is not None and self._of_memory:
-                _log.info("memory is down to %d of %d MiB", use.used >> 20, use.limit >> 20)
+                _log.info("memory use is down to %d of %d MiB", use.used >> 20, use.limit >> 20)
             self._of_memory, self._logged_share = "", 0.0
             return
         whose = "machine" if use.is_machine else "container or service"
         self._of_memory = (
-            f"memory is near the limit of this {whose}, at {use.used >> 20} of {use.limit >> 20} MiB, "
-            "and replicas with the same data may all be killed at once: raise the limit, or delete data"
+            f"memory is near the limit of this {whose}, at {use.used >> 20} of {use.limit >> 20} MiB. Replicas hold "
+            "the same data, so they may all be killed at the same time. Raise the limit, or delete data"
         )
         if any(self._logged_share < step <= use.share for step in (_NEAR_SHARE, _GRAVE_SHARE)):
             self._logged_share = use.share

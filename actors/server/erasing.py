@@ -46,7 +46,7 @@ async def erase_if_safe(data_dir: DataDir, config: NodeConfig, replacement: Repl
     else:
         with suppress(OSError):
             (data_dir.path / WATCHED).unlink()
-        _log.info("erased this server's data: the other servers or the final backup have it")
+        _log.info("erased this server's data, because the other servers or the final backup have a copy")
 
 
 async def _why_keep(config: NodeConfig, replacement: Replacement | None) -> str:
@@ -58,7 +58,7 @@ async def _why_keep(config: NodeConfig, replacement: Replacement | None) -> str:
         async with asyncio.timeout_at(replacement.until):
             why = await _rehearse(config, replacement.at_target)
     except TimeoutError:
-        return "a trial restore from the backup target does not fit into --stop-timeout"
+        return "there is not enough time within --stop-timeout for a trial restore from the backup target"
     except (QuorateError, OSError) as error:
         why = str(error)
     return why and f"a trial restore from the backup target has failed: {why}"

@@ -89,13 +89,15 @@ class StoppedEarlyError(QuorateError):
 
 @public
 class Node:
-    """One server inside this process and event loop: `async with Node(config) as node` starts and stops it.
+    """A server that runs inside your process, on your event loop.
 
-    machine: the class of your state machine, or a function that returns an empty one.  Without it, the server runs
-    `config.app`, or the key-value store.
+    Use `async with Node(config) as node` to start and stop the server.
+
+    machine: the class of your state machine, or a function that returns an empty state machine.  If you omit it,
+        the server runs `config.app`, or the key-value store if that is not set.
     etcd: serve etcd's API at this HOST:PORT.
 
-    Raises ConfigError for a setting that cannot work, and QuorateError if `config.app` cannot be loaded.
+    Raises ConfigError if a setting is invalid, and QuorateError if `config.app` cannot be loaded.
     """
 
     def __init__(
@@ -130,11 +132,9 @@ class Node:
         self._machine = machine or (load_app(config.app) if config.app else None)
         self._app = app_name(self._machine) if self._machine else STORE
         if (config.quota or config.compact_after) and self._app != STORE:
-            raise ConfigError(f"--quota and --compact-after are for the key-value store, not for {self._app}")
+            raise ConfigError(f"--quota and --compact-after only apply to the key-value store, not to {self._app}")
         if config.etcd and self._app != STORE:
-            raise ConfigError(
-                f"etcd's API needs the key-value store, and this server runs {self._app}: leave --etcd out"
-            )
+            raise ConfigError(f"etcd's API needs the key-value store, but this server runs {self._app}: remove --etcd")
         self._data_dir: DataDir
         self._file_key: ClusterKey | None = None
         self._keyring: Keyring
@@ -164,9 +164,13 @@ class Node:
         await self.stop()
 
     async def start(self) -> None:
-        """Start all actors.  Raises QuorateError with one clear line, after it has stopped those that ran."""
+        """Start the server and all its actors.
+
+        If the start fails, this method stops any actors that were already running, and raises QuorateError with a
+        one-line explanation.
+        """
         if self._is_open or self.is_starting:
-            raise RuntimeError("this node runs already, or a start of it has not ended yet")
+            raise RuntimeError("this node is already running or starting")
         check_descriptors(_DESCRIPTORS, "a server")
         config = self.config
         self._exit = asyncio.get_running_loop().create_future()
@@ -190,7 +194,7 @@ class Node:
             await self.stop()
             if was_stopped and isinstance(error, Exception | asyncio.CancelledError) and not _is_cancelled():
                 # The stop has caused the error.
-                raise QuorateError("this node was stopped while it started") from error
+                raise QuorateError("this node was stopped while it was starting") from error
             raise
         finally:
             self.is_starting = False
@@ -203,12 +207,12 @@ class Node:
             while self._is_open and not self._exit.done() and not search.done():
                 await asyncio.wait([search], timeout=_LOOK_S)
             if not self._is_open or not search.done():
-                raise StoppedEarlyError("this node was stopped while it started")
+                raise StoppedEarlyError("this node was stopped while it was starting")
             self.config = evolve(self.config, advertise=str(search.result()))
         except OwnAddressError as error:
             raise ConfigError(
-                f"cannot tell at which address other servers reach --bind {config.bind}: {error}; "
-                "give --advertise HOST:PORT"
+                f"cannot determine the address at which other servers can reach --bind {config.bind}: {error}; use "
+                "--advertise HOST:PORT"
             ) from None
         finally:
             search.cancel()
@@ -224,11 +228,12 @@ class Node:
             if not self._finds_address:
                 option = "--advertise" if bind.is_wildcard else "--bind"
                 self._give_up(
-                    f"{change}, so no other server can reach this one. Start it again with the new address in "
-                    f"{option}, or use --bind 0.0.0.0:{bind.port} without --advertise, which follows such a change"
+                    f"{change}, so no other server can reach this server. Restart it with the new address in "
+                    f"{option}, or use --bind 0.0.0.0:{bind.port} without --advertise to follow address changes "
+                    "automatically"
                 )
                 return
-            _log.warning("%s: this server moves to %s", change, new)
+            _log.warning("%s: this server is moving to %s", change, new)
             self.config, old = evolve(self.config, advertise=str(new)), new
             with suppress(QuorateError):  # The node was stopped, or has given up and said why.
                 await self._restart(lambda _path: None)
@@ -307,9 +312,12 @@ class Node:
             raise asyncio.CancelledError
 
     async def stop(self) -> int:
-        """Hand leadership over, answer open requests, and stop all actors.  It leaves only with `leave_on_stop`.
+        """Hand over the leadership, answer the open requests, and stop all actors.
 
-        Returns an exit code: 0, or 74 if the cluster has ended with this stop and `backup_to` has no final backup.
+        The server remains a member of the cluster unless you set `leave_on_stop`.
+
+        Returns an exit code. The code is normally 0. It is 74 if this stop shut down the cluster and no final backup
+        was stored at `backup_to`.
         """
         if not self._is_open:
             return EXIT_OK
@@ -355,9 +363,12 @@ class Node:
             drop_tasks(loop)
 
     async def leave(self) -> dict[str, Any]:
-        """Leave the cluster for good; `wait` returns 0 a moment later.  Raises QuorateError if the server has to stay.
+        """Leave the cluster permanently.  Shortly afterwards, `wait` returns 0.
 
-        A second call joins the attempt under way.  Cancelling a call does not cancel the attempt.
+        If the server is already trying to leave, a second call waits for the same attempt. Cancelling a call does not
+        cancel the attempt.
+
+        Raises QuorateError if the server cannot leave.
         """
         self._check_process()
         if self._leaving is None or self._leaving.done():
@@ -370,9 +381,11 @@ class Node:
         return answer
 
     async def wait(self) -> int:
-        """Wait until the server has left (0), was asked to stop (0), or gave up (70).
+        """Wait until the server is finished, and return an exit code.
 
-        Raises QuorateError when this server has to go, since another live one of the cluster has its name.
+        The code is 0 if the server has left the cluster or was asked to stop, and 70 if it gave up after a failure.
+
+        Raises QuorateError if this server has to stop because another live server in the cluster has the same name.
         """
         self._check_process()
         code = await asyncio.shield(self._exit)
@@ -385,7 +398,10 @@ class Node:
         self._end(EXIT_OK)
 
     async def reload(self) -> None:
-        """Read tokens and certificates again, now.  A file with a mistake is logged, and changes nothing."""
+        """Reload the tokens and certificates now.
+
+        If a file is invalid, the server logs the error and continues to use what it loaded before.
+        """
         for files in (self.tokens, self.tls):
             if files is not None:
                 files.reload()
@@ -394,26 +410,39 @@ class Node:
     # --- requests of the same program ---
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Replicate one command; returns what the state machine answered.  Raises ClientError, as a client does."""
+        """Replicate one command, and return the state machine's result.
+
+        Raises ClientError in the same cases as a client does.
+        """
         results: list[bytes] = await self._requests.send("propose", [command], timeout_s)
         return results[0]
 
     async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Ask the state machine, linearizably.  Raises ClientError."""
+        """Send a query to the state machine, and return its result.
+
+        The read is linearizable, which means that it sees every write that was acknowledged before the call. Raises
+        ClientError if the read fails.
+        """
         answer: list[Any] = await self._requests.send("read", [query, "linearizable"], timeout_s)
         result: bytes = answer[0]
         return result
 
     async def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
-        """Ask this server's own copy, at once and without a leader.  Raises ClientError."""
+        """Query this server's own copy of the state.
+
+        The read returns immediately and works without a leader, but its result may be out of date. Raises ClientError
+        if the read fails.
+        """
         result, _, age_ms = await self._requests.send("read", [query, "stale"], timeout_s)
         return Stale(result, age_s(age_ms))
 
     async def watch(self, query: bytes) -> AsyncIterator[bytes]:
-        """The answer to a query, now and whenever it has changed, until this node stops.  Raises ClientError.
+        """Yield the result of a query now, and again whenever it changes, until this node stops.
 
-        The first answer is linearizable.  Later ones come from this server's own copy, and never go back.  A slow
-        reader skips answers, and gets the latest.
+        The first result is linearizable. Later results come from this server's own copy, and are never older than the
+        previous result. If you read slowly, you skip intermediate results and get the latest.
+
+        Raises ClientError if the query fails.
         """
         last, applied, _ = await self._requests.send("read", [query, "linearizable"], None)
         yield last
@@ -429,23 +458,35 @@ class Node:
                     yield (last := answer)
 
     async def members(self) -> list[Member]:
-        """The members that this server knows, itself included, by name.  Raises ClientError."""
+        """Return the members that this server knows, including itself, sorted by name.
+
+        Raises ClientError if the server cannot answer.
+        """
         return msgspec.convert(await self._requests.send("members", {}, None), list[Member])
 
     async def status(self) -> Status:
-        """This server's role, its leader and the members.  It needs no quorum.  Raises ClientError."""
+        """Return this server's role, its leader and the members.
+
+        This works without a quorum. Raises ClientError if the server cannot answer.
+        """
         report = await self._requests.send("status", {}, None)
         return msgspec.convert({**report, "members": await self.members()}, Status)
 
     async def health(self) -> dict[str, Any]:
-        """What `GET /health` answers: `healthy`, `ready` and the `checks`.  Raises ClientError."""
+        """Return the same report as `GET /health`, with `healthy`, `ready` and the `checks`.
+
+        Raises ClientError if the server cannot answer.
+        """
         report: dict[str, Any] = await self._requests.send("health", {}, None)
         return report
 
     async def watch_status(self) -> AsyncIterator[Status]:
-        """The status, now and whenever it has changed, until this node stops.  Raises ClientError.
+        """Yield the status now, and again whenever it changes, until this node stops.
 
-        A new leader is told at once, other changes within half a second.  A slow reader gets the latest.
+        You learn of a new leader immediately, and of other changes within half a second. If you read slowly, you get
+        only the latest status.
+
+        Raises ClientError if the server cannot answer.
         """
         last = await self.status()
         yield last
@@ -474,16 +515,18 @@ class Node:
 
     def _check_process(self) -> None:
         if self._is_forked:
-            raise Unreachable("this node runs in the process that this one was forked from: ask it through a Client")
+            raise Unreachable(
+                "this node runs in the parent process, and cannot be used after a fork: connect to it with a Client"
+            )
 
     def _gateway(self) -> Ref:
         self._check_process()
         if not self._is_open:
-            raise Unreachable("this node does not run: await start() first")
+            raise Unreachable("this node is not running: await start() first")
         if self._gave_up:
-            raise Unreachable(f"this node gave up: {self._gave_up}; fix that, then stop() it and start() it again")
+            raise Unreachable(f"this node gave up: {self._gave_up}. Fix the cause, then call stop() and start() again")
         if self._restarting.locked():
-            raise Unreachable("this node is starting again, for a recovery or a new address: try again in a moment")
+            raise Unreachable("this node is restarting because of a recovery or a new address: try again in a moment")
         return self.system.ref("gateway", owner="node")
 
     # --- for a recovery (survivor.py) ---
@@ -522,7 +565,7 @@ class Node:
             await self._run(found_cluster)
         except BaseException as error:
             if self._is_open:
-                self._give_up(f"it cannot start again: {error}")
+                self._give_up(f"the server cannot restart: {error}")
             await self._stop_actors()
             raise
         finally:
@@ -547,7 +590,7 @@ class Node:
         return LinkFaults(self.system, lambda: self._wiring.links.links if self._wiring.links else None)
 
     def uptime_s(self) -> float:
-        """Seconds since this object was made."""
+        """The number of seconds since this object was created."""
         return boot_time() - self._started_at
 
     def memory_report(self) -> dict[str, int]:
@@ -579,8 +622,8 @@ class Node:
             raise ConfigError(f"data directory {config.data_dir} {why_not}")
         if not identity.cluster_id and config.knows_only_itself:
             raise ConfigError(
-                f"--peer {config.peers[0]} is this server itself, which nobody lets in: leave --peer out to start a "
-                "new cluster, or name a server of the cluster to join"
+                f"--peer {config.peers[0]} is this server itself, so there is no cluster to join. Remove --peer to "
+                "start a new cluster, or name a server of the cluster that you want to join"
             )
         if not identity.cluster_id and not config.peers and not config.backup_to:
             identity.adopt_cluster(f"{random.SystemRandom().getrandbits(64):016x}")
@@ -594,8 +637,8 @@ class Node:
             remove_keyring(self._data_dir.path)
         elif key.fingerprint in ring.retired:
             _log.warning(
-                "the key file %s holds key %s, which the cluster has retired: this server goes on %s, from its data "
-                "directory; copy the new key file here",
+                "the key file %s holds key %s, which the cluster has retired. This server continues %s, taken from "
+                "its data directory. Copy the new key file to this machine",
                 self.config.key_file,
                 key.fingerprint,
                 ring,

@@ -9,30 +9,35 @@ from transport.util.public import public
 
 @public
 class Member(Struct, frozen=True):
-    """A server of the cluster, as this one sees it."""
+    """A server of the cluster, as this server sees it."""
 
     name: str
     id: str
     address: str
     status: str
-    """alive, suspect, failed, leaving or left."""
+    """One of alive, suspect, failed, leaving or left."""
     role: str | None
-    """leader, follower, standby, or voter for a dead one; "none" outside Raft; None while Raft does not answer."""
+    """One of leader, follower or standby, or voter for a dead server that has a vote.  The role is "none" if the server
+    is not in the Raft configuration, and None while the Raft actor does not answer."""
     tags: dict[str, str]
 
 
 @public
 class Status(Struct, frozen=True):
-    """A server's view of itself and its cluster.  It may be out of date: work for one server alone needs a lock."""
+    """A server's view of itself and its cluster.
+
+    The view may be out of date, so two servers can both believe that they lead. If only one server may do some work,
+    use a lock instead of checking `role`.
+    """
 
     name: str = field(name="node")
     id: str
     cluster_id: str
     """Empty until the server has joined a cluster."""
     role: str
-    """leader, candidate, follower or standby."""
+    """One of leader, candidate, follower or standby."""
     leader: str
-    """The leader's name; empty while none is known."""
+    """The leader's name, or empty if no leader is known."""
     term: int
     has_quorum: bool = field(name="quorum")
     members: list[Member]

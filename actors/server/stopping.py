@@ -57,7 +57,7 @@ STEP_S: Final = 0.05
 ALONE_S: Final = 0.5
 """How often a stopping server looks for its quorum, and without one tries to ship."""
 
-_TOO_SLOW: Final = "it was not stored in time: the target hangs, or the state needs a longer --stop-timeout"
+_TOO_SLOW: Final = "it was not stored in time, because the target is hanging or the state needs a longer --stop-timeout"
 
 _log = logger("quorate.node")
 
@@ -186,7 +186,10 @@ class Stopping:
             finally:
                 self._has_left |= leaving.is_removed  # The time may run out while gossip waits for a dead member.
         elif leaves and self._verdict == "go":
-            _log.info("stopping without leaving: no other server stays, or they have no quorum")
+            _log.info(
+                "stopping without leaving the cluster, because no other server remains or the remaining servers have "
+                "no quorum"
+            )
 
     async def _next_step(self, handover: Handover) -> Step:
         view: RaftView = await self._ask("raft", ViewRequest())
@@ -204,7 +207,9 @@ class Stopping:
         if self._is_stored and self._verdict != "go":
             self._verdict = "saved"
         if self._verdict == "saved":
-            _log.info("the quorum has ended, and the target has every write that this cluster has taken")
+            _log.info(
+                "the cluster no longer has a quorum, and the backup target has every write that the cluster accepted"
+            )
             if self._config.leave_on_stop:
                 # A new server may have come in just before the seal.  With the votes it can lift it.
                 await self._try("giving up its place", self._resign(), until)
@@ -212,13 +217,16 @@ class Stopping:
             if self._verdict == "missed":
                 await self._try("shipping its last changes", self._ship_alone(), until)
             if (tail := self._own_tail).why_not:
-                self._why_unsaved += f", and this server's last changes are not shipped ({tail.why_not})"
+                self._why_unsaved += f", and this server's last changes were not shipped ({tail.why_not})"
             elif tail.ships:
                 self._why_unsaved += (
-                    f"; the target has all that this server knows to be committed, up to revision {tail.revision}, "
-                    "but others may have acknowledged more"
+                    "; the target has everything that this server knows to be committed, up to revision "
+                    f"{tail.revision}, but other servers may have acknowledged more"
                 )
-            _log.error("the quorum ends without a final backup: %s; keep the data directories", self._why_unsaved)
+            _log.error(
+                "the cluster is losing its quorum without a final backup: %s; keep the data directories",
+                self._why_unsaved,
+            )
 
     async def _ship_when_alone(self) -> None:
         """Ship as soon as the quorum is missing.  Waiting for silent voters can take all the time of a stop."""
@@ -274,7 +282,10 @@ class Stopping:
         try:
             progress: FinalProgress = await final.ask(FinalWanted(left_s), timeout_s=self._patience_s)
         except AskError:
-            self._why_unsaved = f"the leader {leader.name} makes none: it needs release 0.4.0 or later, and --backup-to"
+            self._why_unsaved = (
+                f"the leader {leader.name} does not make final backups: it needs release 0.4.0 or later, and "
+                "--backup-to"
+            )
             return self._identity.level >= SEAL_FROM_LEVEL or leader.id == self._identity.id
         self._is_stored |= progress.is_stored
         if progress.is_saved:

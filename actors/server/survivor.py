@@ -148,7 +148,7 @@ class Survivor:
         timeout_s: how long the caller waits.  force: later writes at the backup target only draw a warning.
         """
         if self.is_recovering:
-            raise RecoveryError(f"{self._host.identity.name} is being recovered already")
+            raise RecoveryError(f"{self._host.identity.name} is already being recovered")
         evidence = await self._gather()
         own = evidence.own
         others = [one for one in evidence.answers.values() if one.cluster_id in ("", own.cluster_id)]
@@ -163,7 +163,7 @@ class Survivor:
     async def recover(self, cluster_id: str, last_index: int, timeout_s: float = 0.0, *, force: bool = False) -> None:
         """Begin the recovery of the log that the operator has seen.  Raises RecoveryError or StorageError."""
         if self.is_recovering:
-            raise RecoveryError(f"{self._host.identity.name} is being recovered already")
+            raise RecoveryError(f"{self._host.identity.name} is already being recovered")
         # Before the others are asked: of two survivors that begin at once, at least one sees the other's mark.
         self.is_recovering, self.error = True, ""
         try:
@@ -171,7 +171,7 @@ class Survivor:
                 await self._check_target(convert(await self._host._ask("status"), Standing), timeout_s, force=False)
             own = (await self._gather()).own
             if (own.cluster_id, own.last_index) != (cluster_id, last_index):
-                raise RecoveryError(f"the log of {own.node} has changed meanwhile: run the command again")
+                raise RecoveryError(f"the log of {own.node} has changed in the meantime: run the command again")
             # A server does not start on damaged files, and its memory may be the last good copy.
             self._host._check_files()
         except BaseException:
@@ -183,7 +183,7 @@ class Survivor:
         evidence = await self._evidence(self._host.config.peers)
         own = evidence.own
         if why := why_not_recover(evidence):
-            raise RecoveryError(f"{own.node} is not recovered: {why}")
+            raise RecoveryError(f"cannot recover {own.node}: {why}")
         return evidence
 
     async def _check_target(self, own: Standing, timeout_s: float, *, force: bool) -> str:
@@ -199,15 +199,15 @@ class Survivor:
             answer = "it answers too slowly"
             if not force:
                 raise RecoveryError(
-                    f"{own.node} is not recovered: the backup target may have later writes, and {answer}. Raise "
-                    "--timeout, or add --force to give such writes up"
+                    f"cannot recover {own.node}: the backup target may have later writes, and {answer}. Raise "
+                    "--timeout, or add --force to give up any such writes"
                 ) from None
         except AskError as error:
             answer = str(error)
         if isinstance(answer, str):
             return f"{MAY_BE_OUTRUN}: {answer}"
         if answer and not force:
-            raise RecoveryError(f"{own.node} is not recovered: {OUTRUN}. Stop it. {WAYS_ON}")
+            raise RecoveryError(f"cannot recover {own.node}: {OUTRUN}. Stop this server. {WAYS_ON}")
         return GIVEN_UP if answer else ""
 
     async def _recover(self, own: Standing) -> None:
@@ -247,7 +247,11 @@ class Survivor:
             return ""
         if not convert(await host._ask("status"), Standing).is_survivor:
             dry_run: DryRun = await self._ask_actor("mark", DryRunRequest(), TARGET_TIMEOUT_S)
-            why = "the backup key, name or latest backup allows no restore" if dry_run.is_refused else NOT_ASKED
+            why = (
+                "the backup key, the cluster name or the latest backup prevents a restore"
+                if dry_run.is_refused
+                else NOT_ASKED
+            )
             self.auto_fault, self.is_auto_blocked = ("", False) if dry_run.is_returning else (why, dry_run.is_refused)
             return why if dry_run.is_refused and host.identity.cluster_id else ""
         prospect = await self._prospect()
@@ -294,7 +298,7 @@ class Survivor:
         def empty(path: Path) -> None:
             stopped = read_sound(path)
             if _has_gone_on(raft, stopped.raft):
-                raise RecoveryError("it has voted or stored entries meanwhile")
+                raise RecoveryError("it has voted or stored entries in the meantime")
             self.copy = str(stopped.back_up_once().absolute())
             if has_successor:
                 with suppress(OSError):
@@ -306,14 +310,14 @@ class Survivor:
             host._on_recovered(left, "")
             await host._restart(empty)
         except QuorateError as error:
-            self.auto_fault, self.is_auto_blocked = f"the server cannot begin anew: {error}", True
+            self.auto_fault, self.is_auto_blocked = f"the server cannot restart as a new, empty server: {error}", True
             self._warn(f"--auto-recover waits: {self.auto_fault}")
             if not isinstance(error, RecoveryError):
                 await asyncio.sleep(RETRIAL_S)
             return
         _log.warning(
-            "cluster %s has lost its majority, and the backup target has all that this server had applied: it begins "
-            "anew, and keeps its old files in %s",
+            "cluster %s has lost its majority, and the backup target has everything that this server had applied. "
+            "Restarting this server as a new, empty one; its old files are kept in %s",
             left,
             self.copy,
         )
@@ -376,11 +380,14 @@ class Survivor:
 
     async def _begin_anew(self, own: Standing) -> None:
         host = self._host
-        _log.warning("cluster %s serves nobody, and does not hold the target: this server begins anew", own.cluster_id)
+        _log.warning(
+            "cluster %s is not serving and does not own the backup target; restarting this server as a new, empty one",
+            own.cluster_id,
+        )
         try:
             await host._restart(partial(_empty, own))
         except QuorateError as error:
-            _log.error("cannot begin anew: %s", error)
+            _log.error("cannot restart as a new, empty server: %s", error)
             return
         await self._await_cluster(own.cluster_id)
 
@@ -406,7 +413,11 @@ class Survivor:
         return next((one for one in moved if one.was_recovered and one.quorum), None)
 
     async def _move(self, own: Standing, to: Standing) -> None:
-        _log.warning("%s was recovered as cluster %s: this server has no data, and joins it", to.node, to.cluster_id)
+        _log.warning(
+            "%s was recovered as cluster %s; this server has no data, so it is joining that cluster",
+            to.node,
+            to.cluster_id,
+        )
         member = KnownMember(to.id, to.node, to.address, Status.FAILED, incarnation=0)
 
         def move(path: Path) -> None:
@@ -480,15 +491,15 @@ def _empty(own: Standing, path: Path) -> None:
     stopped = read_sound(path)
     raft = stopped.raft
     if raft.anchor_index + len(raft.entries) > own.last_index or raft.hard_state.term > own.term:
-        raise RecoveryError("its cluster has gone on meanwhile; nothing was changed")
+        raise RecoveryError("its cluster has made progress in the meantime; nothing was changed")
     if own.has_data:
-        _log.warning("the log that this server was sent is kept in %s", stopped.back_up())
+        _log.warning("the log that this server had received is kept in %s", stopped.back_up())
     begin_anew(path)
 
 
 def _write_recovery(own: Standing, path: Path) -> Path:
     stopped = read_sound(path)
     if stopped.raft.anchor_index + len(stopped.raft.entries) > own.last_index:
-        raise RecoveryError("a leader has sent this server entries meanwhile; nothing was changed")
+        raise RecoveryError("a leader has sent entries to this server in the meantime; nothing was changed")
     recovery = plan_recovery(stopped.raft, own.id, {}, own_address=own.address)
     return stopped.write_or_undo(recovery.cluster_id, recovery.term, recovery.entry)

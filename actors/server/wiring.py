@@ -90,7 +90,8 @@ def load_backup_keys(config: NodeConfig, cluster_key: ClusterKey | None) -> Keys
     own = load_backup_key(config.backup_key) if config.backup_key else None
     if own and cluster_key and own.fingerprint == cluster_key.fingerprint:
         raise KeyFileError(
-            "--backup-key is the cluster's key, which a rotation discards: make another with `quorate keys generate`"
+            "--backup-key must not be the cluster key, because a key rotation discards that key: create a separate "
+            "key with `quorate keys generate`"
         )
     return Keys(own, load_backup_key(config.old_backup_key, "--old-backup-key") if config.old_backup_key else None)
 

@@ -50,9 +50,9 @@ _MESSAGE_CHARACTERS_MAX: Final = 1_024
 """A longer text would not fit a frame, or a client's limit on headers."""
 _TOO_FAR_AHEAD: Final = (
     RESOURCE_EXHAUSTED,
-    "quorate: too many requests wait on this client's streams: read the answers before sending more",
+    "quorate: too many requests are waiting on this client's streams: read the responses before you send more",
 )
-_BAD_TIMEOUT: Final = INTERNAL, "quorate: malformed grpc-timeout: give up to 8 digits, and one of H, M, S, m, u and n"
+_BAD_TIMEOUT: Final = INTERNAL, "quorate: malformed grpc-timeout: use up to 8 digits, followed by H, M, S, m, u or n"
 
 log = logger("quorate.grpc")
 
@@ -93,7 +93,7 @@ class GrpcCall:
         data = await self.read_up_to(size)
         if len(data) == size or (may_end and not data):
             return data
-        raise EtcdError(INVALID_ARGUMENT, "quorate: the call ends without a whole request")
+        raise EtcdError(INVALID_ARGUMENT, "quorate: the call ended before a complete request had arrived")
 
     async def read_up_to(self, size: int) -> bytes:
         """The next bytes, or all that are left of the request."""
@@ -274,8 +274,8 @@ class GrpcCall:
         if isinstance(error, EtcdError):
             self.end(error.code, error.message)
         else:
-            log.error("a call of gRPC has failed", exc_info=error)
-            self.end(UNKNOWN, "quorate: the call has failed: see the server's log")
+            log.error("a gRPC call failed", exc_info=error)
+            self.end(UNKNOWN, "quorate: the call failed: see the server's log")
 
     def _ended(self, _task: object) -> None:
         self.task = None  # a cancelled one holds its frames, and they hold this call
@@ -365,7 +365,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         try:
             news = self._receive(data)
         except ProtocolError as error:
-            request_log.warning("a client of gRPC speaks no proper HTTP/2: %s", error)
+            request_log.warning("a gRPC client sent invalid HTTP/2: %s", error)
             self.h2.go_away(error.reason)
             self.close()
             return

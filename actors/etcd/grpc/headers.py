@@ -86,7 +86,7 @@ class HeaderDecoder:
         except OversizedHeaderListError:
             raise ProtocolError("the headers are too large", Reason.ENHANCE_YOUR_CALM) from None
         except HPACKError:
-            raise ProtocolError("the headers do not decode", Reason.COMPRESSION_ERROR) from None
+            raise ProtocolError("the headers cannot be decoded", Reason.COMPRESSION_ERROR) from None
 
 
 def header_block(headers: Mapping[str, str]) -> bytes:
@@ -161,7 +161,7 @@ def _is_target(pseudo: list[bytes], first: Headers) -> bool:
 @lru_cache(maxsize=512)
 def _field(field: bytes) -> tuple[bytes, bytes]:
     if field[0] in _TABLE_SIZES:
-        raise HPACKError("the size of the table follows a field")
+        raise HPACKError("a table size update comes after a header field")
     ((name, value),) = _decoded(_WITHOUT_TABLE, field)
     return name, value
 

@@ -238,7 +238,7 @@ class Http2:
 
     def _skip_preface(self, data: bytes) -> int:
         if not PREFACE.startswith(data[: len(PREFACE)]):
-            raise ProtocolError("the preface is wrong")
+            raise ProtocolError("the connection preface is invalid")
         self._has_preface = len(data) >= len(PREFACE)
         return len(PREFACE) if self._has_preface else 0
 
@@ -351,7 +351,7 @@ class Http2:
             if name == frames.INITIAL_WINDOW_SIZE:
                 window = _checked(value)
             elif name in _SETTING_VALUES and value not in _SETTING_VALUES[name]:
-                raise ProtocolError("a setting is out of its range")
+                raise ProtocolError("a setting is out of range")
         if change := window - self._first_send_window:
             for stream in self.streams.values():
                 stream.send_window = _checked(stream.send_window + change)
@@ -361,7 +361,7 @@ class Http2:
 
     def _on_window_update(self, number: int, increment: int) -> None:
         if not increment:
-            raise ProtocolError("a window grows by nothing")
+            raise ProtocolError("a window update has an increment of 0")
         self.has_new_room = True
         if not number:
             self.send_window = _checked(self.send_window + increment)
@@ -373,7 +373,7 @@ class Http2:
     def _check_begun(self, number: int) -> None:
         """A frame may be for a stream that has ended, which its client does not know yet, but not for a future one."""
         if number > self._last_seen or not number & 1:
-            raise ProtocolError("a frame belongs to no stream")
+            raise ProtocolError("a frame does not belong to any stream")
 
 
 def _checked(window: int) -> int:

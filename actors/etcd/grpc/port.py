@@ -9,7 +9,10 @@ from typing import Final, cast
 from actors.etcd.grpc.frames import ACK, END_HEADERS, END_STREAM, HEAD, HEAD_BYTES, HEADERS, PREFACE, SETTINGS, frame
 from actors.http.limits import IDLE_S
 
-NO_EXTRA: Final = "this server answers JSON only: add the extra grpc (pip install hpack protobuf), and restart it"
+NO_EXTRA: Final = (
+    "this server only supports JSON. For gRPC, install the grpc extra (pip install hpack protobuf) and restart the "
+    "server"
+)
 
 
 class Undecided(asyncio.BufferedProtocol):

@@ -118,7 +118,10 @@ class Admission:
         assert self.identity is not None, "a gateway's admission has one"
         request, grant = limited.request, limited.grant
         if self.key_file_name(grant) == INVALID_KEY_FILE:
-            return "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
+            return (
+                "the limits in the key file were not issued with this server's key: the file was modified, or "
+                "belongs to another cluster"
+            )
         if why := why_refused(grant.role, grant.prefixes, request, self.identity.app):
             return f"this key file {why}"
         try:
@@ -211,12 +214,14 @@ class Caller:
         if grant := self._find_grant():
             return grant
         if self._authorization:
-            raise self.error(Reason.UNKNOWN_TOKEN, "this server does not know the bearer token")
+            raise self.error(Reason.UNKNOWN_TOKEN, "this server does not recognize the bearer token")
         if name := self._certified_name():
             # Not UNKNOWN_TOKEN: etcd's clients would authenticate again, and this one has no password.
-            raise self.error(Reason.FORBIDDEN, f"no token has the name of the client's certificate, {shortened(name)}")
-        advice = "; with the key, `quorate page` opens the status page" * self.admission.is_closed
-        raise self.error(Reason.NO_TOKEN, f"give a token: Authorization: Bearer TOKEN{advice}")
+            raise self.error(
+                Reason.FORBIDDEN, f"no token matches the name in the client's certificate, {shortened(name)}"
+            )
+        advice = "; if you have the cluster key, `quorate page` opens the status page" * self.admission.is_closed
+        raise self.error(Reason.NO_TOKEN, f"a token is required: send the header Authorization: Bearer TOKEN{advice}")
 
     def rights(self) -> Rights | None:
         """Its token as the store sees it; None where no token is needed."""
@@ -274,7 +279,7 @@ class Caller:
         assert self._ended_by is not None, "`has_lost_rights` has said so"
         reason, why = self._ended_by
         if self.is_under_way and self._role == "write":
-            reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been done"
+            reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been applied"
         return self.error(reason, why)
 
     def __enter__(self) -> Self:

@@ -75,7 +75,7 @@ TRY_ELSEWHERE: Final = frozenset({NOT_LEADER, Code.NO_LEADER})
 NOT_APPLIED: Final = TRY_ELSEWHERE | {Code.OVERLOADED, Code.TOO_LARGE}
 """Certainly not applied."""
 
-UNREAD: Final = "answers that were asked for before are not read yet: read them, then ask again"
+UNREAD: Final = "this client has not read its earlier responses yet: read them, then try again"
 """Told to a client that reads slowly, instead of a large answer."""
 
 SMALL_ANSWER_BYTES: Final = 4 << 10
@@ -84,12 +84,12 @@ SMALL_ANSWER_BYTES: Final = 4 << 10
 _NO_LEADER_TEXT: Final = "no leader answered in time"
 _TEXTS: Final[dict[str, str]] = {
     Code.NO_LEADER: f"{_NO_LEADER_TEXT}{NOTHING_CHANGED}",
-    Code.OVERLOADED: f"too many requests are in progress{NOTHING_CHANGED}, try again later",
-    Code.TOO_LARGE: f"a command over 1 MiB needs a cluster at level 3: upgrade every server{NOTHING_CHANGED}",
-    Code.SESSION_EXPIRED: "the session has expired, nothing was applied this time",
+    Code.OVERLOADED: f"too many requests are in progress{NOTHING_CHANGED}, so try again later",
+    Code.TOO_LARGE: f"a command larger than 1 MiB requires a cluster at level 3: upgrade every server{NOTHING_CHANGED}",
+    Code.SESSION_EXPIRED: "the session has expired, so this attempt was not applied",
 }
 
-STOPPING: Final = f"the server is stopping: ask another one{NOTHING_CHANGED}"
+STOPPING: Final = f"the server is stopping: try another server{NOTHING_CHANGED}"
 
 _decode_commands = msgspec.msgpack.Decoder(list[bytes]).decode
 _SESSION_HEAD = encode_payload(SessionCommands(b"", 1, 1, []))[0]
@@ -288,7 +288,7 @@ class ClientCall:
         if envelope != EXPIRED:
             return refusal(self.id, Code.BAD_REQUEST, content.decode(errors="replace"))
         if self.may_be_applied:
-            why = "the session has expired: it may or may not have been applied before that"
+            why = "the session has expired, and the command may or may not have been applied before then"
             return refusal(self.id, Code.OUTCOME_UNKNOWN, why)
         return refusal(self.id, Code.SESSION_EXPIRED)
 
@@ -306,8 +306,14 @@ class ClientCall:
                 return refusal(self.id, min(codes))
             if codes == {Code.FAILED}:
                 return refusal(self.id, Code.FAILED, self.reason)
-        many = f"; {applied} of the {len(self.commands)} commands sent together were" if len(self.commands) > 1 else ""
-        return refusal(self.id, Code.OUTCOME_UNKNOWN, f"no answer from the leader: it may or may not be applied{many}")
+        many = (
+            f"; {applied} of the {len(self.commands)} commands that were sent together were applied"
+            if len(self.commands) > 1
+            else ""
+        )
+        return refusal(
+            self.id, Code.OUTCOME_UNKNOWN, f"the leader did not answer, so the command may or may not be applied{many}"
+        )
 
 
 _Parsed = tuple[RequestKind, Sequence[bytes], Sequence[bytes], str]
@@ -329,7 +335,7 @@ def _parse_session(payload: bytes) -> _Parsed:
 def _parse_open(payload: bytes) -> _Parsed:
     nonce = _decode_nonce(payload)
     if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + OWNER_BYTES):
-        raise ValueError(f"a session is opened with {NONCE_BYTES} random bytes, not {len(nonce)}")
+        raise ValueError(f"opening a session requires {NONCE_BYTES} random bytes, not {len(nonce)}")
     return RequestKind.OPEN, [OPEN + nonce], [nonce], ""
 
 
@@ -341,11 +347,11 @@ def _parse_restore(payload: bytes) -> _Parsed:
 def _parse_read(payload: bytes) -> _Parsed:
     asked, consistency = _decode_query(payload)
     if consistency not in (LINEARIZABLE, STALE, ATTESTED, LOCAL):
-        raise ValueError(f"the consistency is {LINEARIZABLE}, {STALE}, {ATTESTED} or {LOCAL}, not {consistency!r}")
+        raise ValueError(f"the consistency must be {LINEARIZABLE}, {STALE}, {ATTESTED} or {LOCAL}, not {consistency!r}")
     if isinstance(asked, bytes):
         return _QUERY, [RAW + asked], [asked], consistency
     if consistency == ATTESTED:
-        raise ValueError(f"an {ATTESTED} read is one query, not several")
+        raise ValueError(f"an {ATTESTED} read must have exactly one query")
     return RequestKind.QUERIES, [wrap_queries(asked)], asked, consistency
 
 
@@ -377,13 +383,15 @@ def _check_sizes(kind: RequestKind, commands: Sequence[bytes], parts: Sequence[b
     largest, bytes_max = max(map(len, parts), default=0), limits.command_bytes_max
     if len(parts) > limits.commands_per_request_max:
         raise TooLargeError(
-            f"{len(parts)} commands in one request are over the limit of {limits.commands_per_request_max}"
+            f"the request has {len(parts)} commands, which is over the limit of {limits.commands_per_request_max}"
         )
     if largest > bytes_max:
         raise TooLargeError(f"a command of {largest} bytes is over the limit of {bytes_max}")
     if kind is RequestKind.SESSION and len(commands[0]) > bytes_max + ENVELOPE_BYTES_MAX:
         size = sum(map(len, parts))
-        raise TooLargeError(f"{size} bytes of a session's commands in one request are over the limit of {bytes_max}")
+        raise TooLargeError(
+            f"the session's commands in this request have {size} bytes, which is over the limit of {bytes_max}"
+        )
 
 
 class ClientCalls:
@@ -435,7 +443,7 @@ class ClientCalls:
             return refusal(request.id, Code.TOO_LARGE, str(error))
         except UNDECODABLE as error:
             self.stats.refused += 1
-            return refusal(request.id, Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}")
+            return refusal(request.id, Code.BAD_REQUEST, f"cannot decode the {request.op} request: {error}")
         if not call.commands:
             return call.response((0, 0))
         # Only clients of the links are counted here, because HTTP and etcd's API count their own.
@@ -463,4 +471,4 @@ class ClientCalls:
 
 def no_frame_for(size: int) -> str:
     """Why a client does not get an answer of so many bytes."""
-    return f"it was done, but the answer has {size} bytes; the limit is {PAYLOAD_BYTES_MAX}"
+    return f"the request was carried out, but its response of {size} bytes is over the limit of {PAYLOAD_BYTES_MAX}"

@@ -106,8 +106,8 @@ def _limited_parts(
             changed[position] = kv.encode(wrapped)
         elif b"" not in rights.prefixes and not leased_keys(one):
             raise NoLeasesError(
-                f"leases within prefixes need the key-value store at level {FROM_LEVEL}: upgrade every server, or use "
-                "a token or key file for all keys"
+                f"leases that are limited to prefixes require the key-value store at level {FROM_LEVEL}: upgrade "
+                "every server, or use a token or key file that covers all keys"
             )
     return changed
 

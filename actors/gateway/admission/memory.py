@@ -107,4 +107,8 @@ class Memory:
                 host = reader.drop()
                 dropped[host if host == client else f"{client} at {host}"] = now - stall.since
         for name, stalled_s in dropped.items():
-            log.warning("dropped the client %s: it has read nothing of an answer for %.0f s", escaped(name), stalled_s)
+            log.warning(
+                "dropped the client %s, because it has not read any of its response for %.0f s",
+                escaped(name),
+                stalled_s,
+            )

@@ -74,8 +74,8 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
             # Each text is cut only after the place where they differ.
             limit = SHOWN_CHARS_MAX + max((len(commonprefix([key, one])) for one in allowed), default=0)  # noqa: RUF071
             known = ", ".join(shortened(one, limit) for one in allowed)
-            asked = shortened(key, limit) if key else "all keys, as events and backups need"
-            return f"is for keys that begin with {known}, not for {asked}"
+            asked = shortened(key, limit) if key else "all keys, which events and backups require"
+            return f"only allows keys that begin with {known}, not {asked}"
     return ""
 
 
@@ -99,7 +99,7 @@ def why_refused(role: Role, prefixes: Collection[str], request: Request, app: st
     try:
         keys = _keys_of(request, app)
     except UNDECODABLE as error:
-        return f"is for some keys, and the request does not say for which it is: {error}"
+        return f"only allows some keys, and the server cannot tell which keys the request uses: {error}"
     return missing_right(role, prefixes, wanted, keys)
 
 

@@ -28,7 +28,7 @@ class RateLimit:
     """A token bucket for each client, which holds the calls of one second."""
 
     def __init__(self, per_s: int, now: Callable[[], float]) -> None:
-        self.why = f"this client is over the server's --rate-limit of {per_s} a second{NOTHING_CHANGED}"
+        self.why = f"this client has exceeded the server's --rate-limit of {per_s} per second{NOTHING_CHANGED}"
         self.refused = 0
         self._per_s = per_s
         self._now = now

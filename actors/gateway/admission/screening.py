@@ -62,12 +62,12 @@ def why_too_large(request: Request, limits: GatewayLimits, *, is_store: bool) ->
     payload = request.payload
     if request.op not in _AROUND_PARTS:
         if request.op != RESTORE_STEP and len(payload) > ARGUMENT_BYTES_MAX:
-            return f"arguments of {len(payload)} bytes are over the limit of {ARGUMENT_BYTES_MAX}"
+            return f"the arguments have {len(payload)} bytes, which is over the limit of {ARGUMENT_BYTES_MAX}"
         return ""
     around = _AROUND_PARTS[request.op]
     encoded = memoryview(around(payload).parts if around else payload)
     if (count := array_length(encoded) or 0) > limits.commands_per_request_max:
-        return f"{count} commands in one request are over the limit of {limits.commands_per_request_max}"
+        return f"the request has {count} commands, which is over the limit of {limits.commands_per_request_max}"
     parts = _decode_parts(encoded) if is_store else []
     if isinstance(parts, bytes):
         parts = [parts]
@@ -104,10 +104,10 @@ def _why_too_many(parts: list[bytes]) -> str:
     for part in parts:
         values = _values_in(part)
         if values > VALUES_MAX:
-            return f"a command or query has more than {VALUES_MAX} fields and items, which is the limit: split it"
+            return f"a command or query exceeds the limit of {VALUES_MAX} fields and items: split it"
         total += values
         if total > REQUEST_VALUES_MAX:
-            return f"a request has more than {REQUEST_VALUES_MAX} fields and items, which is the limit: split it"
+            return f"the request exceeds the limit of {REQUEST_VALUES_MAX} fields and items: split it"
     return ""
 
 

@@ -33,8 +33,8 @@ class StoreFilter:
     def why(self) -> str:
         """The answer to a refused request."""
         return (
-            f"the cluster runs {self.app}, another state machine than the key-value store, and has no keys, locks or "
-            f"leases: check the address, or use a client's propose and read{NOTHING_CHANGED}"
+            f"the cluster runs the state machine {self.app} instead of the key-value store, so it has no keys, locks "
+            f"or leases. Check the address, or use the client's propose and read methods{NOTHING_CHANGED}"
         )
 
     def refuses(self, request: Request) -> bool:

@@ -42,7 +42,10 @@ TOKENS_MAX: Final = 1_000
 
 _SCHEME: Final = "bearer "
 
-_ADVICE: Final = {MSGSPEC_AT_ROLE: ": a role is read or write", MSGSPEC_AT_TOKEN: ": write [[token]] above each"}
+_ADVICE: Final = {
+    MSGSPEC_AT_ROLE: ": the role must be read or write",
+    MSGSPEC_AT_TOKEN: ": write [[token]] above each token",
+}
 """What to try for an error at the end of a path."""
 
 log = logger("quorate.http")
@@ -103,11 +106,11 @@ class Tokens:
             # In a thread, as a long file would hold up the event loop.
             self._take(await asyncio.to_thread(read_grants, self._path))
         except TokenFileError as error:
-            self.error = f"{error}; the tokens from before stay in force"
+            self.error = f"{error}; the previous tokens remain in use"
             log.error("%s", self.error)
         else:
             self.error = ""
-            log.info("the tokens of %s were read anew: %d are in force", self._path, len(self._grants))
+            log.info("reloaded the tokens from %s: %d are in use", self._path, len(self._grants))
         new = {grant.name: grant for grant in self.grants}
         details = {
             "added": ",".join(name for name in new if name not in old),
@@ -140,18 +143,18 @@ def read_grants(path: Path) -> list[TokenGrant]:
             tables = toml_of(content_of(file))
     except OSError as error:
         raise TokenFileError(
-            f"cannot read the tokens {path} ({error.strerror or error}): `tokens generate` makes the file"
+            f"cannot read the token file {path} ({error.strerror or error}): create it with `tokens generate`"
         ) from None
     except ValueError as error:
-        raise TokenFileError(f"{path} is no file of tokens: {escaped(str(error))}") from None
+        raise TokenFileError(f"{path} is not a valid token file: {escaped(str(error))}") from None
     try:
         grants = msgspec.convert(_with_plain_roles(tables), _File).token
     except msgspec.ValidationError as error:
         reason = escaped(str(error))
         advice = next((advice for place, advice in _ADVICE.items() if reason.endswith(place)), "")
-        raise TokenFileError(f"{path} is no file of tokens: {reason}{advice}") from None
+        raise TokenFileError(f"{path} is not a valid token file: {reason}{advice}") from None
     if len(grants) > TOKENS_MAX:
-        raise TokenFileError(f"{path} has {len(grants)} tokens: at most {TOKENS_MAX} are allowed")
+        raise TokenFileError(f"{path} has {len(grants)} tokens, but at most {TOKENS_MAX} are allowed")
     for grant in grants:
         if not re.fullmatch("[0-9a-fA-F]{64}", grant.sha256):
             raise TokenFileError(f"{path}: the sha256 of token {shortened(grant.name)} is not 64 hexadecimal digits")

@@ -41,22 +41,29 @@ LONG_SEAL_S: Final = 10.0
 SHOWN_MAX: Final = 3
 """At most so many servers are named."""
 
-_ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
+_ADVICE: Final = (
+    "start the missing servers with their data directories, or, if a majority is permanently lost, run `recover "
+    "--address`"
+)
 _ADVICE_TO_WAIT: Final = (
-    "--auto-recover restores the cluster unless the missing servers return with their data; after a few seconds, "
-    "`health` warns of what it waits for"
+    "--auto-recover will restore the cluster unless the missing servers return with their data; after a few seconds, "
+    "`health` shows what the recovery is waiting for"
 )
 _ADVICE_BESIDE_ANOTHER: Final = (
-    "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
-    f"join it with an empty --data-dir; otherwise see {MANUAL}/reference/recovery.md#two-clusters-have-met"
+    "this server has met another cluster, which `health` shows. If that cluster was recovered from this cluster and "
+    "has your data, join it with an empty --data-dir; otherwise see "
+    f"{MANUAL}/reference/recovery.md#two-clusters-have-met"
 )
 
 SEALED: Final = (
-    "the cluster answers only stale reads, since it was sealed for a final backup or for a successor; it "
-    "serves again when a majority of its voters runs and it holds the ownership lease at the backup target "
+    "the cluster answers only stale reads, because it was sealed for a final backup or for a successor. It will "
+    "serve again when a majority of its voters is running and it holds the ownership lease at the backup target "
     f"({MANUAL}/reference/backups.md)"
 )
-ASKS_TARGET: Final = "after a start or a silence, the leader first asks the backup target whether there is a successor"
+ASKS_TARGET: Final = (
+    "after a start or a loss of contact, the leader must first check the backup target to see whether another "
+    "cluster has replaced this cluster"
+)
 
 
 class Leaderless:
@@ -113,11 +120,11 @@ class Leaderless:
             raft: RaftStatus = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
-            return f"{self._identity.name} cannot say why ({error})"
+            return f"{self._identity.name} cannot determine the reason ({error})"
         if replaced := self.verdict.why_replaced:
             return f"the cluster is sealed: {replaced}" if raft.sealed else replaced
         if raft.quorum and not raft.serves and raft.voters:
-            return f"{NOT_RESTORED}: `health` says how that stands"
+            return f"{NOT_RESTORED}: run `health` to see the state of the restore"
         may_serve = not self.has_target or self.verdict.may_serve(self._context.boot_now())
         if raft.quorum and not (may_serve or raft.sealed):
             return ASKS_TARGET
@@ -146,14 +153,14 @@ def why_no_quorum(name: str, raft: RaftStatus, view: MembersView, *, auto_recove
 def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, auto_recovers: bool) -> str:
     """A server without a log knows no voters.  Only a leader can add it."""
     if raft.storage_error:
-        return f"{name} has no data yet, and its disk takes no writes ({raft.storage_error})"
+        return f"{name} has no data yet, and its disk does not accept writes ({raft.storage_error})"
     others = [f"{one.name} at {one.address}" for one in members if one.status == Status.ALIVE and one.name != name]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
     # Only a survivor knows whether --auto-recover can act.
     advice = "to learn whether --auto-recover can act, run `health`" if auto_recovers else _ADVICE
     return (
-        f"{name} has no data yet, and waits for a leader to add it; if this lasts, the cluster has no quorum or cannot "
-        f"reach it: {ask}; {advice} on a server that has data"
+        f"{name} has no data yet, and is waiting for a leader to add it. If this continues, the cluster has no quorum "
+        f"or cannot reach this server: {ask}; {advice} on a server that has data"
     )
 
 
@@ -166,7 +173,7 @@ def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
     """The reason of a server that belongs to no cluster yet, from gossip's status."""
     mustering = gossip.get("mustering") or []
     if mustering:
-        return f"{name} starts no cluster yet ({'; '.join(mustering[:SHOWN_MAX])})"
+        return f"{name} has not started a cluster yet ({'; '.join(mustering[:SHOWN_MAX])})"
     seeking = gossip.get("seeking") or []
     heard = [f"{seek['address']}: {seek['error'] or 'no answer yet'}" for seek in seeking[:SHOWN_MAX]]
     return f"{name} has not joined a cluster yet ({'; '.join(heard) or 'it knows no peer to ask'})"
@@ -174,7 +181,7 @@ def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
 
 def why_leaderless(name: str, raft: RaftStatus, statuses: Mapping[str, str], advice: str = _ADVICE) -> str:
     """The reason of a member, from Raft's status and each server's status in gossip.  It knows its own disk alone."""
-    disk = f"; the disk of {name} takes no writes ({raft.storage_error})" if raft.storage_error else ""
+    disk = f"; the disk of {name} does not accept writes ({raft.storage_error})" if raft.storage_error else ""
     voters = [peer for peer in raft.peers if peer.voter]
     missing = [peer for peer in voters if statuses.get(peer.id) != "alive"]
     quorum = len(voters) // 2 + 1
@@ -182,7 +189,7 @@ def why_leaderless(name: str, raft: RaftStatus, statuses: Mapping[str, str], adv
     named = [f"{peer.name} at {peer.address} ({statuses.get(peer.id, 'unknown')})" for peer in missing]
     gone = f"; missing: {_some(named)}" if named else ""
     if len(voters) - len(missing) < quorum:
-        return f"{there} and a quorum takes {quorum}{gone}{disk}; {advice}"
+        return f"{there}, but a quorum needs {quorum}{gone}{disk}; {advice}"
     # A server that cannot write neither stands for election nor votes.
-    outlook = "" if disk else ": an election may be under way, try again"
+    outlook = "" if disk else ": an election may be in progress, so try again"
     return f"{there}, which is a quorum{outlook}{gone}{disk}"

@@ -164,11 +164,15 @@ class Watches:
         try:
             query = decode_watch(decode_payload(request.payload))
         except (WireError, *UNDECODABLE) as error:
-            self._refuse([PendingWatch(sender, request.id)], Code.BAD_REQUEST, f"a watch that does not decode: {error}")
+            self._refuse(
+                [PendingWatch(sender, request.id)], Code.BAD_REQUEST, f"cannot decode the watch request: {error}"
+            )
             return
         if not isinstance(query, Watch | RangeWatch | RawWatch) or query.after < 0:
             self._refuse(
-                [PendingWatch(sender, request.id)], Code.BAD_REQUEST, "a watch asks what came after a revision"
+                [PendingWatch(sender, request.id)],
+                Code.BAD_REQUEST,
+                "the request is not a watch for the changes after a revision of 0 or more",
             )
             return
         if isinstance(query, Watch):
@@ -185,7 +189,9 @@ class Watches:
             self._refuse([pending], Code.NO_LEADER, self._why_refused)
         elif is_full:
             self._refuse(
-                [pending], Code.OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later"
+                [pending],
+                Code.OVERLOADED,
+                f"this server has reached its limit of {self._limits.watches_max} open watches; try again later",
             )
         else:
             self._note_deadline(pending, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
@@ -301,7 +307,7 @@ class Watches:
         if isinstance(answer, Failed) and answer.code == "compacted":
             self._on_compacted(search, answer)
             return answer.revision, False
-        why = "this server has another state machine than the key-value store"
+        why = "this server runs a custom state machine instead of the key-value store"
         refused_for = (Code.FAILED, why) if code == "ok" else (code, result.decode(errors="replace"))
         self._refuse(watches.take_before(inf), *refused_for)
         return 0, False

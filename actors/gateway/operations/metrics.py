@@ -50,108 +50,163 @@ class Metric(Struct, frozen=True):
     labels: Mapping[str, str] = {}
 
 
-_PEER: Final = {"peer": "id of a server in the Raft configuration"}
+_PEER: Final = {"peer": "the id of a server in the Raft configuration"}
 _ACTOR: Final = {"actor": "the name of an actor"}
 _FILE: Final = {"file": "raft.db, serf.db"}
 _QUEUE: Final = {
-    "class": f"with `queue`, up to {QUEUE_SERIES_MAX} pairs",
-    "queue": "the field. Both are empty for further pairs, and for classes that the caller may not read",
+    "class": f"the name of the class, for up to {QUEUE_SERIES_MAX} pairs of class and queue",
+    "queue": (
+        "the name of the queue's field. Both labels are empty for any further pairs, and for classes that the caller "
+        "may not read"
+    ),
 }
 
 DEFINITIONS: Final = (
-    Metric("raft_term", "gauge", "The current term."),
-    Metric("raft_role", "gauge", "1 for the role that this server has.", {"role": ", ".join(ROLES)}),
-    Metric("raft_leader_known", "gauge", "1 while this server knows a leader."),
-    Metric("raft_quorum", "gauge", "1 while the leader hears a majority, or this server hears a leader."),
-    Metric("raft_commit_index", "gauge", "The last entry known to be committed."),
-    Metric("raft_applied_index", "gauge", "The last entry applied to the state machine."),
-    Metric("raft_last_index", "gauge", "The last entry of the log."),
-    Metric("raft_durable_index", "gauge", "The last entry that is on this server's disk."),
-    Metric("raft_snapshot_index", "gauge", "The last entry in the snapshot; 0 without one."),
-    Metric("raft_voters", "gauge", "Servers with a vote."),
-    Metric("raft_failure_tolerance", "gauge", "How many more voters may fail before the quorum is lost."),
-    Metric("raft_standbys", "gauge", "Servers of the configuration without a vote."),
-    Metric("raft_elections", "counter", "How often this server stood for election."),
-    Metric("raft_follower_commits", "counter", "Entries that this server committed before its leader said so."),
-    Metric("raft_diverged", "gauge", "1 while the leader's log contradicts committed entries here. Reads are refused."),
-    Metric("replicas_compared_index", "gauge", "The last entry at which the replicas' states were found equal."),
-    Metric("replicas_differ", "gauge", "1 while replicas differ in a way that needs an operator."),
+    Metric("raft_term", "gauge", "The current Raft term."),
+    Metric("raft_role", "gauge", "1 for this server's current role.", {"role": ", ".join(ROLES)}),
+    Metric("raft_leader_known", "gauge", "1 if this server knows who the leader is."),
     Metric(
-        "replica_quarantined", "gauge", "1 while this server's store is in quarantine for differing from the others."
+        "raft_quorum",
+        "gauge",
+        "1 if this server is a leader in contact with a majority, or is in contact with a leader.",
     ),
-    Metric("replica_evidence", "gauge", "Copies of stores that differed, in this server's data directory."),
-    Metric("raft_peer_lag", "gauge", "At the leader: committed entries that a server has not acknowledged.", _PEER),
+    Metric("raft_commit_index", "gauge", "The index of the last log entry that is known to be committed."),
+    Metric("raft_applied_index", "gauge", "The index of the last log entry that was applied to the state machine."),
+    Metric("raft_last_index", "gauge", "The index of the last entry in the log."),
+    Metric("raft_durable_index", "gauge", "The index of the last log entry on this server's disk."),
+    Metric(
+        "raft_snapshot_index", "gauge", "The index of the last log entry in the snapshot, or 0 if there is no snapshot."
+    ),
+    Metric("raft_voters", "gauge", "The number of servers that vote."),
+    Metric("raft_failure_tolerance", "gauge", "How many more voters can fail without the cluster losing its quorum."),
+    Metric("raft_standbys", "gauge", "The number of servers in the Raft configuration that do not vote."),
+    Metric("raft_elections", "counter", "How often this server stood for election."),
+    Metric(
+        "raft_follower_commits",
+        "counter",
+        "Entries that this server committed without waiting for the leader to announce the commit.",
+    ),
+    Metric(
+        "raft_diverged",
+        "gauge",
+        "1 if the leader's log contradicts entries that this server has committed. The server then refuses reads.",
+    ),
+    Metric(
+        "replicas_compared_index",
+        "gauge",
+        "The index of the last log entry at which the replicas were compared and found equal.",
+    ),
+    Metric("replicas_differ", "gauge", "1 if the replicas differ and an operator has to intervene."),
+    Metric(
+        "replica_quarantined",
+        "gauge",
+        "1 if this server's store is in quarantine because it differs from the other replicas.",
+    ),
+    Metric(
+        "replica_evidence",
+        "gauge",
+        "The number of differing copies of the store that are kept as evidence in this server's data directory.",
+    ),
+    Metric(
+        "raft_peer_lag",
+        "gauge",
+        "The number of committed entries that a server has not acknowledged. Only the leader reports this.",
+        _PEER,
+    ),
     Metric("raft_peer_heard_seconds", "gauge", "Time since the leader last heard from a server.", _PEER),
-    Metric("gossip_members", "gauge", "Members by status.", {"status": ", ".join(STATUSES)}),
+    Metric("gossip_members", "gauge", "The number of members with each status.", {"status": ", ".join(STATUSES)}),
     Metric("gossip_health_score", "gauge", "Lifeguard's local health score: 0 is healthy, 8 is the worst."),
     Metric("gossip_probes", "counter", "Direct probes sent."),
     Metric("gossip_indirect_probes", "counter", "Probes sent through other members."),
-    Metric("gossip_failed_probes", "counter", "Probes that got no direct or indirect answer."),
-    Metric("gossip_refutations", "counter", "How often this server denied that it was suspect or failed."),
-    Metric("gossip_queue", "gauge", "Membership updates that wait to be gossiped."),
+    Metric(
+        "gossip_failed_probes", "counter", "How often this server refuted a claim that it was suspect or had failed."
+    ),
+    Metric("gossip_refutations", "counter", "Membership updates waiting to be gossiped."),
+    Metric("gossip_queue", "gauge", "Other clusters with the same key that this server has met recently."),
     Metric("gossip_other_clusters", "gauge", "Other clusters with the same key that this server has met lately."),
     Metric("actor_restarts", "counter", "Restarts of an actor since the server was started.", _ACTOR),
     Metric("actor_handled", "counter", "Messages handled.", _ACTOR),
     Metric("mailbox_depth", "gauge", "Messages waiting in an actor's mailbox.", _ACTOR),
-    Metric("mailbox_refused", "counter", "Messages that a full mailbox turned away.", _ACTOR),
+    Metric("mailbox_refused", "counter", "Messages that were rejected because the mailbox was full.", _ACTOR),
     Metric(
         "dead_letters",
         "counter",
         "Messages that could not be delivered.",
         {"reason": "one of a fixed set of reasons"},
     ),
-    Metric("loop_lag_seconds", "gauge", "How late the event loop was within the last two seconds."),
+    Metric("loop_lag_seconds", "gauge", "How far the event loop lagged during the last two seconds."),
     Metric("storage_commit_seconds", "histogram", "Time to write and sync a transaction.", _FILE),
-    Metric("storage_bytes", "gauge", "Size of a file with its write-ahead log.", _FILE),
-    Metric("storage_errors", "counter", "Writes, checkpoints and steps of shrinking that the disk has refused."),
-    Metric("storage_failing", "gauge", "1 while the disk refuses writes, or one is stuck."),
+    Metric("storage_bytes", "gauge", "The size of a database file, including its write-ahead log.", _FILE),
+    Metric("storage_errors", "counter", "Writes, checkpoints and attempts to shrink a file that failed on the disk."),
+    Metric("storage_failing", "gauge", "1 if the disk is refusing writes, or a write is stuck."),
     Metric("store_keys", "gauge", "Keys in the store."),
-    Metric("store_bytes", "gauge", "Size of the keys and values, with 8 to 33 bytes more for each."),
-    Metric("store_quota_bytes", "gauge", "This server's `--quota`; 0 without one."),
-    Metric("store_budget_ratio", "gauge", "The share of its memory budget that the store takes; 0 without one."),
-    Metric("store_full", "gauge", "1 while the store refuses growth."),
+    Metric("store_bytes", "gauge", "The size of all keys and values, plus 8 to 33 bytes of overhead for each pair."),
+    Metric("store_quota_bytes", "gauge", "This server's `--quota`, or 0 if it has no quota."),
+    Metric(
+        "store_budget_ratio",
+        "gauge",
+        "The fraction of its memory budget that the store uses, or 0 if there is no budget.",
+    ),
+    Metric("store_full", "gauge", "1 if the store is full and refuses writes that would make it grow."),
     Metric(
         "queue_items",
         "gauge",
         "Items in the queues of replicated classes, summed over instances.",
         _QUEUE | {"state": ", ".join(QUEUE_STATES)},
     ),
-    Metric("queue_oldest_seconds", "gauge", "How long the oldest ready item has waited at least.", _QUEUE),
-    Metric("rate_limited", "counter", "Requests that `--rate-limit` turned away, wholly or in part."),
+    Metric(
+        "queue_oldest_seconds", "gauge", "A lower bound on how long the oldest ready item has been waiting.", _QUEUE
+    ),
+    Metric("rate_limited", "counter", "Requests that were fully or partly rejected by `--rate-limit`."),
     Metric("gateway_pending", "gauge", "Commands and queries in progress."),
     Metric("gateway_requests", "counter", "Read and write requests from clients."),
     Metric("gateway_forwards", "counter", "Batches of requests that other servers forwarded to this one."),
-    Metric("gateway_follower_answers", "counter", "Forwarded writes answered here, ahead of the leader's answer."),
-    Metric("local_socket_requests", "counter", "Requests that came by the local socket."),
-    Metric("gateway_refused", "counter", "Requests refused for exceeding a limit, or as invalid."),
+    Metric(
+        "gateway_follower_answers",
+        "counter",
+        "Forwarded writes that this server answered itself, before the leader's response arrived.",
+    ),
+    Metric("local_socket_requests", "counter", "Requests that arrived through the local socket."),
+    Metric("gateway_refused", "counter", "Requests that were refused because they were invalid or exceeded a limit."),
     Metric("gateway_retried", "counter", "Requests that the server retried."),
     Metric("gateway_unknown_outcomes", "counter", "Writes answered with an unknown outcome."),
-    Metric("gateway_late_answers", "counter", "Answers that came after their request had ended."),
+    Metric("gateway_late_answers", "counter", "Responses that arrived after their request had already finished."),
     Metric(
         "gateway_request_seconds",
         "histogram",
         "Duration of reads and writes, measured at this server.",
         {"kind": "read, write"},
     ),
-    Metric("gateway_watches", "gauge", "Watches that wait for a change."),
+    Metric("gateway_watches", "gauge", "Watches that are waiting for a change."),
     Metric("audit_changes", "counter", "Audited administrative changes.", {"outcome": "ok, denied, refused, unknown"}),
-    Metric("log_dropped_lines", "counter", "Lines dropped because stderr or stdout was stuck, slow or failing."),
+    Metric(
+        "log_dropped_lines",
+        "counter",
+        "Log lines that were dropped because stderr or stdout was stuck, slow or failing.",
+    ),
     Metric(
         "http_requests",
         "counter",
-        "Requests by route and class of status.",
-        {"route": "the routes of the API, else unmatched", "status": "1xx to 5xx"},
+        "HTTP requests, by route and status class.",
+        {"route": "a route of the API, or unmatched for any other path", "status": "1xx to 5xx"},
     ),
-    Metric("http_streams", "gauge", "Streams of server-sent events that are open."),
+    Metric("http_streams", "gauge", "Open streams of server-sent events."),
     Metric(
         "backup_timestamp_seconds",
         "gauge",
-        "When a backup from this server was last stored, or that at --backup-to was last up to date; 0 after a start.",
+        "When this server last stored a backup, or last found the backup at --backup-to up to date. The value is 0 "
+        "after a start.",
     ),
-    Metric("backup_failing", "gauge", "1 while the backups to --backup-to fail."),
-    Metric("backup_unshipped_seconds", "gauge", "The age of the oldest write that is not shipped to --backup-to."),
-    Metric("tls_expiry_timestamp_seconds", "gauge", "The earliest expiry of the certificate, chain, CAs and CRLs."),
-    Metric("tls_failing", "gauge", "1 while the TLS files are invalid, or a certificate or CRL is out of date."),
+    Metric("backup_failing", "gauge", "1 if backups to --backup-to are failing."),
+    Metric(
+        "backup_unshipped_seconds", "gauge", "The age of the oldest write that has not been shipped to --backup-to yet."
+    ),
+    Metric(
+        "tls_expiry_timestamp_seconds",
+        "gauge",
+        "The earliest expiry time of the certificate, its chain, the CAs and the CRLs.",
+    ),
+    Metric("tls_failing", "gauge", "1 if the TLS files are invalid, or a certificate or CRL is out of date."),
 )
 """In the order of the page; a counter's name gets _total in Prometheus' text."""
 
@@ -291,13 +346,14 @@ _HEAD: Final = """# Metrics
 
 <!-- made by make reference -->
 
-Every server serves these at `GET /metrics`, in Prometheus' text format. [Monitoring](../how-to/monitoring.md) has a
-scrape configuration, alerts and a dashboard.
+Every server exposes these metrics at `GET /metrics`, in Prometheus' text format. See
+[Monitoring](../how-to/monitoring.md) for a scrape configuration, alerts and a dashboard.
 
-A server also shows its process: `process_cpu_seconds_total`, `process_resident_memory_bytes`, `process_open_fds`,
-`process_max_fds`, `process_virtual_memory_bytes` and `process_start_time_seconds`.
+A server also reports the standard metrics for its process: `process_cpu_seconds_total`,
+`process_resident_memory_bytes`, `process_open_fds`, `process_max_fds`, `process_virtual_memory_bytes` and
+`process_start_time_seconds`.
 
-Counters start again at 0 when their actor restarts; `rate` and `increase` allow for it.
+A counter is reset to 0 when the actor that owns it restarts. Prometheus' `rate` and `increase` handle such resets.
 
 ## All metrics
 """

@@ -261,12 +261,14 @@ class Operations:
                     return answer
             if answered_by == "leader" and not self._core.leader.is_me:
                 why = await self._leaderless.why()
-                raise OperationError(Code.NO_LEADER, f"{op} needs the leader, and this server knows none: {why}")
+                raise OperationError(
+                    Code.NO_LEADER, f"{op} needs the leader, but this server does not know a leader: {why}"
+                )
             return Response(0, Code.OK, encode_payload(await handler(arguments, timeout_s)))
         except OperationError as error:
             return Response(0, error.code, b"", str(error))
         except msgspec.DecodeError as error:
-            return Response(0, Code.BAD_REQUEST, b"", f"the arguments of {op} are not understood: {error}")
+            return Response(0, Code.BAD_REQUEST, b"", f"invalid arguments for {op}: {error}")
         except AskError as error:
             return Response(0, _code_of(error), b"", error.text if isinstance(error, RemoteError) else str(error))
         except LeaveError as error:
@@ -426,7 +428,9 @@ class Operations:
             return rows
         report = why_report(view, rows)
         if report is None:
-            raise OperationError(Code.NOT_FOUND, f"no member is called {question.why!r}; 'members' lists them")
+            raise OperationError(
+                Code.NOT_FOUND, f"there is no member named {question.why!r}; run 'members' to list them"
+            )
         return report
 
     async def _rtt(self, question: RttRequest, timeout_s: float) -> Any:
@@ -442,8 +446,8 @@ class Operations:
         if raft and raft.has_last_copy:
             raise OperationError(
                 Code.REFUSED,
-                "cannot leave: replicas differ, and no other server has this one's store, which may be the right one; "
-                "see `replicas diff`, and decide with `replicas keep NAME` first",
+                "cannot leave, because the replicas differ and only this server has its version of the store, which "
+                "may be the right version. Look at `replicas diff`, and decide with `replicas keep NAME` first",
             )
         return await self._server.leave()
 
@@ -467,7 +471,7 @@ class Operations:
     async def _backup(self, request: BackupRequest, timeout_s: float) -> Any:
         page = await self._ask("raft", request, timeout_s)
         if page is None:
-            raise OperationError(Code.NOT_FOUND, "this server has no view of the store for this backup")
+            raise OperationError(Code.NOT_FOUND, "this server has no read view of the store for this backup")
         return page
 
     async def _backup_ship(self, _arguments: NoArguments, timeout_s: float) -> Any:
@@ -509,7 +513,8 @@ class Operations:
         if not (name and at and incarnation.isdecimal()):
             raise OperationError(
                 Code.BAD_REQUEST,
-                f"{arguments.target!r} is no incarnation of an actor: write NAME@INCARNATION, such as raft@1",
+                f"{arguments.target!r} does not name an incarnation of an actor: write NAME@INCARNATION, for example "
+                "raft@1",
             )
         try:
             return {"result": self._server.system.kill(name, int(incarnation))}
@@ -527,7 +532,8 @@ class Operations:
     def _faults(self) -> Faults:
         if self._server.faults is None:
             raise OperationError(
-                Code.REFUSED, "this server makes no faults on request: only a local cluster or a test can ask"
+                Code.REFUSED,
+                "this server does not inject faults on request: fault hooks are only for local clusters and tests",
             )
         return self._server.faults
 

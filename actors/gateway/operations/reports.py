@@ -256,12 +256,14 @@ def health_report(
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if raft and raft.voters and not raft.serves:
-        advice = "" if server.config.backup_to else ": give every server --backup-to, or empty data directories"
+        advice = (
+            "" if server.config.backup_to else ": start every server with --backup-to, or with an empty data directory"
+        )
         ready.append(_check("restored", ok=False, detail=NOT_RESTORED + advice))
     if raft and raft.sealed:
         ready.append(_check("seal", ok=False, detail=SEALED))
     if server.is_starting:
-        ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
+        ready.append(_check("started", ok=False, detail="this server is not listening on all its ports yet"))
     of_raft = [*raft.warnings, *_failure_warnings(raft, view)] if raft else []
     return {
         "node": server.identity.name,
@@ -285,7 +287,8 @@ def with_backups(health: Json, backups: BackupStatus, ship_every_s: float) -> Js
         warnings.append(f"backups fail: {error}")
     if backups.unshipped_s > ship_every_s + UNSHIPPED_GRACE_S:
         warnings.append(
-            f"the writes of the last {backups.unshipped_s:.0f} s are not shipped, and would be lost with all disks"
+            f"the writes of the last {backups.unshipped_s:.0f} s have not been shipped, and would be lost if all "
+            "disks were lost"
         )
     if backups.upkeep_error and (backups.unrestorable or not error):
         warnings.append(backups.upkeep_error)
@@ -314,7 +317,7 @@ def _down(raft: RaftStatus, view: MembersView) -> list[PeerStatus]:
     return [peer for peer in raft.peers if peer.id not in alive or (peer.heard_s_ago or 0) > SILENT_S or peer.stalled]
 
 
-_KEEP_ITS_DATA: Final = "its store is in dispute and may be the right one: keep its data, and see `replicas diff`"
+_KEEP_ITS_DATA: Final = "its store is in dispute and may be the right version, so keep its data and see `replicas diff`"
 
 
 def _failure_warnings(raft: RaftStatus, view: MembersView | None) -> list[str]:
@@ -332,7 +335,10 @@ def _failure_warnings(raft: RaftStatus, view: MembersView | None) -> list[str]:
     if sum(peer.voter or peer not in down for peer in raft.peers) < TOLERANT_FROM_SERVERS:
         # A drain leaves two of three pods, and the third waits for a node.
         if len(raft.voters) == 2 and any(node_of(member) != UNTAGGED for member in view.members):
-            return [*stalled, "the cluster would not survive the loss of a node: only two servers run; add a third"]
+            return [
+                *stalled,
+                "the cluster would not survive the loss of a node, because only two servers are running; add a third",
+            ]
         return stalled
     return [
         *stalled,
@@ -349,7 +355,7 @@ def _node_warnings(raft: RaftStatus, view: MembersView, down: Sequence[PeerStatu
     voters = len(raft.voters)
     return [
         f"the cluster would not survive the loss of node {node!r}, which has {up.count(node)} of the {voters} votes: "
-        "move a server to another node, of at least three"
+        "move a server to another node, and use at least three nodes"
         for node in vital_zones(up, voters)
         if node != UNTAGGED and up.count(node) > 1
     ]
@@ -364,7 +370,7 @@ def _zone_warnings(raft: RaftStatus, view: MembersView, down: Sequence[PeerStatu
     voters = len(raft.voters)
     return [
         f"the cluster would not survive the loss of zone {zone!r}, which has {up.count(zone)} of the {voters} votes: "
-        "run more servers in other zones, of at least three"
+        "run more servers in other zones, and use at least three zones"
         if zone != UNTAGGED
         else f"the cluster may not survive the loss of a zone: the tag `{TAG}` is missing on {up.count(zone)} of the "
         f"{voters} voters; set it with `tags set`"
@@ -376,9 +382,9 @@ def _tolerance_warnings(raft: RaftStatus, view: MembersView, down: Sequence[Peer
     if failure_tolerance(raft, view):
         return []
     missing = ", ".join(peer.name for peer in down if peer.voter)
-    advice = f"start or replace {missing}" if missing else "`raft peers` says why no more servers vote"
+    advice = f"start or replace {missing}" if missing else "run `raft peers` to see why the other servers do not vote"
     if missing and raft.sides:
-        advice = f"start {missing}, and replace no server before the dispute is decided"
+        advice = f"start {missing}, and do not replace any server until the dispute is decided"
     return [f"the cluster would not survive the failure of one more voter: {advice}"]
 
 
@@ -446,7 +452,7 @@ def _raft_checks(raft: RaftStatus | None, why_none: str) -> list[Json]:
         _check("leader", bool(leader), f"{leader} leads in term {raft.term}" if leader else "no leader is known"),
         _quorum_check(raft, why_none),
         _disk_check(raft),
-        _check("history", not raft.divergence, raft.divergence or "no leader contradicts what is committed"),
+        _check("history", not raft.divergence, raft.divergence or "no leader has contradicted a committed entry"),
         *([_check("replica", ok=False, detail=raft.quarantine)] if raft.quarantine else ()),
         *([_check("apply", ok=False, detail=raft.apply_error)] if raft.apply_error else []),
     ]
@@ -454,14 +460,14 @@ def _raft_checks(raft: RaftStatus | None, why_none: str) -> list[Json]:
 
 def _disk_check(raft: RaftStatus) -> Json:
     if stuck_s := raft.disk_stuck_s:
-        return _check("disk", ok=False, detail=f"a write to raft.db has not ended for {stuck_s:.0f} s")
-    return _check("disk", not raft.storage_error, raft.storage_error or "raft.db takes writes")
+        return _check("disk", ok=False, detail=f"a write to raft.db has been stuck for {stuck_s:.0f} s")
+    return _check("disk", not raft.storage_error, raft.storage_error or "raft.db accepts writes")
 
 
 def _why_no_quorum(server: Server, raft: RaftStatus, view: MembersView, why_replaced: str) -> str:
     identity = server.identity
     if not identity.cluster_id:
-        return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
+        return f"{identity.name} has not joined a cluster yet: run `status` to see what its peers answer"
     if raft.quorum:
         return ""
     return why_replaced or why_no_quorum(identity.name, raft, view, auto_recovers=server.survivor.can_auto_recover)
@@ -470,7 +476,7 @@ def _why_no_quorum(server: Server, raft: RaftStatus, view: MembersView, why_repl
 def _quorum_check(raft: RaftStatus, why_none: str) -> Json:
     because = f": {why_none}" if why_none else ""
     if not raft.voters:
-        return _check("quorum", ok=False, detail=f"this server is in no Raft configuration{because}")
+        return _check("quorum", ok=False, detail=f"this server is not in a Raft configuration{because}")
     quorum = raft.quorum
     return _check("quorum", quorum, f"{'a' if quorum else 'no'} majority of the voters answers{because}")
 
@@ -486,10 +492,14 @@ def _serving_checks(raft: RaftStatus | None, identity: Identity, why_wait: str |
     if raft is None:
         return []
     if all(peer.id != identity.id for peer in raft.peers):
-        outside = "the Raft configuration" if identity.cluster_id else "any: it has not joined a cluster yet"
+        outside = (
+            "the Raft configuration"
+            if identity.cluster_id
+            else "a Raft configuration, because it has not joined a cluster yet"
+        )
         return [
             _check("configuration", ok=False, detail=f"this server is not in {outside}"),
-            _check("applied", ok=False, detail="this server does not know what is committed"),
+            _check("applied", ok=False, detail="this server does not know which entries are committed"),
         ]
     behind = max(0, raft.commit_index - raft.applied_index)
     detail = f"{behind} committed {'entry is' if behind == 1 else 'entries are'} not applied yet"
@@ -507,7 +517,7 @@ def _vote_check(raft: RaftStatus, why_wait: str | None) -> Json:
         return _check("vote", ok=True, detail="this server votes")
     if why_wait is None:
         return _check("vote", ok=False, detail="the reconciler actor does not answer")
-    return _check("vote", not why_wait, why_wait or "this server stands by")
+    return _check("vote", not why_wait, why_wait or "this server is a standby")
 
 
 def _tls(server: Server) -> TlsStatus | None:

@@ -125,7 +125,10 @@ class Digester:
         self._stalls = self._stalls + 1 if self._now() - began >= self._stall_s else 0
         if self._stalls > 1:
             self.rested_at += REST_AFTER_STALL_S
-            _log.warning("the state is compared only once a day, since its snapshot stalls the server: see frozen_view")
+            _log.warning(
+                "the state will be compared only once a day, because taking its snapshot stalls the server: see "
+                "frozen_view"
+            )
 
     def _read_on(self) -> None:
         if self._state is not None and (digest := self._state.step()):
@@ -257,7 +260,7 @@ class Comparison:
         self._restored_index = self._state.freshness.applied_index
         if self._state.quarantine.is_resynced:
             self._state.quarantine.end()
-            _log.warning("the store is resynced from the leader's snapshot, and this server serves again")
+            _log.warning("the store was resynced from the leader's snapshot, and this server is serving again")
 
     def verify(self, report: Report) -> None:
         """Compare results and state now, and call ``report`` with the outcome."""
@@ -265,7 +268,12 @@ class Comparison:
             leadership.reports.append(report)
             self._begin_round(leadership)
         elif self._state.configuration.level < FROM_LEVEL:
-            report({"ok": False, "reason": "replicas are compared once all servers run 0.3.0 or later: see `status`"})
+            report(
+                {
+                    "ok": False,
+                    "reason": "replicas can only be compared when all servers run 0.3.0 or later: see `status`",
+                }
+            )
         else:
             report(_NOT_LEADER)
 
@@ -273,7 +281,9 @@ class Comparison:
         """End a dispute: every store that differs from that of this server, which has this name, is resynced."""
         leadership = self._lead()
         if leadership is None or name != self._state.configuration.name_of(self._state.self_id):
-            report({"ok": False, "reason": f"{name} does not lead, so it cannot resync the others: try again"})
+            report(
+                {"ok": False, "reason": f"{name} is not the leader, so it cannot resync the other servers: try again"}
+            )
         elif leadership.dispute is None:
             report({"ok": False, "reason": "no stores are in dispute, so there is nothing to decide: see `verify`"})
         else:
@@ -532,7 +542,9 @@ class Comparison:
             for server in self._state.peers
             if (states[server] != states[me] if server in states else dispute.opposes(server, me))
         ]
-        _log.warning("an operator keeps this server's store: those that differ from it are resynced")
+        _log.warning(
+            "an operator chose to keep this server's store, so the servers that differ from it will be resynced"
+        )
         differences = dict.fromkeys(losers, Difference(dispute.where, is_outvoted=True))
         return replace(verdict, differences=differences, outvoted=losers, dispute=None, is_decided=True)
 
@@ -564,4 +576,4 @@ class Comparison:
 
 
 _UNDECIDED: Final = {"ok": False, "reason": "the leader could not read its own store: see its log"}
-_NOT_LEADER: Final = {"ok": False, "reason": "the leader changed while the replicas were compared: try again"}
+_NOT_LEADER: Final = {"ok": False, "reason": "the leader changed while the replicas were being compared: try again"}

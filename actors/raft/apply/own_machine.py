@@ -20,8 +20,9 @@ from transport.util.text import text_of
 
 MARK_FILE: Final = "applying"
 WAY_OUT: Final = (
-    "Every server applies that entry, also after a restart: change the class so that it answers the command, and "
-    f"restart each server with it ({MANUAL}/reference/recovery.md#a-command-hangs-or-ends-the-process)"
+    "Every server applies that entry, even after a restart. Change the class so that it returns a result for the "
+    "command, and restart each server with the new code "
+    f"({MANUAL}/reference/recovery.md#a-command-hangs-or-ends-the-process)"
 )
 _MARK: Final = b"%20d\n"
 
@@ -45,8 +46,8 @@ class EntryMark:
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             if index := int(os.pread(self._descriptor, len(_MARK % 0), 0)):
                 _log.error(
-                    "the last run ended while the state machine applied entry %d: one of its commands may hang, exit "
-                    "or crash. %s",
+                    "the previous run stopped while the state machine was applying entry %d, so one of that entry's "
+                    "commands may hang, exit or crash. %s",
                     index,
                     WAY_OUT,
                 )
@@ -61,7 +62,7 @@ class EntryMark:
     def explain(self) -> str:
         """What holds the event loop up, if it is a command. Another thread calls this."""
         index = self._index
-        return f"the state machine has not finished entry {index}, and may hang. {WAY_OUT}" if index else ""
+        return f"the state machine has not finished entry {index}, and may be hanging. {WAY_OUT}" if index else ""
 
     def close(self) -> None:
         """Close the file, and leave its content."""
@@ -112,7 +113,7 @@ class _InitialState:
             machine.time_ms = 0
         # The lengths, since equal states may give their parts in another order.
         if sum(map(len, machine.snapshot())) > sum(map(len, self.chunks)):
-            raise ValueError("its restore does not replace the whole state")
+            raise ValueError("its restore method does not replace the whole state")
         self.is_left = False
 
 
@@ -154,8 +155,8 @@ class OwnMachines:
                 beginning.go_back(inner)
             except Exception as error:
                 raise ReusedMachineError(
-                    f"the factory returns the same {type(inner).__name__} again, which cannot be emptied "
-                    f"({text_of(error)}): restart the program, and let the factory make a new object each time"
+                    f"the factory returned the same {type(inner).__name__} again, and that object cannot be emptied "
+                    f"({text_of(error)}). Change the factory to create a new object each time, and restart the program"
                 ) from error
         return inner
 

@@ -74,11 +74,11 @@ class Replays:
         """Note that a read, a digest or a snapshot has met a damaged page; returns a line as `failed` does."""
         self.index, self._furthest = max(self.index, applied), max(self._furthest, applied)
         self._why, self._failed_at = str(DamagedPageError()), now
-        return f"{self._why}: this server drops its state and replays its log. Have the machine's memory tested"
+        return f"{self._why}: this server drops its state and replays its log. Test the machine's memory for faults"
 
     def error(self, applied: int) -> str:
         """Why this server is not healthy; "" once it has got past the entries that failed."""
-        return f"{self._why}; this server replays its log and tries again" if applied < self._furthest else ""
+        return f"{self._why}; this server is replaying its log to try again" if applied < self._furthest else ""
 
     def warnings(self, now: float) -> list[str]:
         """A line about a recent replay."""

@@ -127,7 +127,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         known = self.get(server.id)
         if kind == "add_standby":
             if known is not None:
-                raise ChangeRefusedError(f"{server.name} is in the configuration already")
+                raise ChangeRefusedError(f"{server.name} is already in the configuration")
             new = [*self.servers, replace(server, voter=False)]
         elif known is None:
             raise ChangeRefusedError(f"{server.name or server.id} is not in the configuration")
@@ -168,7 +168,7 @@ _decode = decoder(Configuration)
 def checked(servers: Sequence[Server]) -> tuple[Server, ...]:
     """These servers, ordered by id. Raises ChangeRefusedError if they make no configuration."""
     if len(servers) > SERVERS_MAX:
-        raise ChangeRefusedError(f"a configuration holds at most {SERVERS_MAX} servers")
+        raise ChangeRefusedError(f"a configuration can have at most {SERVERS_MAX} servers")
     if not any(s.voter for s in servers):
         raise ChangeRefusedError("a configuration needs at least one voter")
     addresses = [s.address for s in servers]
@@ -176,7 +176,7 @@ def checked(servers: Sequence[Server]) -> tuple[Server, ...]:
         if not server.id or not server.address:
             raise ChangeRefusedError("a server needs an id and an address")
         if addresses.count(server.address) > 1:
-            raise ChangeRefusedError(f"two servers with the address {server.address}")
+            raise ChangeRefusedError(f"two servers have the address {server.address}")
     return tuple(sorted(servers, key=lambda s: s.id))
 
 

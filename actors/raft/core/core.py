@@ -466,7 +466,10 @@ class RaftCore:
             self._step_down(state.engine.term)
             return
         if self.stuck_disk.must_hand_over():
-            _log.warning("handing over the leadership: this server's disk is stuck, and those of a majority are not")
+            _log.warning(
+                "handing over the leadership, because this server's disk is stuck while a majority of the servers "
+                "have working disks"
+            )
             self.abdicate(state.now)
             return
         self.handover.tick()

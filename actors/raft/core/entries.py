@@ -53,7 +53,7 @@ def wrapped_bytes_max(level: int) -> int:
 def check_size(data: bytes) -> None:
     """Raise EntryTooLargeError unless the entry may be proposed."""
     if len(data) > ENTRY_BYTES_MAX:
-        raise EntryTooLargeError(f"an entry of {len(data)} bytes is more than {ENTRY_BYTES_MAX}")
+        raise EntryTooLargeError(f"an entry of {len(data)} bytes is over the limit of {ENTRY_BYTES_MAX}")
 
 
 def encode_commands(commands: Sequence[bytes], time_ms: int = 0, wall_ms: int = 0) -> bytes:
@@ -95,10 +95,10 @@ def decode_commands(data: bytes) -> list[bytes]:
         try:
             return _decode_batch(memoryview(data)[_STAMPED_FROM if kind == _STAMPED else _COMMANDS_FROM :])
         except ValueError as error:
-            raise ForeignEntryError(f"an entry's commands do not decode: {error}") from None
+            raise ForeignEntryError(f"cannot decode the commands of an entry: {error}") from None
     if kind in (NO_OP, CONFIGURATION):
         return []
-    raise ForeignEntryError(f"an entry of kind {kind!r} is not one of ours")
+    raise ForeignEntryError(f"an entry has the unknown kind {kind!r}")
 
 
 def batches(proposals: Sequence[tuple[int, bytes]]) -> list[Sequence[tuple[int, bytes]]]:

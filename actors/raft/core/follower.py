@@ -76,8 +76,8 @@ class Follower:
         if level != self._foreign_level:
             self._foreign_level = level
             _log.error(
-                "%s leads a cluster at level %d, and this release knows level %d: this server takes nothing of the log "
-                "until it is started with the release of the others",
+                "%s leads a cluster at level %d, but this release only supports level %d. This server cannot accept "
+                "log entries until you start it with the same release as the other servers",
                 self._state.configuration.name_of(leader),
                 level,
                 self._state.known_level,
@@ -89,7 +89,7 @@ class Follower:
         if leader in state.divergence.leaders:
             return
         if not _is_contiguous(append):
-            _log.warning("dropped an append of %s whose entries are not a run of indexes", leader)
+            _log.warning("dropped an append from %s, because its entries do not have consecutive indexes", leader)
             return
         end = append.prev_index + len(append.entries)
         if (self.is_paused or self.room_bytes < 0) and end > state.journal.last_index:

@@ -397,8 +397,8 @@ class Leader:
         acknowledged = self._state.engine.match_index[peer]
         if end < acknowledged:
             _log.critical(
-                "%s has lost entries %d to %d, which it had acknowledged: its data directory was put back from an "
-                "older copy, or its disk did not keep what it had synced. They are sent again",
+                "%s has lost entries %d to %d, which it had acknowledged. Either its data directory was replaced "
+                "with an older copy, or its disk lost synced data. The entries are being sent again",
                 self._state.configuration.name_of(peer),
                 end + 1,
                 acknowledged,
@@ -471,8 +471,8 @@ class Leader:
         name, cluster_level = state.configuration.name_of(peer), state.configuration.level
         if level < cluster_level:
             _log.warning(
-                "%s takes nothing of the log: its release knows level %d, and the cluster is at level %d; start it "
-                "with the release of the others",
+                "%s cannot accept log entries, because its release only supports level %d and the cluster is at "
+                "level %d. Start it with the same release as the other servers",
                 name,
                 level,
                 cluster_level,

@@ -88,7 +88,7 @@ class MembershipChanges:
         level = min([state.known_level, *(progress.level for progress in self._leader.progress.values())])
         if level > state.configuration.level and not self._why_not_now():
             self._append(self._raised(state.configuration.level, level))
-            _log.info("the cluster is at level %d from now on: every server knows it", level)
+            _log.info("the cluster is at level %d from now on, because every server supports that level", level)
 
     def record(self, dispute: Dispute | None) -> None:
         """Put a dispute, or its end, into the configuration, unless no change may be made now."""
@@ -164,7 +164,7 @@ class MembershipChanges:
     def _why_not(self, change: Configure) -> str:
         state = self._state
         if change.base_index != state.configurations.latest_index:
-            return "the configuration has changed meanwhile"
+            return "the configuration has changed in the meantime"
         if change.id == state.self_id and change.kind in ("remove", "demote"):
-            return "a leader does not take away its own vote: transfer leadership first"
+            return "a leader cannot remove its own vote: transfer leadership first"
         return ""

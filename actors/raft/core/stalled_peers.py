@@ -101,7 +101,7 @@ class StalledPeers:
         if match >= lag.goal:
             if lag.is_stalled and (match >= commit or lag.behind_s <= self._stuck_s):
                 lag.is_stalled = False
-                _log.info("%s stores entries again, and has caught up", state.configuration.name_of(peer))
+                _log.info("%s is storing entries again, and has caught up", state.configuration.name_of(peer))
             lag.goal, lag.behind_s = commit, 0.0
 
     def _is_overdue(self, progress: Progress) -> bool:
@@ -113,7 +113,8 @@ class StalledPeers:
     def _stall(self, peer: str, lag: Lag) -> None:
         lag.is_stalled = True
         _log.warning(
-            "%s counts as failed: it answers, but stays %d entries behind a majority that stores them; check its disk",
+            "%s counts as failed: it answers, but stays %d entries behind a majority that has stored them; check its "
+            "disk",
             self._state.configuration.name_of(peer),
             self._state.engine.commit - lag.match,
         )

@@ -21,14 +21,15 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-Most programs meet only the limits of the first table, and the memory of their servers ([sizing](../how-to/sizing.md)).
-The third column says what happens beyond a limit:
+You will probably meet only the limits of the first table, and the memory of your servers
+([sizing](../how-to/sizing.md)). The third column says what happens when you exceed a limit:
 
-- *refused*: nothing was done, and one line names the limit. A program gets `TooLarge`, `BadRequest` or `Refused`, a
-  command ends with exit code 1 or 2, HTTP answers 400, 409 or 413.
-- *turned away*: the server is busy, try again later. A program gets `Overloaded`, HTTP answers 503.
+- *refused* means that nothing was done, and that the message names the limit. A program gets `TooLarge`, `BadRequest`
+  or `Refused`, a command exits with code 1 or 2, and HTTP answers 400, 409 or 413.
+- *turned away* means that the server is busy, so you can try again later. A program gets `Overloaded`, and HTTP
+  answers 503.
 
-1 KiB is 1,024 bytes, 1 MiB is 1,024 KiB. Texts are counted as UTF-8."""
+1 KiB is 1,024 bytes, and 1 MiB is 1,024 KiB. Text is counted in bytes of UTF-8."""
 
 
 def _count(number: float) -> str:
@@ -84,7 +85,7 @@ SECTIONS: Final = {
             "indexes of a table",
             _count,
             "storage.kv.state.indexes INDEXES_MAX",
-            "lookups in a further one scan the table",
+            "lookups in further indexes scan the table",
         ),
         Limit("items of a row's indexed list", _count, "storage.kv.messages.index_entries ROW_ITEMS_MAX", "refused"),
         Limit(
@@ -108,10 +109,10 @@ SECTIONS: Final = {
             "the oldest changes are dropped: `Compacted`, HTTP 410",
         ),
         Limit(
-            "leases; each holder of a lock has one, and each program that waits for it",
+            "leases; each program that holds a lock or waits for it uses a lease",
             _count,
             "storage.kv.state.leases LEASES_MAX",
-            "refused until one ends",
+            "refused until a lease expires or is revoked",
         ),
     ),
     "Keys and values": (
@@ -126,81 +127,56 @@ SECTIONS: Final = {
             "backups that read one server at a time",
             _count,
             "actors.raft.apply.backups VIEWS_MAX",
-            "one of them starts over",
-        ),
-        Limit(
-            "long calls of replicated classes for which one server keeps the state in which they began",
-            _count,
-            "storage.kv.state.read_views CALL_VIEWS_MAX",
-            "further ones read the history, and start over if that is compacted",
-        ),
-        Limit(
-            "changes that a server undoes to get back to that state",
-            _count,
-            "storage.kv.state.read_views UNDONE_CHANGES_MAX",
-            "the call reads the history",
-        ),
-        Limit(
-            "past states that a server keeps for ranges and lists in progress",
-            _count,
-            "storage.kv.state.read_views VIEWS_MAX",
-            "the one that was read least recently is dropped",
-        ),
-        Limit(
-            "kept states above which a new list gets none",
-            _count,
-            "storage.kv.state.read_views LIST_VIEWS_MAX",
-            "its later pages read the history",
-        ),
-        Limit(
-            "clients whose rate a server remembers",
-            _count,
-            "actors.gateway.admission.rate_limit CLIENTS_MAX",
-            "the one that was quiet for longest is forgotten",
+            "one of the backups starts again",
         ),
         Limit("the file of `kv txn`", _size, "commands.kv TXN_TEXT_BYTES_MAX", "refused"),
         Limit(
             "keys in one page of a list",
             _count,
             "storage.kv.messages.protocol LIST_LIMIT_MAX",
-            "a `Client` asks for more pages itself; over HTTP `next` says where to go on; `kv list` refuses it",
+            "a `Client` asks for more pages, HTTP returns `next`, and `kv list` refuses a larger limit",
         ),
         Limit(
             "keys and values in one page of a list",
             _size,
             "storage.kv.messages.protocol LIST_BYTES_MAX",
-            "the page ends after the pair that exceeds it; `next` says where to go on",
+            "the page ends after the pair that exceeds it; `next` says where to continue",
         ),
         Limit(
             "keys that one page of `list_down` skips because they are newer than `until`",
             _count,
             "storage.kv.messages.protocol LIST_PASSED_MAX",
-            "the page ends, perhaps empty; `next` says where to go on",
+            "the page ends, perhaps empty; `next` says where to continue",
         ),
         Limit(
             "changes in a history that goes back beyond `--history-age`",
             _count,
             "storage.kv.state.history CHANGES_MAX",
-            "the oldest are dropped",
+            "the oldest changes are dropped",
         ),
-        Limit("the size of such a history", _size, "storage.kv.state.history BYTES_MAX", "the oldest are dropped"),
+        Limit(
+            "the size of a history that goes back beyond `--history-age`",
+            _size,
+            "storage.kv.state.history BYTES_MAX",
+            "the oldest changes are dropped",
+        ),
         Limit(
             "dropped history that is kept for shipping",
             _size,
             "storage.kv.state.history HELD_BYTES_MAX",
-            "a new base is made",
+            "the leader makes a new full backup",
         ),
         Limit(
             "fields of one table that get a column in an [export for SQL](../how-to/sql.md)",
             _count,
             "commands.exports.database FIELD_COLUMNS_MAX",
-            "the others are JSON in `_rest`",
+            "the other fields are stored as JSON in `_rest`",
         ),
         Limit(
             "deleted keys that a server remembers from before its history",
             _count,
             "storage.kv.state.tombstones TOMBSTONES_MAX",
-            "adjacent ones are merged into a range; a watch in it that resumes from before the deletes is `Compacted`",
+            "neighbouring keys are merged into a range, where a watch from before the deletes gets `Compacted`",
         ),
     ),
     "Keys and leases through etcd's API": (
@@ -221,18 +197,6 @@ SECTIONS: Final = {
             _count,
             "storage.kv.messages.etcd_protocol VISITS_MAX",
             "the others follow at further revisions, before the answer; refused with `prev_kv`",
-        ),
-        Limit(
-            "values below 17 KiB that one step of a delete removes, together",
-            _size,
-            "storage.kv.etcd.etcd_commands STEP_VALUE_BYTES_MAX",
-            "the other keys follow in further steps",
-        ),
-        Limit(
-            "index entries of the rows that one step of a delete, of expiry or of a lease's end removes",
-            _count,
-            "storage.kv.state.indexes STEP_ENTRIES_MAX",
-            "the other rows follow in further steps",
         ),
         Limit(
             "keys that a transaction compares, reads and deletes",
@@ -259,19 +223,18 @@ SECTIONS: Final = {
             "further events of that revision have no `prev_kv`",
         ),
         Limit("keys that `move` loads at once", _count, "storage.kv.messages.etcd_protocol LOAD_KEYS_MAX", "refused"),
-        Limit("shortest TTL of a lease", _time, "storage.kv.messages.etcd_protocol TTL_MIN_S", "it is made this long"),
+        Limit(
+            "shortest TTL of a lease",
+            _time,
+            "storage.kv.messages.etcd_protocol TTL_MIN_S",
+            "the TTL is raised to the limit",
+        ),
         Limit("longest TTL of a lease, in seconds", _count, "storage.kv.messages.etcd_protocol TTL_MAX_S", "refused"),
         Limit(
             "large deletes that the cluster finishes by itself at a time",
             _count,
             "storage.kv.etcd.etcd_commands SWEEPS_MAX",
-            "a further one stops if the server that was asked dies",
-        ),
-        Limit(
-            "keys in each later step of such a delete",
-            _count,
-            "storage.kv.etcd.etcd_commands SWEPT_KEYS_MAX",
-            "the others follow in further steps",
+            "a further delete stops if the server that you asked dies",
         ),
         Limit("keys that `timetolive` lists", _count, "storage.kv.etcd.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
@@ -287,7 +250,7 @@ SECTIONS: Final = {
             "characters by which an index orders a string",
             _count,
             "storage.kv.messages.index_entries TEXT_CHARS_MAX",
-            "the rest counts only for equality",
+            "further characters do not affect the order",
         ),
         Limit(
             "digits of an indexed int",
@@ -306,25 +269,19 @@ SECTIONS: Final = {
             "a consumer's functions that hang",
             _count,
             "quorate.replicated.workers.overdue HUNG_MAX",
-            "it takes no items",
+            "the consumer takes no more items",
         ),
         Limit(
             "hung copies of one job in a process",
             _count,
             "quorate.replicated.workers.overdue COPIES_MAX",
-            "further attempts there fail",
-        ),
-        Limit(
-            "quick items taken in one request",
-            _count,
-            "quorate.replicated.workers.consumers TAKEN_MAX",
-            "the others wait",
+            "further attempts in that process fail",
         ),
         Limit(
             "pause before an item's retry",
             _time,
             "quorate.replicated.workers.failures PAUSE_MAX_S",
-            "it grows no more",
+            "the pause stops growing",
         ),
         Limit(
             "characters of a failed item's error",
@@ -333,46 +290,16 @@ SECTIONS: Final = {
             "cut off",
         ),
         Limit(
-            "calls in one commit",
-            _count,
-            "quorate.replicated.calls.batchers BATCH_CALLS_MAX",
-            "the others go into the next commit",
-        ),
-        Limit(
-            "direct commands, or queries, of an instance in one process",
-            _count,
-            "quorate.replicated.calls.batchers DIRECT_CALLS_MAX",
-            "calls share batches",
-        ),
-        Limit(
-            "time for which a slow batch of calls holds up the next one",
+            "time for which a slow batch of calls delays the next batch",
             _time,
             "quorate.replicated.calls.batchers LEASE_MAX_S",
-            "both run at once",
+            "both batches run at the same time",
         ),
         Limit(
             "long calls of an instance that an event loop begins at once",
             _count,
             "quorate.replicated.calls.batchers LONG_CALLS_MAX",
-            "the others wait, for up to half their time",
-        ),
-        Limit(
-            "instances whose rows a client caches",
-            _count,
-            "quorate.replicated.calls.runner CACHED_INSTANCES_MAX",
-            "the one that was unused for longest is dropped",
-        ),
-        Limit(
-            "cached rows of an instance",
-            _count,
-            "quorate.replicated.transactions.snapshot CACHED_ROWS_MAX",
-            "rows are fetched again",
-        ),
-        Limit(
-            "the size of those rows",
-            _size,
-            "quorate.replicated.transactions.snapshot CACHED_BYTES_MAX",
-            "rows are fetched again",
+            "further calls wait for up to half of their timeout",
         ),
         Limit(
             "instances of which a client keeps a copy for `stale`",
@@ -381,28 +308,16 @@ SECTIONS: Final = {
             "`stale` asks a server",
         ),
         Limit(
-            "the size of all those copies",
+            "the size of all copies for `stale` in one client",
             _size,
             "quorate.replicated.following.local_copy COPIES_BYTES_MAX",
             "rows are fetched again",
         ),
         Limit(
-            "calls that have reserved rows of one instance after a conflict",
-            _count,
-            "storage.kv.tables.reservations RESERVATIONS_MAX",
-            "further ones wait and try again",
-        ),
-        Limit(
-            "rows and ranges in one reservation",
-            _count,
-            "storage.kv.tables.reservations RESERVED_RANGES_MAX",
-            "the closest are joined, with the rows between them",
-        ),
-        Limit(
-            "the time that such a reservation lasts",
+            "time for which a call reserves rows after a conflict",
             lambda ms: _time(ms / 1000),
             "storage.kv.tables.reservations HOLD_MAX_MS",
-            "others may write again",
+            "other calls may write those rows again",
         ),
     ),
     "Locks, leases and sessions": (
@@ -419,16 +334,10 @@ SECTIONS: Final = {
             "refused",
         ),
         Limit(
-            "keys deleted in one step when their lease ends",
-            _count,
-            "storage.kv.state.leases ENDED_KEYS_MAX",
-            "the others follow in further steps",
-        ),
-        Limit(
             "client sessions (each write is applied once)",
             _count,
             "storage.sessions SessionLimits.sessions_max",
-            "the one that wrote longest ago is dropped; its client opens another by itself",
+            "the least recently used session expires, and its client opens a new session",
         ),
     ),
     "Requests to a server": (
@@ -443,7 +352,7 @@ SECTIONS: Final = {
             "the writes of a `Client` that wait for an answer, together; the same for its reads",
             _size,
             "transport.limits BYTES_UNDER_WAY_MAX",
-            "further ones wait in the client",
+            "further requests wait in the client",
         ),
         Limit(
             "time that a server spends on a request, whatever its `timeout`",
@@ -474,7 +383,7 @@ SECTIONS: Final = {
             "large writes that a server replicates at a time; the last one may exceed it",
             _size,
             "actors.gateway.admission.request_limits GatewayLimits.write_window_bytes",
-            "further ones queue; an unanswered write frees its room after 0.5 s",
+            "further writes wait; an unanswered write frees its room after 0.5 s",
         ),
         Limit(
             "pages of lists that a server reads at the same time",
@@ -492,7 +401,7 @@ SECTIONS: Final = {
             "answers that wait for all slow clients",
             _size,
             "transport.limits LinkLimits.all_unread_bytes_max",
-            "as above; half of the room is kept for clients that are not slow",
+            "their reads are turned away; half of the room is kept for clients that are not slow",
         ),
         Limit(
             "connections to the local socket",
@@ -500,8 +409,18 @@ SECTIONS: Final = {
             "transport.limits LinkLimits.local_connections_max",
             "further calls go to the port",
         ),
-        Limit("those of one client", _count, "transport.client.local_route CONNECTIONS_MAX", "as above"),
-        Limit("a request by the local socket", _size, "transport.local_socket LOCAL_BYTES_MAX", "it goes to the port"),
+        Limit(
+            "connections of one client to the local socket",
+            _count,
+            "transport.client.local_route CONNECTIONS_MAX",
+            "further calls go to the port",
+        ),
+        Limit(
+            "a request by the local socket",
+            _size,
+            "transport.local_socket LOCAL_BYTES_MAX",
+            "the request goes to the port",
+        ),
         Limit(
             "operators' requests in progress, such as `status`",
             _count,
@@ -520,13 +439,13 @@ SECTIONS: Final = {
             "lease renewals in progress by etcd's API; one stream gets a quarter",
             _count,
             "actors.etcd.keys RENEWALS_MAX",
-            "each stream has one at a time, and further ones wait",
+            "each stream renews one lease at a time",
         ),
         Limit(
             "events that wait for slow watchers of etcd's API",
             _size,
             "actors.etcd.feed HELD_BYTES_MAX",
-            "those watchers go on from the history",
+            "those watchers continue from the history",
         ),
         Limit("waiting Lock and Election calls of etcd's API", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
@@ -555,8 +474,6 @@ SECTIONS: Final = {
         ),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
         Limit("the headers of a gRPC request", _size, f"{_GRPC} HEADER_BYTES_MAX", "the connection is closed"),
-        Limit("CONTINUATION frames of those headers", _count, f"{_GRPC} CONTINUATIONS_MAX", "the connection is closed"),
-        Limit("settings in a frame of HTTP/2", _count, f"{_GRPC} SETTINGS_MAX", "the connection is closed"),
         Limit(
             "HTTP/2 pings, resets and settings in a burst",
             _count,
@@ -564,7 +481,7 @@ SECTIONS: Final = {
             "they are read slowly",
         ),
         Limit(
-            "such frames from one host per second, after a burst",
+            "HTTP/2 pings, resets and settings from one host per second, after a burst",
             _count,
             f"{_GRPC} CONTROL_FRAMES_PER_S",
             "the client waits",
@@ -578,7 +495,12 @@ SECTIONS: Final = {
             f"{_GRPC} WAITING_CALLS_MAX",
             "turned away",
         ),
-        Limit("calls of `grpc.health.v1`, besides those", _count, f"{_GRPC} HEALTH_CALLS_MAX", "turned away"),
+        Limit(
+            "calls of `grpc.health.v1`, which are counted separately",
+            _count,
+            f"{_GRPC} HEALTH_CALLS_MAX",
+            "turned away",
+        ),
         Limit(
             "connections to a server's HTTP, or its `--etcd`; at most a quarter of its open files",
             _count,
@@ -596,7 +518,7 @@ SECTIONS: Final = {
         Limit("servers in the Raft configuration", _count, "actors.raft.core.configuration SERVERS_MAX", "refused"),
         Limit("`--bootstrap-expect`", _count, "actors.config BOOTSTRAP_EXPECT_MAX", "refused"),
         Limit("servers of `cluster up`", _count, "commands.local_cluster SERVERS_MAX", "refused"),
-        Limit("members of a cluster", _count, "actors.gossip.state MEMBERS_MAX", "new ones cannot join"),
+        Limit("members of a cluster", _count, "actors.gossip.state MEMBERS_MAX", "new servers cannot join"),
         Limit("characters of a server's name", _count, "actors.gossip.member NAME_CHARS_MAX", "refused"),
         Limit("characters of an address", _count, "actors.gossip.member ADDRESS_CHARS_MAX", "refused"),
         Limit(
@@ -713,48 +635,55 @@ def _memory() -> str:
     return f"""
 ## Memory
 
-Each client gets only a share of a server's memory.
+Requests and answers take memory in a server, in addition to the store. Each client gets only a share of that memory,
+so that one client cannot make the server run out.
 
-A client is a token, or an IP address where there are no tokens. At Quorate's own port it is a limited key file with
-all its connections, or else one connection. Key files with the same role and prefixes are one client.
+Over HTTP and etcd's API, each token counts as one client, or each IP address if the server has no tokens. At Quorate's
+own port, all connections with the same limited key file count as one client, and so do key files with the same role and
+prefixes. Any other connection to that port is a client of its own.
 
 | what | all clients | one client |
 |---|---|---|
 {table}
 | **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
 
-A server reaches this sum only if clients exhaust all these limits at once. The store [comes on
-top](../how-to/sizing.md#memory). The manifest for Kubernetes requests this sum and the memory for a million small keys.
+A server reaches this sum only if its clients exhaust all these limits at the same time. The store
+[needs memory too](../how-to/sizing.md#memory). The manifest for Kubernetes requests this sum, plus the memory for a
+million small keys.
 
-- Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
-  turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.
-- A gRPC stream that sends ahead beyond its client's share of that room ends with `RESOURCE_EXHAUSTED`.
-- Bodies and answers of up to {_size(SMALL_BYTES)} count as small. They never wait for large ones, which get at most
-  three quarters of each limit.
-- A long range is read at one revision, as the client takes it. Only gRPC limits its size,
-  to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
-- A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
-  while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
-- When a server has been behind with reading its own port for 0.2 s, as when its loop stands still, a client that gets
-  64 KiB further ahead has to wait. If the process grows by 128 MiB meanwhile, all clients and new connections wait
-  until it has caught up. A thread sees to that, so it does not act while a C extension keeps Python's interpreter
-  lock.
-- When unread requests at Quorate's own port exceed their limit, the connections with the most are dropped, and the log
-  names them. A `Client` connects again and repeats its calls. The server looks ten times a second, less often with
-  thousands of connections, and what arrives in between comes on top.
-- The limits on commands in progress, watches and calls at one server have a reserve of one eighth. It is for clients
-  that hold at most a sixteenth of the limit, so one client cannot shut the others out.
+Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits until its client's share has room. HTTP
+turns the request away after {_time(TIMEOUT_MAX_S)} of waiting, and gRPC turns it away when the room for unread calls is
+full. A gRPC stream that sends more than its client's share of that room fails with `RESOURCE_EXHAUSTED`. Bodies and
+answers of up to {_size(SMALL_BYTES)} never wait for larger ones, because large bodies and answers get at most three
+quarters of each limit.
+
+The server reads a long range at one revision, as fast as the client takes the answer. Only gRPC limits the size of the
+range, to 2 GiB. If the server loses that revision in the meantime, the call fails and you can repeat it.
+
+A client may read slowly. But if it reads nothing of an answer for {_time(STALL_S)}, the server drops the connection,
+and logs a line such as `dropped the client token:viewer at 10.0.0.7`. While memory is short, the server waits for only
+{_time(CROWDED_STALL_S)}.
+
+Clients can also send to Quorate's own port faster than the server reads. When the server has been behind for 0.2 s, it
+pauses each client that gets another 64 KiB ahead. If the process grows by 128 MiB in that time, the server pauses all
+clients until it has caught up. This does not work while a C extension holds Python's interpreter lock. If the unread
+requests exceed their limit anyway, the server drops the connections with the most unread bytes and logs them. A
+`Client` then connects again and repeats its calls. The server checks this up to ten times a second, so the memory can
+exceed the limit by what arrives between two checks.
+
+The limits on commands in progress, watches and calls at one server have a reserve of one eighth. Only clients that hold
+at most a sixteenth of the limit may use the reserve, so one client cannot shut the others out.
 
 ### What is not limited per client
 
-- ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, in one thread for all incoming
-  connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
-  handshakes, which needs no key.
-- All writes share one log. A client that writes large values as fast as the disks take them delays others' writes, by
-  up to 0.3 s in `make neighbours`, or twice that on a slow host. The delay grows if the client loads several servers at
-  once. `--rate-limit` counts requests, not bytes.
-- At Quorate's own port each client has its own queue for large writes. Over HTTP and etcd's API all tokens share one
-  queue for each size, within a factor of two. So a bulk load delays another token's writes of the same size.
-- A client with an unlimited key file, or of a server without keys, gets another share with each connection.
+- ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, and does that in one thread for
+  all incoming connections. So a client that floods a server over dozens of connections can slow the other clients down.
+  A flood of handshakes can do that too, and needs no key.
+- All writes share one log, and `--rate-limit` counts requests instead of bytes. A client that writes large values as
+  fast as the disks take them delays the writes of other clients by up to 0.3 s, as measured by `make neighbours`. The
+  delay doubles on a slow host, and grows if the client sends to several servers at the same time.
+- At Quorate's own port, each client has its own queue for large writes. Over HTTP and etcd's API, all tokens share one
+  queue for writes of a similar size, so a bulk load delays another token's writes of about the same size.
+- A client with an unlimited key file, or a client of a server without keys, gets another share with each connection.
 
-So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""
+For these reasons, give a program that you do not trust a token for HTTP or etcd's API, and not a key file."""

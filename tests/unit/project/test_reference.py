@@ -69,6 +69,9 @@ MET_BY_NOBODY = {
     "UNSCREENED_BYTES_MAX",
 }
 """Limits of what servers say to each other, or that others in the table keep everybody from."""
+TUNING = {"CONTINUATIONS_MAX", "SETTINGS_MAX", "ENDED_KEYS_MAX", "TAKEN_MAX", "SWEPT_KEYS_MAX", "STEP_ENTRIES_MAX"}
+TUNING |= {"STEP_VALUE_BYTES_MAX", "BATCH_CALLS_MAX", "DIRECT_CALLS_MAX", "RESERVATIONS_MAX", "RESERVED_RANGES_MAX"}
+"""Sizes of steps and batches, on which no user acts."""
 OF_OLD_LEVELS = {"FIRST_SESSIONS_MAX", "OLD_COMMAND_BYTES_MAX", "OLD_VALUE_BYTES_MAX"}
 """docs/reference/levels.md has these."""
 
@@ -80,7 +83,7 @@ def test_the_table_of_limits_leaves_none_out() -> None:
     for module in {name.split()[0] for name in listed}:
         text = (ROOT / f"{module.replace('.', '/')}.py").read_text("utf-8")
         there = re.findall(r"^([A-Z][A-Z_]*_MAX(?:_M?S)?)\b.* = ", text, re.MULTILINE)
-        defined |= {f"{module} {name}" for name in there if name not in MET_BY_NOBODY | OF_OLD_LEVELS}
+        defined |= {f"{module} {name}" for name in there if name not in MET_BY_NOBODY | TUNING | OF_OLD_LEVELS}
     assert sorted(defined - listed) == [], "scripts/limits_reference.py"
 
 

@@ -30,21 +30,23 @@ _FINISH_S = 1.0
 
 
 class Client(TransportClient):
-    """A client of a cluster, for asyncio programs.
+    """A client for asyncio programs, which connects to a cluster.
 
         async with Client("10.0.0.1:7946", "10.0.0.2:7946", key="cluster.key") as client:
             await client.kv.put("greeting", "hello")
 
-    It needs the address of one server and finds the others.  `kv` is the key-value store; `propose` and `read` are for
-    a state machine of your own.  Many tasks can use one client at the same time.
+    The client needs the address of only one server, and discovers the others. Use `kv` for the key-value store, or
+    `propose` and `read` if the cluster runs your own state machine. Many tasks can use one client at the same time.
 
-    addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.  Without any, it takes
-    QUORATE_ADDRESS, or else 127.0.0.1:7946; `key` then defaults to QUORATE_KEY or QUORATE_KEY_TEXT.
-    key: the path of the cluster's key file, or of a client's.
-    timeout_s: how long a call may take with all its retries, unless the call has a `timeout_s` of its own.
-    exactly_once: send a write again when its answer is lost; the servers apply it only once.  With False, such a write
-    raises OutcomeUnknown.
-    limits: how calls are batched.  The defaults suit most programs.
+    addresses: The servers, each as HOST:PORT. Give several, so that the client can start while one server is down. If
+        you give none, the client uses QUORATE_ADDRESS, or 127.0.0.1:7946 if that is not set. In that case, `key`
+        defaults to QUORATE_KEY or QUORATE_KEY_TEXT.
+    key: The path of the cluster's key file, or of a client key file.
+    timeout_s: How many seconds a call may take, including all retries. A call can override this with its own
+        `timeout_s`.
+    exactly_once: If true, the client sends a write again when the response is lost, and the servers apply the write
+        only once. If false, such a write raises OutcomeUnknown.
+    limits: Controls how calls are batched. The defaults suit most programs.
 
     Every call raises a ClientError when it fails.
     """
@@ -66,44 +68,53 @@ class Client(TransportClient):
 
     @cached_property
     def kv(self) -> KeyValue:
-        """The calls of the key-value store."""
+        """The key-value store, as in `await client.kv.get("greeting")`."""
         return KeyValue(self)
 
     def lease(self, ttl_s: float = 10.0) -> Lease:
-        """A lease that is renewed for as long as its `async with` lasts.
+        """Return a lease that is renewed automatically while you are inside its `async with` block.
 
             async with client.lease(ttl_s=10) as lease:
                 await client.kv.put("workers/7", "busy", lease=lease.id)
 
-        The key is removed at the end, or, if this program dies, `ttl_s` after the last renewal.
+        The key is removed when the block exits. If your program dies, the key is removed `ttl_s` seconds after the last
+        renewal.
         """
         return Lease(self.kv, ttl_s)
 
     def lock(self, name: str, *, ttl_s: float = 10.0, value: bytes | str = b"", timeout_s: float | None = None) -> Lock:
-        """A lock with one holder at a time, first come, first served.
+        """Return a lock that has one holder at a time, and serves waiters in the order of their arrival.
 
             async with client.lock("report", value="host-7") as lock:
                 await client.kv.txn([lock.guard()], [Put("report/done", b"yes")])
 
-        ttl_s: if the holder dies, the next one gets the lock after this time.
-        value: what `client.holder("report")` shows of the holder.  With it, a lock is also an election.
-        timeout_s: raise LockBusy if the lock is not free within this time.  0 does not wait, and None waits for ever.
+        ttl_s: If the holder dies, the next waiter gets the lock after this many seconds.
+        value: A description of the holder, which others can read with `client.holder("report")`. This lets you use a
+            lock as a leader election.
+        timeout_s: How many seconds to wait for the lock before raising LockBusy. Pass 0 not to wait at all, or None to
+            wait forever.
 
-        A program that stood still for longer than `ttl_s` has lost its lock and does not know it yet.  So a write under
-        a lock needs `lock.guard()`, or `lock.token` for anything outside of this cluster.
+        A program that stalls for longer than `ttl_s` loses its lock, and may continue for a moment before it notices.
+        So protect each write with `lock.guard()`, or with `lock.token` if you write to a system outside this cluster.
         """
         check_key(name)
         check_name(name)
         if timeout_s is not None and not timeout_s >= 0:
-            raise ValueError(f"timeout_s is seconds, 0 or more, or None to wait for ever, not {timeout_s!r}")
+            raise ValueError(f"timeout_s must be 0 or more seconds, or None to wait forever, not {timeout_s!r}")
         return Lock(self.kv, name, ttl_s=ttl_s, value=value_bytes(value), timeout_s=timeout_s)
 
     async def holder(self, name: str) -> Found | None:
-        """The key of a lock's holder, or None.  Its `value` is the holder's, and its `revision` the fencing token."""
+        """Return the key of the lock's current holder, or None if the lock is free.
+
+        In the result, `value` is the value that the holder passed to `lock`, and `revision` is its fencing token.
+        """
         return await holder_of(self.kv, name)
 
     async def close(self) -> None:
-        """Stop its consumers, and close all connections; `async with` does it.  Waiting calls raise Unreachable."""
+        """Stop this client's consumers, and close all connections.
+
+        Leaving the `async with` block does this for you. Calls that are still waiting raise Unreachable.
+        """
         try:
             if self._stop_consumers:
                 await self._stop_consumers(self)

@@ -11,9 +11,12 @@ from transport.util.public import public
 
 @public
 class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the store's codes are
-    """The key has another revision or value than the call expected.  Nothing was changed.
+    """The key has a different revision or value than the call expected. Nothing was changed.
 
-    revision: the key's present revision, 0 if it does not exist.
+    A call to a replicated object also raises this error if other writers keep changing the rows that it reads, until
+    its time is up.
+
+    revision: After a call to `client.kv`, this is the key's current revision, or 0 if the key does not exist.
     """
 
     def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text
@@ -23,9 +26,9 @@ class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the s
 
 @public
 class Compacted(ClientError):  # noqa: N818 - as above
-    """The servers have dropped the changes of the revision that was asked for.
+    """The servers no longer keep the history for the revision that you asked for.
 
-    revision: the oldest revision that they still have.
+    revision: The oldest revision that the servers still have.
     """
 
     def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text
@@ -35,17 +38,20 @@ class Compacted(ClientError):  # noqa: N818 - as above
 
 @public
 class StoreFull(ClientError):  # noqa: N818 - as above
-    """The store has reached its quota or its memory budget, and refuses growth.  Nothing was changed."""
+    """The store has reached its quota or its memory budget, and refuses writes that would make it grow.
+
+    Nothing was changed. You can still delete data to make room.
+    """
 
     exit_code = 6
 
 
 @public
 class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
-    """A row would have a value of a unique index that another row has.  It was not assigned.
+    """The row was not stored, because another row already has the same value in a unique index.
 
-    attributes: those of the index, such as `("email",)`.
-    key: the other row's key.
+    attributes: The attributes of the index, such as `("email",)`.
+    key: The key of the other row.
     """
 
     def __init__(self, text: str, attributes: tuple[str, ...] = (), key: Any = None) -> None:
@@ -55,11 +61,14 @@ class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
 
 @public
 class LockBusy(ClientError, TimeoutError):  # noqa: N818 - as above
-    """Another client held the lock for the whole timeout of this call."""
+    """The lock did not become free within the timeout, because another client was holding it."""
 
     exit_code = 122
 
 
 @public
 class LeaseLost(ClientError):  # noqa: N818 - as above
-    """The lease has ended too early: it was not renewed in time, or somebody revoked it."""
+    """A lease was lost while you were using it, because it was not renewed in time or somebody revoked it.
+
+    You also get this error when a lock, a singleton or a consumer's claim on an item is lost.
+    """

@@ -70,14 +70,14 @@ class Machine(Protocol):
 
 
 class KeyValue:
-    """The key-value store: `client.kv`.
+    """The key-value store, which you reach as `client.kv`.
 
-    Keys are text, and values are bytes; a value given as `str` is stored as UTF-8.  Every change has a *revision*, a
-    number that rises with each change of the store.
+    Keys are text and values are bytes. If you pass a `str` as a value, it is stored as UTF-8. Every change has a
+    *revision*, which is a number that increases with each change to the store.
 
-    Every call raises a ClientError when it fails.  A client sends a write again until `timeout_s` is over, but the
-    write is applied only once.  If a write raises OutcomeUnknown, it may have been applied or not.
-    Arguments of a wrong type raise TypeError, and numbers out of range ValueError.
+    Every call raises a ClientError when it fails. The client retries a write until `timeout_s` has passed, but the
+    write is applied only once. If a write raises OutcomeUnknown, it may or may not have been applied. An argument of
+    the wrong type raises TypeError, and a number that is out of range raises ValueError.
     """
 
     def __init__(self, machine: Machine) -> None:
@@ -92,31 +92,33 @@ class KeyValue:
         lease: int = 0,
         timeout_s: float | None = None,
     ) -> int:
-        """Set a key; returns the revision of the change.
+        """Set a key, and return the revision of the change.
 
             revision = await client.kv.put("color", "red")
             await client.kv.put("color", "blue", revision=revision)  # only if it is unchanged
 
-        revision: set it only if the key still has this revision; 0 means that it must not exist.  Otherwise Conflict is
-        raised.
-        lease: remove the key when this lease ends.  NotFound is raised if it has ended already.
+        revision: Sets the key only if it still has this revision, and raises Conflict otherwise. Pass 0 if the key must
+            not exist yet.
+        lease: The id of a lease. The key is removed when that lease expires or is revoked. If the lease is already
+            gone, the call raises NotFound.
 
-        For a revision and a lease at once, use `txn`.
+        You cannot pass both `revision` and `lease`. Use `txn` if you need both.
         """
         raw = checked_put(key, value)
         if revision is not None or lease != 0:
             _check_numbers(revision=0 if revision is None else revision, lease=lease)
             if revision is not None and lease:
-                raise BadRequest("put takes a revision or a lease, not both: use txn")
+                raise BadRequest("put takes a revision or a lease, but not both. Use txn if you need both")
         command = put(key, raw, lease) if revision is None else put_if(key, raw, revision)
         return result_of(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
 
     async def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
-        """Set 1 to 128 keys at once, all or none of them; returns the revision that they share.
+        """Set 1 to 128 keys atomically, and return the revision that they share.
 
             await client.kv.put_many({"users/7/name": "Ann", "users/7/city": "Oslo"})
 
-        Together the keys and values may have 1.5 MiB.  If they have more, TooLarge is raised, and nothing is changed.
+        The keys and values may take up 1.5 MiB in total. If they are larger, the call raises TooLarge and changes
+        nothing.
         """
         if not isinstance(pairs, Mapping):
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(pairs).__name__}")
@@ -126,7 +128,8 @@ class KeyValue:
         command = put_many(raw)
         if len(command) > COMMAND_BYTES_MAX:
             raise TooLarge(
-                f"{counted(len(raw), 'key')} of {len(command)} bytes together; the limit is {COMMAND_BYTES_MAX}"
+                f"cannot write {counted(len(raw), 'key')} with {len(command)} bytes in total, because the limit is "
+                f"{COMMAND_BYTES_MAX}. Write fewer keys in one call"
             )
         return await self._change(command, timeout_s)
 
@@ -138,16 +141,18 @@ class KeyValue:
         *,
         timeout_s: float | None = None,
     ) -> Answered:
-        """Do the operations in `then` if every comparison in `when` holds, else those in `otherwise`.
+        """Run the operations in `then` if every comparison in `when` is true, or else those in `otherwise`.
 
             is_new = Compare("job", "revision", "==", 0)
             answer = await client.kv.txn([is_new], [Put("job", b"mine")], [Get("job")])
             owner = b"mine" if answer.succeeded else answer.results[0].value
 
-        All of them are done at one revision, or none.  Operations are `Put(key, value)`, `Delete(key)` and `Get(key)`,
-        up to 128.  `Compare("job", "revision", "==", 0)` holds if the key "job" does not exist.
+        The operations take effect together at one revision, or not at all. You can pass up to 128 operations, each of
+        which is `Put(key, value)`, `Delete(key)` or `Get(key)`. A missing key has revision 0, so the comparison in the
+        example is true if the key "job" does not exist.
 
-        The answer says whether the comparisons held (`succeeded`), and has a result for each operation (`results`).
+        In the answer, `succeeded` tells you whether all comparisons were true, and `results` has one result for each
+        operation that ran.
         """
         command = Txn(list(when), list(then), list(otherwise))
         with suppress(TypeError, AttributeError):
@@ -156,31 +161,38 @@ class KeyValue:
         return result_of(await self._machine.propose(ForStore(encode(command)), timeout_s=timeout_s), Answered)
 
     async def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
-        """A key with its value and revision, or None if it does not exist.  It sees all earlier writes.
+        """Return a key with its value and revision, or None if the key does not exist.
 
             found = await client.kv.get("color")
             color = found.value.decode() if found else "none"
 
-        revision: read the store as it was then.  Compacted is raised if that is too long ago.
+        The read sees every write that finished before it.
+
+        revision: Reads the store as it was at this revision. The call raises Compacted if the servers no longer keep
+            that revision.
         """
         check_key(key)
         _check_numbers(revision=revision)
         return _found(await self._machine.read(ForStore(get(key, revision)), timeout_s=timeout_s))
 
     async def get_stale(self, key: str, *, timeout_s: float | None = None) -> Stale[Found | None]:
-        """As `get`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
+        """Read a key like `get`, but from one server's own copy of the store.
+
+        This works without a leader, but the answer may be out of date. The `age_s` of the result tells you how old it
+        is.
+        """
         check_key(key)
         stale = await self._machine.read_stale(ForStore(get(key)), timeout_s=timeout_s)
         return Stale(_found(stale.answer), stale.age_s)
 
     async def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
-        """Remove a key.
+        """Remove a key, and return whether it existed.
 
             await client.kv.put("draft", "text")
             await client.kv.delete("draft")  # True
             await client.kv.delete("draft")  # False
 
-        Returns whether the key existed.  To delete several keys at once, or only under a condition, use `txn`.
+        To delete several keys atomically, or to delete a key only under a condition, use `txn`.
         """
         check_key(key)
         try:
@@ -190,13 +202,13 @@ class KeyValue:
         return True
 
     async def cas(self, key: str, old: bytes | str | None, new: bytes | str, *, timeout_s: float | None = None) -> bool:
-        """Compare and swap: set a key to `new` if its value is `old`; returns whether it was set.
+        """Compare and swap: set a key to `new` if its value is `old`, and return whether it was set.
 
             await client.kv.cas("door", None, "open")  # True
             await client.kv.cas("door", "open", "shut")  # True
             await client.kv.cas("door", "open", "locked")  # False
 
-        old: the value that the key must have, or None if the key must not exist.
+        old: The value that the key must have, or None if the key must not exist.
         """
         raw = checked_put(key, new)
         try:
@@ -214,7 +226,7 @@ class KeyValue:
         revision: int = 0,
         timeout_s: float | None = None,
     ) -> Page:
-        """A page of the keys that begin with `prefix`, in order, with their values.
+        """Return one page of the keys that start with `prefix`, in sorted order and with their values.
 
             page = await client.kv.list("users/")
             users = page.items
@@ -222,10 +234,12 @@ class KeyValue:
                 page = await client.kv.list("users/", start=page.next, revision=page.revision)
                 users += page.items
 
-        start: the first key of the page.  For the next page, give the `next` of this one; it is "" on the last page.
-        limit: a page has at most so many keys, and it ends earlier when it is larger than 1 MiB.
-        revision: read the store as it was then.  With the `revision` of the first page, all pages fit together.
-        Compacted is raised if that is too long ago.
+        start: The first key of the page. To get the next page, pass the `next` of the current page. On the last page,
+            `next` is "".
+        limit: The maximum number of keys on a page. A page can have fewer keys, because it is also cut off once it
+            exceeds 1 MiB.
+        revision: Reads the store as it was at this revision. Pass the `revision` of the first page, so that all pages
+            show the same state. The call raises Compacted if the servers no longer keep that revision.
         """
 
         async def ask(start: str, limit: int, revision: int) -> Page:
@@ -244,9 +258,12 @@ class KeyValue:
         until: int = 0,
         timeout_s: float | None = None,
     ) -> Page:
-        """As `list`, in descending order: from `start` down, or from the last key.  `limit=1` finds the last key.
+        """Return a page like `list`, but in descending order.
 
-        until: leave out keys that were changed after this revision.  Such a page may be empty and still have a `next`.
+        The page begins at `start`, or at the last key if you give no `start`. So `limit=1` finds the last key.
+
+        until: Leaves out the keys that were changed after this revision. A page can then be empty and still have a
+            `next`.
         """
         check_key(prefix)
         _check_utf8(start)
@@ -266,7 +283,11 @@ class KeyValue:
         limit: int = 1_000,
         timeout_s: float | None = None,
     ) -> Stale[Page]:
-        """As `list`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
+        """Return a page like `list`, but from one server's own copy of the store.
+
+        This works without a leader, but the answer may be out of date. The `age_s` of the result tells you how old it
+        is.
+        """
         stale = await self._machine.read_stale(ForStore(_listing(prefix, start, limit)), timeout_s=timeout_s)
 
         async def ask(start: str, limit: int, revision: int) -> Page:
@@ -276,23 +297,24 @@ class KeyValue:
         return Stale(await _with_next_pages(result_of(stale.answer, Page), limit, ask), stale.age_s)
 
     async def watch(self, key: str, *, prefix: bool = False, after: int | None = None) -> Watch:
-        """Follow the changes of a key, or of all keys that begin with it (prefix=True).
+        """Follow the changes to a key, or with `prefix=True` to all keys that start with it.
 
             async for update in await client.kv.watch("jobs/", prefix=True):
                 print(update.revision, update.changes)
 
-        An update has all changes of one command.  Each change comes once and in order, also when servers die.
+        Each update contains all the changes that one command made. You get each change once and in order, even if
+        servers die.
 
-        after: begin after this revision, not now.  To go on later, or in another program, give the `revision` of the
-        watch.
+        after: Starts after this revision instead of now. To continue a watch later or in another program, pass the
+            `revision` of that watch.
 
-        Compacted is raised after a restore, or when the watch is so slow that the servers have dropped changes.
-        BadRequest is raised if the store has not reached `after`.  In both cases read the keys anew, and watch after
-        the revision of that page.
+        The watch raises Compacted after a restore, or if you read so slowly that the servers have already discarded the
+        next changes. It raises BadRequest if the store has not reached the revision `after` yet. In both cases, list
+        the keys again, and start a new watch after the revision of that page.
         """
         check_key(key)
         if not isinstance(self._machine, WatchClient):
-            raise TypeError("only a client can watch")
+            raise TypeError("cannot watch keys here, because watching needs a client")
         _check_numbers(after=0 if after is None else after)
         if after:
             await self._check_reached(key, after)
@@ -312,7 +334,10 @@ class KeyValue:
             return  # the watch tries again, or raises it
 
     async def grant(self, ttl_s: float, *, timeout_s: float | None = None) -> int:
-        """Begin a lease that ends after `ttl_s` unless it is renewed; returns its id.  `Client.lease` renews it."""
+        """Create a lease that expires after `ttl_s` seconds unless you renew it, and return its id.
+
+        If you want a lease that is renewed automatically, use `Client.lease` instead.
+        """
         check_ttl(ttl_s)
         cleanup: Cleanup | None = getattr(self._machine, "_cleanup", None)
         if cleanup is None:  # A blocking client runs this without an event loop.
@@ -332,17 +357,26 @@ class KeyValue:
         await self.revoke(await granting)
 
     async def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Restart the TTL of a lease.  Raises NotFound if it has ended."""
+        """Renew a lease, so that it lasts for its full TTL again.
+
+        Raises NotFound if the lease has expired or was revoked.
+        """
         _check_numbers(lease=lease)
         result_of(await self._machine.propose(ForStore(renew(lease)), timeout_s=timeout_s), Leased)
 
     async def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """End a lease now, and remove its keys.  Raises NotFound if it has ended."""
+        """Revoke a lease immediately, and remove its keys.
+
+        Raises NotFound if the lease has expired or was already revoked.
+        """
         _check_numbers(lease=lease)
         await self._change(revoke(lease), timeout_s)
 
     async def lease(self, lease: int, *, timeout_s: float | None = None) -> Leased:
-        """How long a lease still lasts, and how many keys it has.  Raises NotFound if it has ended."""
+        """Return how much time a lease has left, and how many keys are attached to it.
+
+        Raises NotFound if the lease has expired or was revoked.
+        """
         _check_numbers(lease=lease)
         return result_of(await self._machine.read(ForStore(lease_of(lease)), timeout_s=timeout_s), Leased)
 
@@ -420,7 +454,7 @@ def _check_utf8(key: str) -> None:
     if not isinstance(key, str):
         raise TypeError(f"a key must be str, not {type(key).__name__}")
     if not is_utf8(key):
-        raise BadRequest(f"a key must be UTF-8 text: {shortened(key)} is not")
+        raise BadRequest(f"a key must be UTF-8 text, but {shortened(key)} cannot be encoded as UTF-8")
 
 
 def _check_numbers(**numbers: int) -> None:
@@ -448,7 +482,7 @@ def value_bytes(value: bytes | str) -> bytes:
     """A value as it is stored.  Raises TypeError, BadRequest or TooLarge."""
     if isinstance(value, str):
         if not is_utf8(value):
-            raise BadRequest("a value of type str is stored as UTF-8, and this one cannot be encoded: give bytes")
+            raise BadRequest("cannot store this str value, because it cannot be encoded as UTF-8. Pass bytes instead")
         value = value.encode()
     elif not isinstance(value, _BYTES):
         raise TypeError(f"a value must be bytes or str, not {type(value).__name__}")

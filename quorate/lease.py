@@ -27,22 +27,25 @@ RETRY_S: Final = 0.2
 LOOK_S: Final = 1.0
 """How often the clock is read: the event loop's timers stand still while the machine sleeps."""
 ENTERED_TWICE: Final = (
-    "this Lock or Lease is entered already, and one object is one holder: make one Lock for each task or "
-    "thread, with client.lock(...)"
+    "this Lock or Lease is already in use, and one object can have only one holder. Create a separate Lock for each "
+    "task or thread with client.lock(...)"
 )
 
 
 class Lease:
-    """A lease that is renewed for as long as its `async with` lasts: `client.lease(ttl_s=10)`.
+    """A lease that is renewed automatically while you are inside its `async with` block.
 
-    id: the lease's number.  `put(..., lease=lease.id)` removes the key when the lease ends.
+    You get a lease from `client.lease(ttl_s=10)`.
 
-    If the lease is lost, the body of the `async with` is cancelled, and LeaseLost is raised.  A program that was paused
-    for longer than `ttl_s` notices that only when it goes on, so anything that two must not do at once needs the token
-    of a `Lock` as well.
+    id: The id of the lease. A key that you write with `put(..., lease=lease.id)` is removed when the lease expires or
+        is revoked.
 
-    One `Lease` is for one task at a time: RuntimeError is raised if it is entered twice.  It can be entered again
-    afterwards.
+    If the lease is lost, the body of the `async with` is cancelled and LeaseLost is raised. A program that is paused
+    for longer than `ttl_s` notices the loss only after it resumes. So if two programs must never do something at the
+    same time, a lease is not enough, and you also need the `token` of a `Lock`.
+
+    Only one task at a time can use a `Lease` object. Entering it while it is in use raises RuntimeError, but you can
+    enter it again after the block has exited.
     """
 
     def __init__(self, kv: KeyValue, ttl_s: float, *, clock: Callable[[], float] = boot_time) -> None:
@@ -61,7 +64,10 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease lasts, by this program's clock.  No server is asked."""
+        """True if the lease is still valid according to this program's clock.
+
+        This does not ask a server.
+        """
         return not self._lost and self._clock() < self._ends
 
     async def __aenter__(self) -> Self:
@@ -145,7 +151,7 @@ class Lease:
                 return
             except (TurnedAway, ClusterReplaced) as error:
                 # At once, not when the time is over: the body can still clean up before others get the lock.
-                self._lose(f"cannot be renewed any more: {error}")
+                self._lose(f"can no longer be renewed: {error}")
                 return
             except (ClientError, TimeoutError) as error:
                 if self._clock() >= self._ends:
@@ -163,7 +169,7 @@ class Lease:
         try:
             while not (await asyncio.wait([renewal], timeout=LOOK_S))[0]:
                 if self._clock() >= until + LOOK_S:
-                    raise TimeoutError("the machine has slept")
+                    raise TimeoutError("the machine was suspended")
             await renewal
         finally:
             if not renewal.cancel():

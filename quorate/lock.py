@@ -50,18 +50,20 @@ _TRANSIENT: Final = (LeaseLost, NotFound, NoLeader, OutcomeUnknown, Overloaded, 
 
 
 class Lock:
-    """A lock with one holder at a time: `async with client.lock("report") as lock`.
+    """A lock that has one holder at a time.
 
-    Entering it waits until the lock is free and all who came earlier have had it.  A waiter that loses its place, as
-    in an outage longer than `ttl_s`, queues again.
+    Use it as `async with client.lock("report") as lock`. Entering the block waits until the lock is free and all
+    earlier waiters have had their turn. A waiter can lose its place, for example in an outage that lasts longer than
+    `ttl_s`. It then joins the queue again.
 
-    token: the fencing token.  It rises with each holder, so storage can refuse the writes of an earlier one.
-    key: the holder's key, which exists as long as the lock is held.
+    token: The fencing token. Each holder gets a higher token than the previous holder, so an external system can refuse
+        the writes of a holder that has lost the lock.
+    key: The holder's key in the store, which exists for as long as the lock is held.
 
-    If the lock is lost, the body of the `async with` is cancelled, and LeaseLost is raised.
+    If the lock is lost, the body of the `async with` is cancelled and LeaseLost is raised.
 
-    One `Lock` is one holder: each task makes its own, with the same name.  RuntimeError is raised if it is entered
-    twice. It can be entered again afterwards.
+    A `Lock` object stands for one holder, so each task must create its own object with the same name. Entering the
+    object while it is in use raises RuntimeError, but you can enter it again after the block has exited.
     """
 
     def __init__(
@@ -90,14 +92,18 @@ class Lock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is held, by this program's clock.  No server is asked."""
+        """True if the lock is still held according to this program's clock.
+
+        This does not ask a server.
+        """
         return self._is_ours and self._lease.is_held
 
     def guard(self) -> Compare:
-        """A comparison that holds as long as this lock is held: `client.kv.txn([lock.guard()], [...])`.
+        """Return a comparison that is true for as long as this lock is held.
 
-        Use it only inside the `async with`: it also holds for a client that still waits.  It fails once the
-        key is written again.
+        Pass it to a transaction, as in `client.kv.txn([lock.guard()], [...])`. Use it only inside the `async with`
+        block, because the comparison is also true while the client is still waiting for the lock. It becomes false if
+        anyone writes to the holder's key.
         """
         return Compare(self.key, "revision", "==", self.token)
 
@@ -202,7 +208,7 @@ class Lock:
             except ClientError:
                 await asyncio.sleep(LOOK_S)
             else:
-                self._lease._lose(f"has ended, or its key {self.key} was deleted")
+                self._lease._lose(f"is gone, or its key {self.key} was deleted")
 
     def _busy(self) -> LockBusy:
         within = f" within {self._timeout_s:g} s" if self._timeout_s else ""
@@ -227,7 +233,9 @@ def check_name(name: str) -> None:
     """Raise TooLarge if the keys of a lock of this name would be too long."""
     size = len(_key_of(prefix_of(name), 0))
     if size > KEY_BYTES_MAX:
-        raise TooLarge(f"a lock's name that makes a key of {size} bytes; the limit is {KEY_BYTES_MAX}")
+        raise TooLarge(
+            f"the lock's name is too long: its key would have {size} bytes, and the limit is {KEY_BYTES_MAX}"
+        )
 
 
 async def holder_of(kv: KeyValue, name: str) -> Found | None:

@@ -47,44 +47,70 @@ def check_state_machine(
     hash_seeds: int = 4,
     compare_snapshots: bool = True,
 ) -> None:
-    """Raise AssertionError if servers that apply these commands could differ; it names the command and the cause.
+    """Check that all servers would reach the same state if they applied these commands.
 
-    queries: asked after each command.  Together they should show the whole state.
-    previous: the class as it is deployed.  Both must agree on the commands, and read each other's snapshots.
-    step_ms: how far the clock of a `Timed` class moves before each command.
-    hash_seeds: how many values of PYTHONHASHSEED are tried, each in a process that imports the class.  One more
-    process runs with a shifted clock.  0 starts no process.
-    compare_snapshots: False if a snapshot has more than the state in it, such as the time in a gzip header.
+    If the servers could differ, this raises an AssertionError that names the command and the cause.
+
+    queries: The queries to run after each command. Together, their answers should reveal the whole state.
+    previous: The version of the class that is currently deployed. Both versions must give the same results for the
+        commands, and must be able to read each other's snapshots.
+    step_ms: How many milliseconds the clock of a `Timed` class advances before each command.
+    hash_seeds: How many values of PYTHONHASHSEED to try. Each value is tried in a new process, which has to import your
+        class, and one more process runs with a shifted clock. Pass 0 to start no processes.
+    compare_snapshots: Pass False if equal states can have different snapshots, for example because a gzip header
+        contains the time.
     """
     if _IN_CHILD in os.environ:
-        raise RuntimeError('call check_state_machine in a test, or below `if __name__ == "__main__":`')
+        raise RuntimeError(
+            "check_state_machine was called again when its child process imported your module. Call it in a test, or "
+            'below `if __name__ == "__main__":`'
+        )
     script = _Script(machine, list(commands), list(queries), step_ms, compare_snapshots)
     if not script.commands or any(type(one) is not bytes for one in script.commands + script.queries):
-        raise TypeError("commands and queries are lists of bytes, with at least one command")
+        raise TypeError("commands and queries must be lists of bytes, and there must be at least one command")
     if machine() is machine():
-        raise AssertionError("the factory returns the same object twice: make a new, empty one in each call")
+        raise AssertionError(
+            "the factory returned the same object twice. It must create a new, empty state machine on each call"
+        )
     first = script.run()
-    _compare(first, script.run(), "in a second run", "use no clock, uuid4, random, or state outside of the instance")
+    _compare(
+        first, script.run(), "in a second run", "do not use the clock, uuid4, random, or state outside the instance"
+    )
     _compare(first, script.run(reads=0), "without earlier reads", "read must change nothing")
     _compare(first, script.run(reads=2), "when each query is asked twice", "read must change nothing")
     # From here on equal states may give other bytes, as a set does that was filled in another order.
     loose = evolve(script, has_snapshots=False)
     _compare(first, loose.run(), "without earlier snapshots", "snapshot must change nothing")
     _compare(first, loose.run(through=[machine]), "after a restore", "snapshot and restore must keep the whole state")
-    _compare(first, loose.read_late(machine), "from a snapshot that is read late", "with frozen_view, return a copy")
+    _compare(
+        first,
+        loose.read_late(machine),
+        "from a snapshot that is read late",
+        "with frozen_view, snapshot must return a copy of the state",
+    )
     if previous is not None:
-        advice = "old commands must keep their meaning, and new ones wait until every server knows them"
+        advice = "old commands must keep their meaning, and new commands must wait until every server knows them"
         _compare(first, evolve(loose, machine=previous).run(), "with the previous class", advice)
-        advice = "each class must read the snapshots of the other while servers are upgraded"
+        advice = "each class must be able to read the other's snapshots, because both run during an upgrade"
         for through in ([previous], [previous, machine]):
             _compare(first, loose.run(through=through), "after a restore by the other class", advice)
         _compare(first, loose.read_late(previous), "when the previous class reads a new snapshot", advice)
         _compare(first, evolve(loose, machine=previous).read_late(machine), "from a previous snapshot", advice)
     if hash_seeds:
         child, later = _run_apart(script, seed=1), _run_apart(script, seed=1, shift_s=_SHIFT_S)
-        _compare(child, later, "in another process at another time", "use quorate.Timed, and no clock or process id")
+        _compare(
+            child,
+            later,
+            "in another process at another time",
+            "use quorate.Timed instead of the system's clock, and do not use the process id",
+        )
         for seed in range(2, hash_seeds + 1):
-            _compare(child, _run_apart(loose, seed), "with another hash seed", "sort sets, and do not use hash()")
+            _compare(
+                child,
+                _run_apart(loose, seed),
+                "with another hash seed",
+                "sort a set before you iterate over it, and do not use hash()",
+            )
 
 
 @frozen
@@ -149,7 +175,9 @@ class _Script:
         what = f"snapshot after {self._name(count)}"
         chunks: list[bytes] = _call(what, list, view)
         if any(type(chunk) is not bytes or len(chunk) > SNAPSHOT_CHUNK_BYTES_MAX for chunk in chunks):
-            raise AssertionError(f"{what} must give chunks of bytes, of at most {SNAPSHOT_CHUNK_BYTES_MAX} each")
+            raise AssertionError(
+                f"{what} must return chunks of bytes, with at most {SNAPSHOT_CHUNK_BYTES_MAX} bytes in each chunk"
+            )
         return chunks
 
     def _restore(self, factory: Factory, view: Iterable[bytes], count: int) -> StateMachine:
@@ -199,11 +227,11 @@ def _shown(value: bytes, start: int = 0) -> str:
 
 
 def _run_apart(script: _Script, seed: int, shift_s: int = 0) -> Seen:
-    advice = "define the class at the top of a module that can be imported, or give hash_seeds=0"
+    advice = "define the class at the top level of a module that can be imported, or pass hash_seeds=0"
     try:
         pickled = pickle.dumps(script)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
-        raise TypeError(f"another process cannot make this state machine ({error}): {advice}") from None
+        raise TypeError(f"another process cannot create this state machine ({error}): {advice}") from None
     main = getattr(sys.modules["__main__"], "__file__", "") if b"__main__" in pickle.dumps(script.machine) else ""
     environment = {"PYTHONHASHSEED": str(seed), "PYTHONPATH": os.pathsep.join(map(str, sys.path)), _IN_CHILD: "1"}
     with TemporaryDirectory(prefix="quorate-") as folder:
@@ -237,7 +265,10 @@ def _child() -> None:
             owner = function.__self__
             if isinstance(owner, type) and issubclass(owner, date) and frame.f_globals.get("__name__") in modules:
                 where = f"{frame.f_code.co_qualname}, line {frame.f_lineno},"
-                dates.append(f"{where} reads the clock with {function.__qualname__}: use quorate.Timed")
+                dates.append(
+                    f"{where} reads the clock with {function.__qualname__}, which differs between servers. Use "
+                    "quorate.Timed instead"
+                )
 
     sys.setprofile(note_dates)
     try:

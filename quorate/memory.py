@@ -35,15 +35,16 @@ from transport.util.text import shortened
 
 
 class MemoryClient(SyncClient):
-    """A `SyncClient` for tests, with an empty store of its own and no server.
+    """A `SyncClient` for tests, which has its own empty store and needs no server.
 
         client = MemoryClient()
         site = Site.on(client)
         site.log_in("ann")
         client.advance(3600)
 
-    `on`, `consume`, `singleton`, `kv`, locks and leases work as with a cluster.  Each call of a replicated object runs
-    its method twice, to expose side effects.  Its clock stands still until the test moves it.
+    `on`, `consume`, `singleton`, `kv`, locks and leases work just as they do with a cluster. Each call to a replicated
+    object runs its method twice, so that a side effect shows up in your tests. The client's clock does not move until
+    you call `advance` or `drain`.
     """
 
     def __init__(self) -> None:
@@ -55,53 +56,62 @@ class MemoryClient(SyncClient):
         self._make = partial(AsyncMemoryClient, memory)
 
     def advance(self, seconds: float) -> None:
-        """Move the clock at once: rows expire, and delayed items, retries and schedules become due.
+        """Move the client's clock forward, without waiting.
 
-        Running consumers keep their claims, and singletons their locks.  `time.time()` does not move.
+        Rows expire, and delayed items, retries and schedules become due. Running consumers keep their claims, and
+        singletons keep their locks. `time.time()` is not affected.
         """
         with self._memory.access(_checked_ms(seconds)):
             pass
 
     def drain(self, seconds: float = 0.0, *, timeout_s: float = 30.0) -> None:
-        """Wait until the running consumers have worked off all that is due, also what their handlers append.
+        """Wait until the running consumers have handled every item that is due.
 
-        seconds: let so much time pass meanwhile.  The clock stops at each delay, retry and due time of a schedule,
-        until that work is done.
-        timeout_s: raise TimeoutError after so much real time.
+        This includes the items that their handlers append in the meantime.
+
+        seconds: Also moves the clock forward by this many seconds. On the way, the clock stops whenever a delayed item,
+            a retry or a schedule becomes due, and continues when that work is done.
+        timeout_s: If the work is not done after this many seconds of real time, the call raises TimeoutError.
         """
         for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
             time.sleep(pause_s)
 
     async def drain_aio(self, seconds: float = 0.0, *, timeout_s: float = 30.0) -> None:
-        """`drain` for asyncio, where handlers need the event loop."""
+        """Call `drain` from asyncio.
+
+        Use this on an event loop, because `drain` would block the loop that your handlers need.
+        """
         for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
             await asyncio.sleep(pause_s)
 
     def clear(self) -> None:
-        """Remove all data.  Consumers, singletons and watches go on."""
+        """Remove all data, but keep consumers, singletons and watches running."""
         self._memory.clear()
 
     def async_client(self) -> Client:
-        """A `Client` of the same store, for code that awaits `client.kv`.  Use it in an `async with`."""
+        """Return a `Client` for the same store, to test code that awaits `client.kv`.
+
+        Use the result in an `async with` block.
+        """
         return self._make()
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply a command to the store; returns its result."""
+        """Apply a command to the store, and return its result."""
         result: bytes = self._ask(COMMANDS, command, timeout_s)
         return result
 
     def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
-        """The store's answer to a query."""
+        """Return the store's answer to a query."""
         result: bytes = self._ask(LINEARIZABLE, query, timeout_s)
         return result
 
     def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
-        """The same as `read`, with an age of 0."""
+        """Return the same answer as `read`, with an age of 0."""
         result: Stale[bytes] = self._ask(STALE, query, timeout_s)
         return result
 
     def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
-        """Raises BadRequest: operations such as "raft.peers" need servers."""
+        """Always raise BadRequest, because operations such as "raft.peers" need real servers."""
         return self._thread().ask(op, arguments, timeout_s)
 
     def __deepcopy__(self, _memo: object) -> Self:
@@ -109,7 +119,10 @@ class MemoryClient(SyncClient):
         return self
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a MemoryClient cannot go to another process, since its store is in this one: use Servers")
+        raise TypeError(
+            "a MemoryClient cannot be passed to another process, because its store is in this process's memory. Use "
+            "quorate.testing.Servers instead"
+        )
 
     def _ask(self, op: str, body: bytes, _timeout_s: float | None) -> Any:
         """Not by way of the loop, which may be waiting for a method of this thread to end."""
@@ -276,10 +289,14 @@ def _answer(memory: MemoryStore, op: str, body: bytes) -> bytes | Stale[bytes]:
             return store.read(body)
         if op == STALE:
             return Stale(store.read(body), 0.0)
-    raise BadRequest(f"a MemoryClient has no servers to answer {shortened(op)}: use quorate.testing.Servers")
+    raise BadRequest(
+        f"a MemoryClient has no servers that could answer {shortened(op)}. Use quorate.testing.Servers instead"
+    )
 
 
 def _checked_ms(seconds: float) -> int:
     if not 0 <= seconds * 1000 <= EXPIRY_MAX_MS:
-        raise ValueError(f"the clock moves ahead by a number of seconds, from 0 to a hundred years, not {seconds!r}")
+        raise ValueError(
+            f"the clock can only move forward, by a number of seconds from 0 to a hundred years, not by {seconds!r}"
+        )
     return round(seconds * 1000)

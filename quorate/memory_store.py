@@ -147,8 +147,8 @@ class MemoryStore:
                     continue
             if _real_ms() >= end_ms:
                 raise TimeoutError(
-                    f"{busy} still has work after timeout_s={timeout_s:g}: a handler hangs, or keeps appending. "
-                    "On an event loop, write `await client.drain_aio()`"
+                    f"{busy} still has work after timeout_s={timeout_s:g}, probably because a handler hangs or keeps "
+                    "appending items. If you are on an event loop, write `await client.drain_aio()` instead"
                 )
             yield _LOOK_S
 

@@ -10,7 +10,7 @@ from transport.client.errors import NO_ROOM, BadRequest, ClientError, NotFound, 
 
 T = TypeVar("T")
 
-_NO_STORE = "the cluster runs another state machine than the key-value store: `quorate info` names it"
+_NO_STORE = "the cluster runs a different state machine than the key-value store. Run `quorate info` to see which"
 
 
 def result_of(encoded: bytes, kind: type[T]) -> T:

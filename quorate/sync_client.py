@@ -36,23 +36,26 @@ H = TypeVar("H", Lease, Lock)
 
 
 class SyncClient(BlockingClient[Client]):
-    """A client of a cluster, for programs without asyncio: scripts, Flask, Django, Celery, notebooks.
+    """A client for programs without asyncio, such as scripts, notebooks, Flask, Django and Celery.
 
         client = SyncClient("10.0.0.1:7946", "10.0.0.2:7946", key="cluster.key")
         client.kv.put("greeting", "hello")
 
-    It needs the address of one server and finds the others.  `kv` is the key-value store; `propose` and `read` are for
-    a state machine of your own.  All threads of a program can share one client.  A client that was made before a fork
-    works in the children too.
+    The client needs the address of only one server, and discovers the others. Use `kv` for the key-value store, or
+    `propose` and `read` if the cluster runs your own state machine. All threads of your program can share one client.
+    If you create the client before a fork, it works in the child processes too.
 
-    It connects at the first call, and ends with its `with`, with `close`, or when it is garbage-collected.
+    The client connects on its first call. It is closed when you leave its `with` block, when you call `close`, or when
+    it is garbage-collected.
 
-    address, addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.  Without any, it
-    takes QUORATE_ADDRESS, or else 127.0.0.1:7946; `key` then defaults to QUORATE_KEY or QUORATE_KEY_TEXT.
-    key: the path of the cluster's key file, or of a client's.
-    timeout_s: how long a call may take with all its retries, unless the call has a `timeout_s` of its own.
-    exactly_once: send a write again when its answer is lost; the servers apply it only once.  With False, such a write
-    raises OutcomeUnknown.
+    address, addresses: The servers, each as HOST:PORT. Give several, so that the client can start while one server is
+        down. If you give none, the client uses QUORATE_ADDRESS, or 127.0.0.1:7946 if that is not set. In that case,
+        `key` defaults to QUORATE_KEY or QUORATE_KEY_TEXT.
+    key: The path of the cluster's key file, or of a client key file.
+    timeout_s: How many seconds a call may take, including all retries. A call can override this with its own
+        `timeout_s`.
+    exactly_once: If true, the client sends a write again when the response is lost, and the servers apply the write
+        only once. If false, such a write raises OutcomeUnknown.
 
     Every call raises a ClientError when it fails.
     """
@@ -70,7 +73,7 @@ class SyncClient(BlockingClient[Client]):
         self._meant: MeantCluster | None = None
         if address is None:
             if addresses:
-                raise TypeError("an address must be str, HOST:PORT, not None")
+                raise TypeError("an address must be a str of the form HOST:PORT, not None")
             found, key_file, self._meant = from_environment(needs_key=key is None)
             address, key = ",".join(found), key_file if key is None else key
         self._again = partial(type(self), address, *addresses, key=key, timeout_s=timeout_s, exactly_once=exactly_once)
@@ -88,7 +91,10 @@ class SyncClient(BlockingClient[Client]):
         return self._again, (), {"_meant": self._meant}
 
     def close(self) -> None:
-        """Stop its consumers, and close all connections; `with` does it.  Waiting calls raise Unreachable."""
+        """Stop this client's consumers, and close all connections.
+
+        Leaving the `with` block does this for you. Calls that are still waiting raise Unreachable.
+        """
         try:
             if self._stop_consumers:
                 self._stop_consumers(self)
@@ -101,10 +107,11 @@ class SyncClient(BlockingClient[Client]):
         return client
 
     def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
-        """Run an operation by its name, such as "raft.peers", at the first address; returns the answer as plain data.
+        """Run a named operation, such as "raft.peers", and return the response as plain data.
 
-        It is sent once, and to no other server: many operations are about the one that is asked.  With
-        QUORATE_CLIENT_ONLY there is no first address, and any server of the cluster answers.
+        The request is sent once, and only to the client's first address, because many operations are about the
+        particular server that you ask. With QUORATE_CLIENT_ONLY there is no first address, so any server of the cluster
+        may respond.
         """
         if self._meant is not None:
             return self._thread().ask(op, {} if arguments is None else arguments, timeout_s)
@@ -125,50 +132,59 @@ class SyncClient(BlockingClient[Client]):
 
     @property
     def kv(self) -> SyncKeyValue:
-        """The calls of the key-value store."""
+        """The key-value store, as in `client.kv.get("greeting")`."""
         return SyncKeyValue(self)
 
     def lease(self, ttl_s: float = 10.0) -> SyncLease:
-        """A lease that is renewed for as long as its `with` lasts.
+        """Return a lease that is renewed automatically while you are inside its `with` block.
 
             with client.lease(ttl_s=10) as lease:
                 client.kv.put("workers/7", "busy", lease=lease.id)
 
-        The key is removed at the end, or, if this program dies, `ttl_s` after the last renewal.
+        The key is removed when the block exits. If your program dies, the key is removed `ttl_s` seconds after the last
+        renewal.
         """
         return SyncLease(self, lambda client: client.lease(ttl_s))
 
     def lock(
         self, name: str, *, ttl_s: float = 10.0, value: bytes | str = b"", timeout_s: float | None = None
     ) -> SyncLock:
-        """A lock with one holder at a time, first come, first served.
+        """Return a lock that has one holder at a time, and serves waiters in the order of their arrival.
 
             with client.lock("report", value="host-7") as lock:
                 client.kv.txn([lock.guard()], [Put("report/done", b"yes")])
 
-        ttl_s: if the holder dies, the next one gets the lock after this time.
-        value: what `client.holder("report")` shows of the holder.  With it, a lock is also an election.
-        timeout_s: raise LockBusy if the lock is not free within this time.  0 does not wait, and None waits for ever.
+        ttl_s: If the holder dies, the next waiter gets the lock after this many seconds.
+        value: A description of the holder, which others can read with `client.holder("report")`. This lets you use a
+            lock as a leader election.
+        timeout_s: How many seconds to wait for the lock before raising LockBusy. Pass 0 not to wait at all, or None to
+            wait forever.
 
-        A program that stood still for longer than `ttl_s` has lost its lock and does not know it yet.  So a write under
-        a lock needs `lock.guard()`, or `lock.token` for anything outside of this cluster.
+        A program that stalls for longer than `ttl_s` loses its lock, and may continue for a moment before it notices.
+        So protect each write with `lock.guard()`, or with `lock.token` if you write to a system outside this cluster.
         """
         self._checks.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s)
         return SyncLock(self, lambda client: client.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
 
     def holder(self, name: str) -> Found | None:
-        """The key of a lock's holder, or None.  Its `value` is the holder's, and its `revision` the fencing token."""
+        """Return the key of the lock's current holder, or None if the lock is free.
+
+        In the result, `value` is the value that the holder passed to `lock`, and `revision` is its fencing token.
+        """
         return run_at_once(holder_of(KeyValue(_Machine(self)), name))
 
 
 AnyClient: TypeAlias = Client | SyncClient
-"""Either client, for annotations and `isinstance`.  It covers those of `hosted` and `quorate.testing` too."""
+"""A `Client` or a `SyncClient`, for use in annotations and with `isinstance`.
+
+This also covers the clients that you get from `hosted` and `quorate.testing`.
+"""
 
 
 class SyncKeyValue:
-    """The key-value store, for programs without asyncio: `client.kv`.
+    """The key-value store of a `SyncClient`, which you reach as `client.kv`.
 
-    It has all calls of `KeyValue`, without `await`, and with the same arguments, results and errors.
+    It has all the methods of `KeyValue`, with the same arguments, results and errors. You call them without `await`.
     """
 
     def __init__(self, client: BlockingClient[Client]) -> None:
@@ -184,11 +200,11 @@ class SyncKeyValue:
         lease: int = 0,
         timeout_s: float | None = None,
     ) -> int:
-        """Set a key; returns the revision of the change."""
+        """Set a key, and return the revision of the change."""
         return run_at_once(self._kv.put(key, value, revision=revision, lease=lease, timeout_s=timeout_s))
 
     def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
-        """Set 1 to 128 keys at once, all or none of them; returns the revision that they share."""
+        """Set 1 to 128 keys atomically, and return the revision that they share."""
         return run_at_once(self._kv.put_many(pairs, timeout_s=timeout_s))
 
     def txn(
@@ -199,23 +215,26 @@ class SyncKeyValue:
         *,
         timeout_s: float | None = None,
     ) -> Answered:
-        """Do the operations in `then` if every comparison in `when` holds, else those in `otherwise`."""
+        """Run the operations in `then` if every comparison in `when` is true, or else those in `otherwise`."""
         return run_at_once(self._kv.txn(when, then, otherwise, timeout_s=timeout_s))
 
     def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
-        """A key with its value and revision, or None if it does not exist."""
+        """Return a key with its value and revision, or None if the key does not exist."""
         return run_at_once(self._kv.get(key, revision=revision, timeout_s=timeout_s))
 
     def get_stale(self, key: str, *, timeout_s: float | None = None) -> Stale[Found | None]:
-        """As `get`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
+        """Read a key like `get`, but from one server's own copy, which needs no leader and may be out of date."""
         return run_at_once(self._kv.get_stale(key, timeout_s=timeout_s))
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
-        """Remove a key; False if it did not exist."""
+        """Remove a key, and return whether it existed."""
         return run_at_once(self._kv.delete(key, timeout_s=timeout_s))
 
     def cas(self, key: str, old: bytes | str | None, new: bytes | str, *, timeout_s: float | None = None) -> bool:
-        """Set a key to `new` if its value is `old`; returns whether it was set.  With `old=None` it must not exist."""
+        """Set a key to `new` if its value is `old`, and return whether it was set.
+
+        Pass `old=None` if the key must not exist yet.
+        """
         return run_at_once(self._kv.cas(key, old, new, timeout_s=timeout_s))
 
     def list(
@@ -227,7 +246,7 @@ class SyncKeyValue:
         revision: int = 0,
         timeout_s: float | None = None,
     ) -> Page:
-        """A page of the keys that begin with `prefix`, in order, with their values."""
+        """Return one page of the keys that start with `prefix`, in sorted order and with their values."""
         return run_at_once(self._kv.list(prefix, start=start, limit=limit, revision=revision, timeout_s=timeout_s))
 
     def list_down(
@@ -240,7 +259,7 @@ class SyncKeyValue:
         until: int = 0,
         timeout_s: float | None = None,
     ) -> Page:
-        """As `list`, in descending order: from `start` down, or from the last key."""
+        """Return a page like `list`, but in descending order, beginning at `start` or at the last key."""
         return run_at_once(
             self._kv.list_down(prefix, start=start, limit=limit, revision=revision, until=until, timeout_s=timeout_s)
         )
@@ -248,41 +267,44 @@ class SyncKeyValue:
     def list_stale(
         self, prefix: str = "", *, start: str = "", limit: int = 1_000, timeout_s: float | None = None
     ) -> Stale[Page]:
-        """As `list`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
+        """Return a page like `list`, but from one server's own copy, which needs no leader and may be out of date."""
         return run_at_once(self._kv.list_stale(prefix, start=start, limit=limit, timeout_s=timeout_s))
 
     def watch(self, key: str, *, prefix: bool = False, after: int | None = None) -> SyncWatch:
-        """Follow the changes of a key, or of all keys that begin with it (prefix=True).
+        """Follow the changes to a key, or with `prefix=True` to all keys that start with it.
 
             for update in client.kv.watch("jobs/", prefix=True):
                 print(update.revision, update.changes)
 
-        after: begin after this revision, not now.
+        after: Starts after this revision instead of now.
         """
         return SyncWatch(run_at_once(self._kv.watch(key, prefix=prefix, after=after)))
 
     def grant(self, ttl_s: float, *, timeout_s: float | None = None) -> int:
-        """Begin a lease that ends after `ttl_s` unless it is renewed; returns its id.  `client.lease` renews it."""
+        """Create a lease that expires after `ttl_s` seconds unless you renew it, and return its id.
+
+        If you want a lease that is renewed automatically, use `SyncClient.lease` instead.
+        """
         return run_at_once(self._kv.grant(ttl_s, timeout_s=timeout_s))
 
     def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Restart the TTL of a lease.  Raises NotFound if it has ended."""
+        """Renew a lease for its full TTL. Raises NotFound if the lease has expired or was revoked."""
         run_at_once(self._kv.renew(lease, timeout_s=timeout_s))
 
     def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """End a lease now, and remove its keys.  Raises NotFound if it has ended."""
+        """Revoke a lease immediately, and remove its keys. Raises NotFound if the lease is already gone."""
         run_at_once(self._kv.revoke(lease, timeout_s=timeout_s))
 
     def lease(self, lease: int, *, timeout_s: float | None = None) -> Leased:
-        """How long a lease still lasts, and how many keys it has.  Raises NotFound if it has ended."""
+        """Return how much time a lease has left, and how many keys it has. Raises NotFound if the lease is gone."""
         return run_at_once(self._kv.lease(lease, timeout_s=timeout_s))
 
 
 class SyncWatch:
-    """The changes of a key, or of all keys with a prefix: `for update in watch`.
+    """A stream of the changes to a key, or to all keys with a prefix.
 
-    Each `Update` comes once and in order, and none is missing.  A second `for` over the same watch goes on where the
-    first one ended.
+    Read it with `for update in watch`. You get every `Update` exactly once and in order. If you leave the loop, a
+    second `for` over the same watch continues where the first loop stopped.
     """
 
     def __init__(self, watch: Watch) -> None:
@@ -291,7 +313,7 @@ class SyncWatch:
 
     @property
     def revision(self) -> int:
-        """The revision of the last update.  Pass it as `after` to go on in another watch."""
+        """The revision of the last update, which you can pass as `after` to continue in a new watch."""
         return self._watch.revision
 
     def __iter__(self) -> Iterator[Update]:
@@ -320,7 +342,10 @@ class _Held(Generic[H]):
 
     @property
     def is_held(self) -> bool:
-        """Whether it is held, by this program's clock.  No server is asked."""
+        """True if the lease or lock is still held according to this program's clock.
+
+        This does not ask a server.
+        """
         return self._is_entered and self._held is not None and self._held.is_held
 
     def __enter__(self) -> Self:
@@ -363,39 +388,52 @@ class _Held(Generic[H]):
 
 
 class SyncLease(_Held[Lease]):
-    """A lease that is renewed for as long as its `with` lasts: `client.lease(ttl_s=10)`.
+    """A lease that is renewed automatically while you are inside its `with` block.
 
-    If it is lost, `is_held` is False from then on, and LeaseLost is raised at the end of the `with`.
+    You get a lease from `client.lease(ttl_s=10)`. If the lease is lost, your code is not interrupted. Instead,
+    `is_held` becomes False, and LeaseLost is raised when the block exits.
     """
 
     @property
     def id(self) -> int:
-        """The lease's id.  `put(..., lease=lease.id)` removes the key when the lease ends."""
+        """The id of the lease.
+
+        A key that you write with `put(..., lease=lease.id)` is removed when the lease expires or is revoked.
+        """
         return self._held.id if self._held is not None else 0
 
 
 class SyncLock(_Held[Lock]):
-    """A lock with one holder at a time: `with client.lock("report") as lock`.
+    """A lock that has one holder at a time.
 
-    Entering it waits until the lock is free and all who came earlier have had it.
+    Use it as `with client.lock("report") as lock`. Entering the block waits until the lock is free and all earlier
+    waiters have had their turn.
 
-    If the lock is lost, `is_held` is False from then on, and LeaseLost is raised at the end of the `with`.
+    If the lock is lost, your code is not interrupted. Instead, `is_held` becomes False, and LeaseLost is raised when
+    the block exits.
 
-    One `SyncLock` is one holder: each thread makes its own, with the same name.
+    A `SyncLock` object stands for one holder, so each thread must create its own object with the same name.
     """
 
     @property
     def key(self) -> str:
-        """The holder's key, which exists as long as the lock is held."""
+        """The holder's key in the store, which exists for as long as the lock is held."""
         return self._held.key if self._held is not None else ""
 
     @property
     def token(self) -> int:
-        """The fencing token.  It rises with each holder, so storage can refuse an earlier one."""
+        """The fencing token of this holder.
+
+        Each holder gets a higher token than the previous holder, so an external system can refuse the writes of a
+        holder that has lost the lock.
+        """
         return self._held.token if self._held is not None else 0
 
     def guard(self) -> Compare:
-        """A comparison that holds as long as this lock is held: `client.kv.txn([lock.guard()], [...])`."""
+        """Return a comparison that is true for as long as this lock is held.
+
+        Pass it to a transaction, as in `client.kv.txn([lock.guard()], [...])`.
+        """
         return Compare(self.key, "revision", "==", self.token)
 
 

@@ -1,20 +1,22 @@
-"""For the tests of a program that uses Quorate.
+"""Tools for testing a program that uses Quorate.
 
-`MemoryClient` needs no server, and has a clock that the test moves.  Real servers run in the process of the test:
+`MemoryClient` needs no server, and has a clock that your test controls. You can also run real servers inside the test
+process:
 
     from quorate.testing import quorate_servers
 
     def test_shop(quorate_servers):
         client = SyncClient(*quorate_servers.addresses)
 
-They start in a second or two, and serve until the last test has ended.  There is one, unless a test asks for more:
-`@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`.  Without pytest, use `with Servers(3) as servers`.
+The servers start in a second or two, and keep running until the last test has finished. You get one server, unless
+your test asks for more with `@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`. Without pytest, write
+`with Servers(3) as servers`.
 
-For a state machine of your own, the parameter is its class, or `(3, Class)`; without pytest, `Servers(3, Class)`.
-`check_state_machine` finds mistakes in the class that would make servers differ.
+To run your own state machine, pass its class or `(3, Class)` as the parameter, or write `Servers(3, Class)`.
+`check_state_machine` finds mistakes in that class that would make the servers differ.
 
-`count_requests` counts the requests that the calls of a replicated class make.  `check_shape` finds the changes of
-such a class that would harm its stored data.
+`count_requests` counts the requests that the calls to a replicated class make. `check_shape` finds changes to such a
+class that would harm its stored data.
 """
 
 from __future__ import annotations
@@ -52,19 +54,24 @@ _OPEN_FILES: Final = 1024
 
 
 class Servers:
-    """A cluster of `count` servers, on a thread of their own: `with Servers(3) as servers`.
+    """A cluster of `count` real servers for tests, which run on a background thread.
 
-    Entering waits until every server votes and every feature works.  The data is temporary.
+    Use it as `with Servers(3) as servers`. Entering the block waits until every server is a voter and all features are
+    available. The servers keep their data in a temporary directory.
 
-    machine: the class of your own state machine, in place of the key-value store.
-    addresses: an attribute with the servers' addresses, for `SyncClient(*servers.addresses)`.
+    machine: The class of your own state machine, which the servers then run instead of the key-value store.
+
+    The attribute `addresses` lists the servers' addresses, so you can connect with `SyncClient(*servers.addresses)`.
     """
 
     def __init__(self, count: int = 1, machine: Callable[[], StateMachine] | None = None) -> None:
         if callable(count):
-            raise TypeError("the number of servers comes first: write Servers(1, Class), or Servers(machine=Class)")
+            raise TypeError(
+                "the first argument of Servers is the number of servers. Write Servers(1, Class), or "
+                "Servers(machine=Class)"
+            )
         if count < 1:
-            raise ValueError(f"a cluster has at least 1 server, not {count!r}")
+            raise ValueError(f"a cluster needs at least 1 server, not {count!r}")
         self.addresses = _free_addresses(count)
         self._machine = machine
         self._end: Future[None]
@@ -143,11 +150,11 @@ else:
 
     @pytest.fixture(scope="session")
     def quorate_servers(request: pytest.FixtureRequest) -> Iterator[Servers]:
-        """A pytest fixture: `Servers` that run until the last test has ended.  Import it into your test module.
+        """A pytest fixture that provides `Servers`, which keep running until the last test has finished.
 
-        There is one server, unless a test asks for more with
-        `@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`.  The parameter may also be the class of a
-        state machine, or `(3, Class)`.
+        Import the fixture into your test module. It starts one server by default. To get three servers, mark your test
+        with `@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`. Instead of a number, the parameter can
+        be the class of a state machine, or a pair such as `(3, Class)`.
         """
         given = getattr(request, "param", 1)
         arguments = given if isinstance(given, tuple) else (1, given) if callable(given) else (given,)

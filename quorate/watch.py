@@ -27,11 +27,11 @@ _TRANSIENT: Final = (NoLeader, Overloaded, OutcomeUnknown, Unreachable)
 
 
 class Update(Struct, frozen=True):
-    """All changes that one command made to the watched keys."""
+    """All the changes that one command made to the watched keys."""
 
     revision: int
     changes: tuple[Change, ...]
-    """Each has `key`, `value` (None if the key was removed) and `revision`."""
+    """Each change has a `key`, a `revision` and a `value`, which is None if the key was removed."""
 
 
 @runtime_checkable
@@ -45,12 +45,13 @@ class WatchClient(Protocol):
 
 
 class Watch:
-    """The changes of a key, or of all keys with a prefix: `async for update in watch`.
+    """A stream of the changes to a key, or to all keys with a prefix.
 
-    Each `Update` comes once and in order, and none is missing.  The loop waits through outages.  It raises Compacted if
-    it falls so far behind that the servers have dropped changes.
+    Read it with `async for update in watch`. You get every `Update` exactly once and in order. During an outage, the
+    loop simply waits. The loop raises Compacted if it falls so far behind that the servers have already discarded the
+    next changes.
 
-    revision: the revision of the last update.  Pass it as `after` to go on in another watch.
+    revision: The revision of the last update. Pass it as `after` to continue in a new watch.
     """
 
     def __init__(self, client: WatchClient, key: str, *, is_prefix: bool, after: int, result: Any) -> None:

@@ -26,9 +26,12 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-Import these names from `quorate`, and those for tests from `quorate.testing`. They keep working in later releases;
-other modules may change. `quorate.__version__` is the release. The guides to [replicated classes](replicated.md),
-[hosting](hosted.md) and [clients](../how-to/programs.md) show them at work."""
+This page describes Quorate's public Python interface. Import the names under [Tests](#tests) from `quorate.testing`,
+and all other names from `quorate`. These names will keep working in later releases, but anything that you import from
+another module may change. `quorate.__version__` tells you which release you have.
+
+For longer examples, see the guides to [replicated classes](replicated.md), [hosting](hosted.md) and
+[clients](../how-to/programs.md)."""
 SECTIONS: Final = {
     "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter change_rows singleton",
     "Queues": "Queue consume schedule FailedItem",

@@ -64,8 +64,8 @@ def _port_holder(addresses: list[str | None]) -> str:
         for file in map(Path, holder.files):
             if file.name == RAFT_DB and str(file.with_name(LOCK_FILE)) in holder.files:
                 return (
-                    f"Port {port} is held by the Quorate of {file.parent} (process {holder.pid}): to share that one, "
-                    "set QUORATE_DATA_DIR to its folder"
+                    f"Port {port} is held by the Quorate server of {file.parent} (process {holder.pid}). To share "
+                    "that server, set QUORATE_DATA_DIR to its folder"
                 )
         return f"Port {port} is held by process {holder.pid}"
     return ""
@@ -77,8 +77,8 @@ def _file_owner(config: NodeConfig) -> str:
         with suppress(OSError):
             if (owner := path.stat().st_uid) != os.geteuid() and not os.access(path, access, effective_ids=True):
                 return (
-                    f"{path} belongs to the user {user_name(owner)}, and this program runs as "
-                    f"{user_name(os.geteuid())}: run it as the owner, or give it access"
+                    f"{path} belongs to the user {user_name(owner)}, but this program runs as "
+                    f"{user_name(os.geteuid())}. Run the program as the owner, or give its user access"
                 )
     return ""
 

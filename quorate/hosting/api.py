@@ -40,23 +40,28 @@ from transport.system import require_posix
 
 
 def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s: float = 5.0) -> Hosted:
-    """Run one server for all workers of this host, in a process of its own, and connect to its cluster.
+    """Run one server for all workers on this host, and connect to its cluster.
 
         with hosted() as client:
             client.kv.put("greeting", "hello")
 
-    `with` gives a `SyncClient`, and `async with` a `Client`.  `hosted().start()` gives a `SyncClient` that lasts until
-    this process ends.
+    `with` gives you a `SyncClient`, and `async with` gives you a `Client`. `hosted().start()` returns a `SyncClient`
+    that lasts until this process exits.
 
-    Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
-    Under `quorate run` they use the server of `run`.  Under Django's tests no server starts: the client is a
-    `quorate.testing.MemoryClient`, in which each test finds only the data of its `setUpTestData`.  With
-    QUORATE_CLIENT_ONLY=true none starts either: the client connects to QUORATE_ADDRESS, or else to the peers.
+    The server runs in its own process, and all processes that use the same data directory share it. The server is
+    restarted if it dies, and stops when the last of those processes has finished with it. Entering the block waits for
+    this host's server, but not for its peers. It raises QuorateError if the server cannot start.
 
-    config: the server's settings, or a TOML file of them.  The QUORATE_… variables of `quorate start` win over both.
-    timeout_s: how long each call of the client may take.
+    config: The server's settings, or the path of a TOML file that contains them. In both cases, the QUORATE_…
+        environment variables of `quorate start` take precedence.
+    timeout_s: How many seconds each call of the client may take.
 
-    Entering waits for this host's server, but not for its peers.  It raises QuorateError if the server cannot start.
+    There are three cases in which `hosted` does not start a server:
+
+    - Under `quorate run`, it uses the server that `run` has started.
+    - In Django's tests, the client is a `quorate.testing.MemoryClient`. Each test sees only the data that its
+      `setUpTestData` has written.
+    - With QUORATE_CLIENT_ONLY=true, the client connects to QUORATE_ADDRESS, or to the peers if that is not set.
     """
     if not isinstance(config, NodeConfig | str | PathLike | None):
         raise TypeError(f"hosted takes a NodeConfig or the path of a TOML file, not {type(config).__name__}")
@@ -64,7 +69,10 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
 
 
 class Hosted:
-    """What `hosted` returns.  It reads its settings and starts the server when it is entered or started."""
+    """The object that `hosted` returns.
+
+    It does not read its settings or start the server until you enter it or call `start`.
+    """
 
     def __init__(self, config: NodeConfig | str | PathLike[str] | None, timeout_s: float) -> None:
         self._config = config
@@ -74,9 +82,11 @@ class Hosted:
         self._is_in_memory = False
 
     def start(self) -> SyncClient:
-        """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask.
+        """Keep the server running until this process exits, and return a client.
 
-        Each further `start()` with the same settings shares the first one's connections.  Each client is closed alone.
+        Use this where a `with` block does not fit, as in a Flask application. If you call `start()` again with the same
+        settings, the new client shares the connections of the first. Closing one of these clients does not close the
+        others.
         """
         if memory := self._memory():
             return client_of(memory)
@@ -93,9 +103,10 @@ class Hosted:
         return SharingClient(started.client, started.sharers)
 
     def is_ready(self) -> bool:
-        """Whether this host's server has a quorum, has caught up, and accepts the client's key.  It never waits.
+        """Return whether this host's server is ready for calls, without waiting.
 
-        With QUORATE_CLIENT_ONLY: whether the client reaches its cluster, and that has a quorum.
+        The server is ready when it has a quorum, has caught up, and accepts the client's key. With QUORATE_CLIENT_ONLY,
+        this returns whether the client can reach its cluster and that cluster has a quorum.
         """
         if self._key is not None and self._key.is_refused():
             return False
@@ -154,7 +165,7 @@ class Hosted:
 
     def _make_worker(self) -> Worker | Guest | ClientOnly:
         if self._worker is not None:
-            raise RuntimeError("this hosted() is in use already: share its client, or call hosted() again")
+            raise RuntimeError("this hosted() is already in use. Share its client, or call hosted() again")
         try:
             if is_client_only():
                 self._worker = ClientOnly(read_settings(self._config, warns=False, checks=False))

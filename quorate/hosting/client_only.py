@@ -74,7 +74,7 @@ def refuse_stray_store(config: NodeConfig) -> None:
             # Another worker may have started this folder's server meanwhile, and that one may have answered.
             if is_server_at(parse_address(address)) and not os.path.exists(database):
                 raise ConfigError(
-                    f"hosted() would make a new, empty store in {config.data_dir.absolute()}, but {ADDRESS} names a "
-                    f"running server, {address}: set {CLIENT_ONLY}=true to use that one, or set QUORATE_DATA_DIR or an "
-                    f"empty {VARIABLE} for a store of its own"
+                    f"hosted() would create a new, empty store in {config.data_dir.absolute()}, but {ADDRESS} names a "
+                    f"running server, {address}. To use that server, set {CLIENT_ONLY}=true. If you do want a "
+                    f"separate store, set QUORATE_DATA_DIR, or set {VARIABLE} to an empty value"
                 )

@@ -56,7 +56,9 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
             f"cannot use data directory {data_dir}: {error.strerror}; choose another with --data-dir"
         ) from None
     if not locks.take(Flag.RUN):
-        raise QuorateError(f"another `quorate run` uses {data_dir}: stop it, or choose another --data-dir and --bind")
+        raise QuorateError(
+            f"another `quorate run` is already using {data_dir}. Stop it, or choose another --data-dir and --bind"
+        )
     key_file = config.key_file and str(config.key_file.absolute())
     note = json.dumps({"data_dir": str(data_dir), "bind": config.bind, "key_file": key_file, "given": given})
     folder.write(RUN, note)
@@ -86,7 +88,9 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
         given = set(settings.pop("given"))
         guest = Guest(evolve(DEFAULTS, **settings))
     except (ValueError, TypeError, KeyError, AttributeError):
-        raise ConfigError(f"{VARIABLE} is not as `quorate run` sets it: leave that variable out") from None
+        raise ConfigError(
+            f"{VARIABLE} has a value that `quorate run` did not set. Remove that variable from your environment"
+        ) from None
     if own is not None:
         config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False)
         if os.path.realpath(config.data_dir) == os.path.realpath(guest.config.data_dir):
@@ -112,8 +116,8 @@ def _compare_settings(own: NodeConfig, given: set[str]) -> None:
     names = [one.name for one in fields(NodeConfig) if one.name not in given]
     missing = [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]
     line = (
-        f"hosted() has settings that the server of `quorate run` lacks ({', '.join(missing)}): give them to `run`, by "
-        "its options, QUORATE_… variables or --config"
+        f"hosted() was given settings that the server of `quorate run` does not have ({', '.join(missing)}). Pass "
+        "them to `run` instead, as options, as QUORATE_… variables or with --config"
     )
     if _CHOOSE_THE_STORE.intersection(missing):
         raise ConfigError(line)
@@ -142,7 +146,7 @@ class Guest:
         if _is_taken(self._folder, Flag.SERVING):
             return ""
         if not _is_taken(self._folder, Flag.RUN):
-            return f"the `quorate run` of {self.config.data_dir} has ended"
+            return f"the `quorate run` of {self.config.data_dir} has exited"
         return f"the server of `quorate run` is down: {self._folder.read(ERROR) or 'it is being started'}"
 
     def join(self) -> Iterator[float]:
@@ -151,8 +155,8 @@ class Guest:
             self._folder.open_locks(creates=False).close()
         except OSError as error:
             raise QuorateError(
-                f"cannot use the server of `quorate run` in {self.config.data_dir}: {error.strerror}; start `run` as "
-                "the application's user"
+                f"cannot use the server of `quorate run` in {self.config.data_dir}: {error.strerror}. Start `run` as "
+                "the same user as the application"
             ) from None
         deadline = time.monotonic() + _JOIN_S
         while failure := self.failure:

@@ -47,12 +47,13 @@ _TIDY_S: Final = 10.0
 """How often the notes of ended children are removed.  Most end by `os._exit`, and leave theirs behind."""
 _HEALTH_POLL_S: Final = 0.5
 _NO_DATA: Final = (
-    "this server starts with a new, empty store in %s. If it should have data, set QUORATE_DATA_DIR to the absolute "
-    "path of that"
+    "this server starts with a new, empty store in %s. If you expected existing data, set QUORATE_DATA_DIR to the "
+    "absolute path of the directory that holds it"
 )
 _STAYS: Final = (
-    "the program has failed while the cluster comes back from its backup: it ends after the restore. If its next "
-    "start fails too, give its first call a longer timeout_s, or start it with `quorate run -- COMMAND`"
+    "the program failed while the cluster was being restored from its backup, and will exit when the restore has "
+    "finished. If the next start fails too, give the program's first call a longer timeout_s, or start the program "
+    "with `quorate run -- COMMAND`"
 )
 
 _log = logger("quorate.hosted")
@@ -75,7 +76,7 @@ def main(descriptor: int, settings: str, source: str = "null") -> None:
             server = _Hosted(config, reload, systemd, Locks(descriptor))
             asyncio.run(server.serve())
         reason = server.why_it_ended
-        _log.info("the server has ended: %s", reason)
+        _log.info("the server has exited: %s", reason)
     except QuorateError as error:
         reason = advise(error, config)
         _log.error("%s", reason)
@@ -186,7 +187,9 @@ class _Hosted(ApplicationServer):
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
         audit_stop(number.name)
-        _log.info("got a signal: stopping after the last worker, or in %g s", DRAIN_S)
+        _log.info(
+            "received a signal; the server will stop when the last worker has exited, or in %g s at the latest", DRAIN_S
+        )
         self._signalled_at = min(self._signalled_at, time.monotonic())
 
     def _stop(self) -> None:

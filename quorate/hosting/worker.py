@@ -47,8 +47,8 @@ _RESTORE_S: Final = 600.0
 _EXIT_S: Final = 10.0
 """A program that runs for longer after that wait has got over its failure."""
 _NO_HANDOVER: Final = (
-    "this program has no handler for SIGTERM, so the end of its container will kill the server without a handover: "
-    "start it with `quorate run -- COMMAND`, or call hosted() in the main thread"
+    "this program has no handler for SIGTERM, so stopping its container will kill the server without a handover. "
+    "Start the program with `quorate run -- COMMAND`, or call hosted() in the main thread"
 )
 
 # The fork makes the server nobody's child, so no worker has to reap it.  The descriptors include the program's own
@@ -201,7 +201,7 @@ class Worker:
             self._folder.write(note)
 
     def _reason(self) -> str:
-        return self._folder.read(ERROR) or "its process was killed or has crashed; its log is on stderr"
+        return self._folder.read(ERROR) or "its process was killed or crashed. See its log on stderr"
 
     def _compare_settings(self) -> None:
         try:
@@ -210,8 +210,9 @@ class Worker:
             return
         differing = [name for name, value in json.loads(self._settings).items() if running.get(name, value) != value]
         line = (
-            f"the server of {self.config.data_dir} runs with other settings ({', '.join(differing)}): give all workers "
-            "the same ones, and restart the whole program to change them"
+            f"the server of {self.config.data_dir} is already running with different settings "
+            f"({', '.join(differing)}). Give all workers the same settings, and restart the whole program when you "
+            "change them"
         )
         if {"bind", "key_file", "app"}.intersection(differing):
             raise ConfigError(line)
@@ -281,7 +282,7 @@ class Worker:
             return
         reason = self._reason()
         if self._restart_at is None:
-            self.failure = f"the hosted server has ended: {reason}"
+            self.failure = f"the hosted server has exited: {reason}"
             self._restart_at = now + _PAUSES_S[min(self._restarts, len(_PAUSES_S) - 1)]
             self._restarts += 1
         if now >= self._restart_at and reason != HOSTED_SERVER_LEFT:

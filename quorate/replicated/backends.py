@@ -91,7 +91,7 @@ class _Backend:
 
     def _check_blocking(self, instead: str) -> None:
         if isinstance(self.client, Client):
-            raise TypeError(f"a Client cannot block; write {instead}, or use a SyncClient")
+            raise TypeError(f"a Client cannot make blocking calls. Write {instead}, or use a SyncClient")
 
 
 class ClusterBackend(_Backend):

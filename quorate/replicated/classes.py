@@ -33,7 +33,7 @@ T = TypeVar("T", bound="Replicated")
 
 
 class Replicated:
-    """The base of a class whose state is shared by all replicas of a program.
+    """The base class for state that all replicas of your program share.
 
         class Desk(Replicated, name="desk"):
             seats: Table[str, str]
@@ -44,12 +44,19 @@ class Replicated:
 
         Desk.on(client).book("A7", "ann")
 
-    Each annotation is a field.  A method runs in its caller as a transaction, and may run more than once.
+    Each annotation declares a field. A method runs as a transaction in the process that calls it. If another call
+    changes what the method has read, the method runs again, and only the last run counts.
 
-    name: where the state is stored.  Keep it when you rename the class.  A base of other classes needs none.
-    stored_as: the stored name of each field that was renamed, as in `{"wallets": "accounts"}`.  No row moves.
-    dropped: the fields that have ended, as in `["users.phone", "old_table"]`.  A record's field leaves each row that
-        is written.  Subclasses inherit this and `stored_as`.
+    You can pass these arguments in the class statement:
+
+    name: The name under which the state is stored. Keep it when you rename the class, or the class will not find its
+        data. A class that is only a base for other classes needs no name.
+    stored_as: Maps each field that you have renamed to its stored name, as in `{"wallets": "accounts"}`. The rows stay
+        where they are.
+    dropped: Lists the fields that you have removed for good, as in `["users.phone", "old_table"]`. A dropped field of a
+        record is removed from each row the next time that row is written.
+
+    Subclasses inherit `stored_as` and `dropped`.
     """
 
     _quorate_name: ClassVar[str | None] = None
@@ -72,7 +79,10 @@ class Replicated:
         if name is not None:
             path_segment(name, "a class")
         if "__init__" in vars(cls):
-            raise TypeError(f"{cls.__name__} cannot have an __init__; declare fields with defaults, as in `n: int = 0`")
+            raise TypeError(
+                f"{cls.__name__} cannot have an __init__, because its state is stored in the cluster. Declare fields "
+                "with defaults instead, as in `n: int = 0`"
+            )
         cls._quorate_name = name
         cls._quorate_stored_as = _checked_names(cls, {} if stored_as is None else stored_as)
         cls._quorate_dropped = _checked_paths(cls, dropped)
@@ -83,14 +93,22 @@ class Replicated:
 
     def __init__(self) -> None:
         name = type(self).__name__
-        raise TypeError(f"{name} has no state of its own; use {name}.on(client), or {name}.in_memory() in a test")
+        raise TypeError(
+            f"{name} cannot be created directly, because its state is stored in a cluster. Use {name}.on(client), or "
+            f"{name}.in_memory() in a test"
+        )
 
     @classmethod
     def on(cls, client: AnyClient | Replicated, instance: str = "default") -> Self:
-        """The object in a client's cluster.  This waits for no request, and threads and tasks can share the result.
+        """Return the object whose state is stored in the client's cluster.
 
-        client: a replicated object stands for its own client, so a method can write `Room.on(self, "lobby")`.
-        instance: any text, such as a tenant's name.  Each instance has its own state.
+        This does not wait for any request, so you can call it wherever you need the object. Threads and tasks can share
+        the result.
+
+        client: The client to use. You can also pass a replicated object, whose client is then used. That is how a
+            method reaches another instance: `Room.on(self, "lobby")`.
+        instance: The name of the instance, which can be any text, such as a tenant's name. Each instance has its own
+            state.
         """
         own = vars(client)["_quorate_backend"].client if isinstance(client, Replicated) else client
         handle = _handle(cls, backend := backend_for(own, _prefix(cls, instance)))
@@ -100,7 +118,10 @@ class Replicated:
 
     @classmethod
     def in_memory(cls) -> Self:
-        """An empty object for tests, without servers.  Each call runs its method twice, to expose side effects."""
+        """Return an empty object for tests, which needs no server.
+
+        Each call runs its method twice, so that a side effect shows up in your tests.
+        """
         return _handle(cls, MemoryBackend(client_in_real_time(), _prefix(cls, "default")))
 
     def __repr__(self) -> str:
@@ -132,7 +153,10 @@ def _replace_method(handle: Replicated, name: str, value: Any) -> None:
 
 def _prefix(cls: type[Replicated], instance: str) -> str:
     if cls._quorate_name is None:
-        raise TypeError(f'{cls.__name__} needs a name for its keys: class {cls.__name__}(Replicated, name="...")')
+        raise TypeError(
+            f"{cls.__name__} needs a name under which its state is stored. Write class {cls.__name__}(Replicated, "
+            'name="...")'
+        )
     return instance_prefix(cls._quorate_name, instance)
 
 
@@ -148,7 +172,9 @@ def _complete(cls: type[Replicated]) -> None:
         try:
             _add_fields(cls, {})
         except NameError as error:
-            raise TypeError(f"{cls.__name__} needs the types of its fields at run time: {error}") from None
+            raise TypeError(
+                f"{cls.__name__} needs the types of its fields at run time, but cannot resolve them: {error}"
+            ) from None
 
 
 def _handle(cls: type[T], backend: Backend) -> T:
@@ -176,10 +202,10 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
         if (get_origin(annotation) or annotation) in (ClassVar, Final):
             continue
         if hasattr(Replicated, name):
-            raise TypeError(f"{cls.__name__}.{name} would hide Replicated.{name}; rename the field")
+            raise TypeError(f"{cls.__name__}.{name} would hide Replicated.{name}. Rename the field")
         default = getattr(cls, name, ABSENT)
         if isinstance(default, Method):
-            raise TypeError(f"{cls.__name__}.{name} is both a field and a method; rename one")
+            raise TypeError(f"{cls.__name__}.{name} is both a field and a method. Rename one of them")
         default = default.default if isinstance(default, Field) else default
         fields[name] = make_field(cls, name, stored_as.get(name, name), annotation, default)
         setattr(cls, name, fields[name])
@@ -190,7 +216,10 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
             and not name.startswith("__")
             and not name.isupper()
         ):
-            raise TypeError(f"{cls.__name__}.{name} would not be replicated; annotate it with its type, or as ClassVar")
+            raise TypeError(
+                f"{cls.__name__}.{name} would not be replicated, because it has no annotation. Annotate it with its "
+                "type, or as ClassVar if it is a constant"
+            )
     _add_shape(cls, fields, stored_as)
     cls._quorate_unwarned = [*fields.values()]
     cls._quorate_is_ready = True
@@ -202,8 +231,8 @@ def _checked_names(cls: type, stored_as: object) -> dict[str, str]:
     ):
         return dict(stored_as)
     raise TypeError(
-        f'stored_as of {cls.__name__} takes fields of the class itself, as in {{"new_name": "old_name"}}, '
-        f"not {stored_as!r:.80}"
+        f"stored_as of {cls.__name__} must map fields of the class itself to their stored names, as in "
+        f'{{"new_name": "old_name"}}, not {stored_as!r:.80}'
     )
 
 
@@ -212,17 +241,22 @@ def _checked_paths(cls: type, dropped: object) -> list[str]:
         paths = list(dropped)
         if all(isinstance(one, str) and all(steps := one.split(".")) and steps[0].isidentifier() for one in paths):
             return paths
-    raise TypeError(f'dropped of {cls.__name__} takes a list, as in ["users.phone", "old_table"], not {dropped!r:.80}')
+    raise TypeError(
+        f'dropped of {cls.__name__} must be a list of fields, as in ["users.phone", "old_table"], not {dropped!r:.80}'
+    )
 
 
 def _add_shape(cls: type[Replicated], fields: dict[str, Field], stored_as: dict[str, str]) -> None:
     """Check the stored names, and tell the fields what is dropped.  Without that, the shape is made when needed."""
     label, stored = cls.__name__, dict[str, Field]()
     if strays := cls._quorate_stored_as.keys() - fields:
-        raise TypeError(f'{label} has no field {min(strays)!r}; write stored_as={{"new_name": "old_name"}}')
+        raise TypeError(
+            f"{label} has no field {min(strays)!r}, which stored_as names. Put the new name first, as in "
+            'stored_as={"new_name": "old_name"}'
+        )
     for field in fields.values():
         if stored.setdefault(field.stored_name, field) is not field:
-            raise TypeError(f"two fields of {label} are stored as {field.stored_name!r}; remove or rename one")
+            raise TypeError(f"two fields of {label} are stored as {field.stored_name!r}. Remove or rename one of them")
     paths = (path.partition(".") for base in cls.__mro__ for path in vars(base).get("_quorate_dropped", ()))
     dropped = [stored_as.get(first, first) + dot + rest if dot else first for first, dot, rest in paths]
     forms = {name: one.form() for name, one in stored.items()}

@@ -57,7 +57,10 @@ class Container:
     _keys: KeyCodec
 
     def __init__(self) -> None:
-        raise TypeError(f"declare a {type(self).__name__} by its annotation alone, as in `seats: Table[str, int]`")
+        raise TypeError(
+            f"you cannot create a {type(self).__name__} yourself. Declare it with only an annotation, as in `seats: "
+            "Table[str, int]`"
+        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._key}>"
@@ -65,8 +68,8 @@ class Container:
     def __reduce__(self) -> NoReturn:
         # A copy of a view would still read and write the same rows.
         raise TypeError(
-            f"{self._codec.label} cannot be copied or pickled; take dict() of a Table, list() of a Queue, "
-            "or the value of a Counter"
+            f"{self._codec.label} cannot be copied or pickled, because it is only a view of stored rows. Use dict() "
+            "on a Table, list() on a Queue, or the value of a Counter"
         )
 
 
@@ -124,7 +127,7 @@ def results(source: Iterable[T], limit: int | None = None) -> Iterator[T]:
 def check_limit(limit: int | None) -> None:
     """Raise ValueError unless this is None or a number of rows."""
     if limit is not None and (limit < 0 or not hasattr(limit, "__index__")):
-        raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
+        raise ValueError(f"limit must be 0 or more rows, not {limit}")
 
 
 def continued(span_of: Callable[..., Range], sort_key_of: Callable[..., str], *, reverse: bool) -> Callable[..., Range]:
@@ -139,19 +142,22 @@ def continued(span_of: Callable[..., Range], sort_key_of: Callable[..., str], *,
 
 
 class Table(Container, MutableMapping[K, V]):
-    """A mapping that is sorted by key, with one row of the store for each item.
+    """A mapping that is sorted by key, and stores each item as a separate row.
 
         seats: Table[str, Booking]
 
-    A key is a str, int, UUID, date, datetime or enum, or a tuple of them.
-    Loops read the rows in pages; `len` and `count` read none.
+    A key is a str, int, UUID, date, datetime or enum, or a tuple of these types. A loop fetches the rows one page at a
+    time, while `len` and `count` fetch no rows at all.
+
+    To look rows up by their attributes, declare indexes:
 
         users: Table[int, User] = Table(unique=["email"], index=["plan", ("team", "name")])
 
-    index: the attributes, or tuples of them, by which `by` finds rows.
-    unique: the same, and a row is refused with Duplicate if another one has its value.
-    ignore_case: the attributes that these indexes compare whatever their case.  A composed letter equals its
-    decomposed spelling too.  Rows keep their spelling.
+    index: The attributes by which you want to find rows with `by`. A tuple declares one index on several attributes.
+    unique: Declares indexes just as `index` does, but no two rows may have the same value. Storing a second row with
+        that value raises Duplicate.
+    ignore_case: The attributes that these indexes compare without regard to case. An accented letter also matches its
+        decomposed Unicode spelling. The rows themselves keep the spelling that you gave them.
     """
 
     __slots__ = ("_declared",)
@@ -171,9 +177,12 @@ class Table(Container, MutableMapping[K, V]):
         )
 
     def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
-        """The index on these attributes, as the class declares it: `self.users.by("email").find(email)`."""
+        """Return the index on these attributes, as in `self.users.by("email").find(email)`.
+
+        Name the attributes in the same way as the class declares the index.
+        """
         wanted = attributes[0] if len(attributes) == 1 else attributes
-        raise TypeError(f"{self._codec.label} has no index; declare one with `= Table(index=[{wanted!r:.80}])`")
+        raise TypeError(f"{self._codec.label} has no index. Declare one with `= Table(index=[{wanted!r:.80}])`")
 
     def __getitem__(self, key: K) -> V:
         rows, stored = self._rows, self._key + self._keys.encode(key)
@@ -218,14 +227,15 @@ class Table(Container, MutableMapping[K, V]):
     @overload
     def get(self, key: K, default: T) -> V | T: ...
     def get(self, key: K, default: Any = None) -> Any:
-        """The value of a key, or the default if the table has no such row."""
+        """Return the value for a key, or `default` if the table has no such row."""
         value = self._rows.get(self._checked(key), self._codec)
         return default if value is ABSENT else value
 
     def add(self: Table[IntKey, V], row: V) -> IntKey:
-        """Store a row under a new int key, and return that key.  It never replaces a row.
+        """Store a row under a new int key, and return that key.
 
-        Keys begin at 1, stay below 2**53 and rise within a process.  They have gaps, and are not the order of commits.
+        This never replaces an existing row. Keys start at 1 and stay below 2**53. They increase within one process, but
+        they have gaps, and they do not tell you in which order the rows were committed.
         """
 
         def assign(key: Any) -> None:
@@ -234,9 +244,12 @@ class Table(Container, MutableMapping[K, V]):
         return cast("IntKey", NewKeys(self._rows, self._key, self._keys, self._codec.label).take(assign))
 
     def set(self, key: K, value: V, *, ttl_s: float | None = None) -> None:
-        """Assign a row that expires `ttl_s` seconds after the commit, in real time.  With None it never expires.
+        """Store a row that expires `ttl_s` seconds after the commit.
 
-        This replaces the expiry that the row had.  An assignment and a change in place keep it.
+        The seconds are measured in real time. If `ttl_s` is None, the row never expires.
+
+        `set` replaces any expiry that the row had. To keep the expiry, assign with `table[key] = value`, or change the
+        value in place.
         """
         ttl_ms = 0 if ttl_s is None else _ttl_ms(ttl_s, self._codec.label)
         if not ttl_ms:
@@ -246,12 +259,17 @@ class Table(Container, MutableMapping[K, V]):
         self._rows.writer(self._codec.label).expire(self._key + self._keys.encode(key), ttl_ms)
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """The rows with these keys, in the same order, from one request.  A key without a row is left out.
+        """Fetch the rows for several keys in one request, and return them as a dict.
 
-        Each key counts as read, also an absent one.  A change in place of a value is saved, as with `table[key]`.
+        The dict is in the order of `keys`, and leaves out the keys that have no row. Every key counts as read, so your
+        command runs again if another call inserts one of the missing keys first. If you change a value in place, the
+        change is saved, just as with `table[key]`.
         """
         if isinstance(keys, str | bytes):
-            raise TypeError(f"{self._codec.label}.get_many takes a list of keys, not {keys!r:.80}; put it in a list")
+            raise TypeError(
+                f"{self._codec.label}.get_many takes a list of keys, not {keys!r:.80}. To get a single key, put it in "
+                "a list"
+            )
         rows = self._rows
         wanted = [(key, self._key + self._keys.encode(key)) for key in keys]
         rows.require([stored for _, stored in wanted])
@@ -267,26 +285,31 @@ class Table(Container, MutableMapping[K, V]):
             return default
 
     def keys(self) -> KeysView[K]:
-        """The keys, in order."""
+        """Return a view of the keys, in sorted order."""
         return _TableKeys(self)
 
     def items(self) -> ItemsView[K, V]:
-        """The keys and values, in the order of the keys."""
+        """Return a view of the (key, value) pairs, sorted by key."""
         return _Items(self)
 
     def values(self) -> ValuesView[V]:
-        """The values, in the order of their keys."""
+        """Return a view of the values, sorted by their keys."""
         return _Values(self)
 
     def clear(self) -> None:
-        """Delete all rows.  Each one counts towards the limit of a call."""
+        """Delete all rows.
+
+        Each row counts towards the limit on how many rows one call may write. To empty a large table, use
+        `change_rows`.
+        """
         for key in self._rows.keys(self._key, prefix_end(self._key)):
             self._rows.delete(key, self._codec)
 
     def delete_stored(self, text: str) -> None:
-        """Delete a row by the text of its key in the store, without the table's prefix.
+        """Delete a row by the text of its stored key, without the table's prefix.
 
-        This removes a row that another program wrote under a key which is not of this table's type.
+        You need this only if another program has written a row whose key is not of this table's key type, because
+        `del table[key]` cannot name such a row.
         """
         if not self._rows.has(self._key + text):
             raise KeyError(text)
@@ -302,12 +325,17 @@ class Table(Container, MutableMapping[K, V]):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[K, V]]:
-        """The keys and values with `start <= key < stop`, at most `limit` of them.  It is false if there are none.
+        """Iterate over the (key, value) pairs with `start <= key < stop`.
 
-        start, stop: a key, or the first parts of a tuple key, which sort before all keys that have them.
-        prefix: the start of a str key, or the first parts of a tuple key.
-        after: the last key of the previous page.  Its row may be gone.
-        reverse: begin with the highest key.
+        The result is false if the range is empty, so you can test it with `if`.
+
+        start, stop: The bounds of the range. If the keys are tuples, a bound can also be just the first parts of a key.
+            For example, `("ann",)` sorts before every key that starts with "ann".
+        prefix: Selects the str keys that start with this text, or the tuple keys that start with these parts.
+        after: Continues after this key. To get the next page, pass the last key of the previous page. That works even
+            if its row has been deleted since.
+        reverse: If true, the iteration starts with the highest key.
+        limit: The maximum number of rows.
         """
         check_limit(limit)
         bounds: Bounds = start, stop, prefix
@@ -333,7 +361,7 @@ class Table(Container, MutableMapping[K, V]):
         prefix: str | tuple[Any, ...] | None = None,
         limit: int | None = None,
     ) -> int:
-        """How many rows `range` would yield with these arguments.  It fetches none of them."""
+        """Return how many rows `range` would yield for these arguments, without fetching the rows."""
         check_limit(limit)
         rows, caller, span = self._rows, sys._getframe(1), self._span(start, stop, prefix)
         if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
@@ -391,12 +419,12 @@ def stored_items(table: Table[K, V], low: str, high: str, wanted: int) -> Iterat
 
 def _ttl_ms(ttl_s: object, label: str) -> int:
     if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float):
-        hint = "; write its total_seconds()" if isinstance(ttl_s, timedelta) else ""
+        hint = ". Call total_seconds() to convert a timedelta" if isinstance(ttl_s, timedelta) else ""
         raise TypeError(f"{label}.set takes a number of seconds or None as ttl_s, not {ttl_s!r:.80}{hint}")
     if not 0 < ttl_s <= DURATION_MAX_S:
         raise ValueError(
-            f"{label}.set takes a ttl_s above 0 and up to {DURATION_MAX_S:,} (10 years), not {ttl_s!r:.80}; "
-            "give None for a row that never expires, or delete the row"
+            f"{label}.set takes a ttl_s above 0 and up to {DURATION_MAX_S:,} (10 years), not {ttl_s!r:.80}. Pass None "
+            "for a row that never expires, or delete a row that has already expired"
         )
     return max(1, round(ttl_s * 1000))
 
@@ -443,37 +471,46 @@ class _Values(ValuesView[V]):
 
 
 class Counter(Container):  # noqa: PLW1641 - it changes, so `self.stock in {0, 1}` must raise
-    """An integer that starts at 0, and that all processes can add to without conflicts.
+    """An integer that all processes can add to without conflicting with each other.
 
-    Declare it as `sold: Counter`.  Comparisons, `int()` and formatting read its `value`.
+    Declare it as `sold: Counter`. It starts at 0. Comparing the counter, formatting it or passing it to `int()` reads
+    its `value`.
     """
 
     __slots__ = ()
 
     def add(self, amount: int = 1) -> None:
-        """Add to the counter without reading it.  The amount may be negative."""
+        """Add an amount, which may be negative, without reading the counter."""
         if type(amount) is not int:
-            raise TypeError(f"{self._codec.label} adds an int, not {amount!r:.80}")
+            raise TypeError(f"{self._codec.label} can only add an int, not {amount!r:.80}")
         self._rows.writer(self._codec.label).add(self._key, amount)
 
     @property
     def value(self) -> int:
-        """The sum so far.  A command that reads it conflicts with the additions of other processes."""
+        """The current total.
+
+        A command that reads the total conflicts with other processes that add to the counter, so read it in a query
+        where you can.
+        """
         self._rows.reader()
         try:
             value: int = self._rows.get(self._key, self._codec, b"0")
         except (TypeError, BadRequest):
             raise TypeError(
-                f"{self._codec.label} cannot read {self._key!r}: it holds no integer; repair it with reset()"
+                f"{self._codec.label} cannot read {self._key!r}, because the stored value is not an integer. Repair "
+                "it with reset()"
             ) from None
         return value
 
     def reset(self, value: int = 0) -> None:
-        """Set the counter without reading it.  This also repairs a row that holds no integer."""
+        """Set the counter to a value, without reading it.
+
+        This also repairs a counter whose stored row does not hold an integer.
+        """
         if type(value) is not int:
-            raise TypeError(f"{self._codec.label} holds an int, not {value!r:.80}")
+            raise TypeError(f"{self._codec.label} can only hold an int, not {value!r:.80}")
         if abs(value) > NUMBER_MAX:
-            raise ValueError(f"{self._codec.label} stays within ±(2**63 - 1)")
+            raise ValueError(f"{self._codec.label} must stay within ±(2**63 - 1)")
         self._rows.writer(self._codec.label).put(self._key, b"%d" % value)
 
     def __bool__(self) -> bool:
@@ -508,6 +545,9 @@ class Counter(Container):  # noqa: PLW1641 - it changes, so `self.stock in {0, 1
 
         def __iadd__(self, amount: Any) -> NoReturn:
             # After `total = self.sold`, `total += 1` would change the counter.
-            raise TypeError(f"{self._codec.label} is changed with add(amount); calculate with its value")
+            raise TypeError(
+                f"{self._codec.label} does not support += or -=. Change it with add(amount), or use its value in a "
+                "calculation"
+            )
 
         __isub__ = __iadd__

@@ -82,7 +82,7 @@ class EarlyBuilds:
         except Exception as error:  # The call may have committed, so nothing here may make it fail.
             if is_from_signal(error):
                 raise
-            _log.debug("the indexes of %s are not built early: %r", prefix, error)
+            _log.debug("could not build the indexes of %s ahead of their first use: %r", prefix, error)
         return InstanceNotes()
 
     def note_writes(self, caller: AnyClient, prefix: str, written: Collection[str]) -> None:
@@ -190,7 +190,7 @@ def _attempt(what: str, *instances: InstanceNotes) -> Iterator[None]:
     try:
         yield
     except ClientError as error:
-        _log.debug("the indexes of %s are not built early: %r", what, error)
+        _log.debug("could not build the indexes of %s ahead of their first use: %r", what, error)
         for notes in instances:
             notes.writes_left, notes.small_tables = 0, ()  # That look waits for a round, which limits the attempts.
 

@@ -46,8 +46,8 @@ class Field:
         declared = {layout.names: layout.is_unique for layout in self.layouts()}
         if arguments := ignored_sql_indexes(get_args(self.annotation)[1], declared):
             form = (
-                "%s ignores the unique values and indexes that its rows declare for SQL, as with Field(unique=True) or "
-                "Field(index=True), because only a Table's own arguments count; declare them with Table(%s)"
+                "%s ignores the unique values and indexes that its rows declare for SQL, as with Field(unique=True) "
+                "or Field(index=True), because only a Table's own arguments count. Declare them with Table(%s)"
             )
             logger("quorate.calls").warning(form, self._label, arguments)
 
@@ -60,7 +60,7 @@ class Field:
         if rows is None:
             message = f"{self._label} can be used only inside a @command or a @query, through its `self`"
             if get_origin(self.annotation) is Table:
-                message += "; `change_rows` takes it from the class, not from an object"
+                message += ". To use `change_rows`, pass the table of the class, not of an object"
             raise AttributeError(message)
         return rows
 
@@ -93,9 +93,9 @@ class ContainerField(Field):
         super().__init__(name, label, annotation, default)
         kind, arguments = get_origin(annotation) or annotation, get_args(annotation)
         if default is not ABSENT and (kind is not Table or declared_indexes(default) is None):
-            raise TypeError(f"{label} is a {kind.__name__}, which starts empty; remove its default")
+            raise TypeError(f"{label} is a {kind.__name__}, which always starts empty. Remove its default")
         if kind is not Counter and len(arguments) != (2 if kind is Table else 1):
-            raise TypeError(f"{label} needs its types, as in Table[str, Booking] or Queue[Mail]")
+            raise TypeError(f"{label} needs type arguments, as in Table[str, Booking] or Queue[Mail]")
         self._kind = kind
         self._suffix = name if kind is Counter else name + "/"
         self._keys = KeyCodec(arguments[0], label) if kind is Table else None
@@ -116,7 +116,7 @@ class ContainerField(Field):
         rows = self._rows_of(state)
         if isinstance(value, Table) and is_view_of(value, rows, state._quorate_backend.prefix + self._suffix):
             return
-        raise AttributeError(f"{self._label} cannot be assigned; change it through its methods")
+        raise AttributeError(f"{self._label} cannot be assigned. Change its contents through its methods instead")
 
 
 class IndexedField(ContainerField):
@@ -134,11 +134,12 @@ class IndexedField(ContainerField):
         }
         if unused := ignore_case.difference(*indexes):
             raise TypeError(
-                f"{label}: ignore_case names {min(unused)!r}, which is in no index; add it to index or unique"
+                f"{label}: ignore_case names {min(unused)!r}, which is not in any index. Add the attribute to index "
+                "or unique"
             )
         self._codec.indexes = self._layouts.values()
         if len(indexes) > INDEXES_MAX:
-            raise TypeError(f"{label} has {len(indexes)} indexes, and a table may have {INDEXES_MAX}")
+            raise TypeError(f"{label} has {len(indexes)} indexes, but a table may have at most {INDEXES_MAX}")
 
     def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
         if state is None or state._quorate_rows is None or self._keys is None:
@@ -181,5 +182,8 @@ def _has_container(annotation: Any) -> bool:
 
 def _value_codec(annotation: Any, label: str) -> ValueCodec:
     if _has_container(annotation):
-        raise TypeError(f"{label}: a Table, Counter or Queue cannot be inside another type; try a tuple as the key")
+        raise TypeError(
+            f"{label}: a Table, Counter or Queue cannot be nested inside another type. Try a single Table with a "
+            "tuple as its key"
+        )
     return ValueCodec(annotation, label)

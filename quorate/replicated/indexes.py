@@ -422,7 +422,7 @@ class RunIndex:
 
     def _check_stored_form(self, key: str, value: Any, entry: str) -> None:
         run = self._rows.reader()
-        self._warn_of_form("misses rows whose stored form does not follow from their value alone")
+        self._warn_of_form("misses rows, because the same value can be stored in different forms")
         for _, other, _ in run.reads_of(self.stored).holders(run, self.stored.span(entry)):
             if other not in run.writes and not self._has_had(key, entry):
                 raise self._duplicate(other, value)
@@ -430,7 +430,9 @@ class RunIndex:
     def _check_by_scan(self, values: dict[str, Any]) -> None:
         """Raise Duplicate for values, given by their entries, for whose stored form the servers have no entry."""
         run, table = self._rows.reader(), self.stored.table
-        self._warn_of_form("misses rows of an unexpected stored form, and a large table takes duplicates")
+        self._warn_of_form(
+            "misses rows that are stored in an unexpected form, so it cannot prevent duplicates in a large table"
+        )
         if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             for key, raw in run.scan(table, prefix_end(table)):
                 for entry in self.layout.entries_as_read(self._codec, raw) or ():
@@ -450,15 +452,19 @@ class RunIndex:
             if run.count(table, prefix_end(table)) < ROWS_READ_MAX:
                 return False
             raise TooLarge(
-                f"{self.layout.label} cannot keep {ROWS_READ_MAX:,} rows or more unique until the cluster is at "
-                f"level {self.layout.definition.level}; finish the upgrade of its servers"
+                f"{self.layout.label} cannot enforce uniqueness for {ROWS_READ_MAX:,} rows or more until the cluster "
+                f"is at level {self.layout.definition.level}. Finish upgrading the servers"
             )
-        why = "until the cluster is at level 5" if is_too_new else "since servers cannot index its stored form"
-        self._warn_of_form(f"takes duplicates in a large table {why}")
+        why = (
+            "until the cluster is at level 5"
+            if is_too_new
+            else "because the servers cannot index the form in which the value is stored"
+        )
+        self._warn_of_form(f"cannot prevent duplicates in a large table {why}")
         return True
 
     def _warn_of_form(self, problem: str) -> None:
-        self.layout.warn(f"{problem}; index a plain field that holds a copy")
+        self.layout.warn(f"{problem}. Copy the value into a plain field, and index that field instead")
 
     def _note(self, key: str) -> None:
         """Move one of the run's rows to the sort key of its present value."""
@@ -515,15 +521,20 @@ class RunIndex:
             key = other[len(self.stored.table) :]
         case = ", ignoring case" if self.layout.stand_in else ""
         return Duplicate(
-            f"{self.layout.label} is unique, and the row {key!r:.80} has {value!r:.80}{case}", self.layout.names, key
+            f"{self.layout.label} is unique, and the row {key!r:.80} already has {value!r:.80}{case}",
+            self.layout.names,
+            key,
         )
 
 
 class Index(Container, Generic[K, V]):
-    """The rows of a table in the order of some attributes, and then of their keys.  `Table.by` returns it.
+    """The rows of a table, sorted by some of their attributes and then by key.
 
-    A value of an index on several attributes is a tuple.  A row with a list, a tuple or a set is found by each of its
-    items, and lookups take one item.  A range yields such a row once, at its lowest item in the range.
+    You get an index from `Table.by`. If the index covers several attributes, its values are tuples.
+
+    If an indexed attribute is a list, a tuple or a set, the row is indexed under each of its items, and you look it up
+    by one item. For example, `find("red")` finds a row whose tags are `["red", "new"]`. A range yields such a row only
+    once, at its lowest item within the range.
     """
 
     __slots__ = ("_index",)
@@ -532,9 +543,14 @@ class Index(Container, Generic[K, V]):
     def find(
         self, value: object, *, after: K | None = None, reverse: bool = False, limit: int | None = None
     ) -> Iterator[tuple[K, V]]:
-        """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none.
+        """Iterate over the (key, row) pairs of the rows that have this value.
 
-        after: the last key of the previous page.  Its row may be gone.
+        The result is false if no row has the value, so you can test it with `if`.
+
+        after: Continues after this key. To get the next page, pass the last key of the previous page. That works even
+            if its row has been deleted since.
+        reverse: If true, the iteration starts with the highest key.
+        limit: The maximum number of rows.
         """
         index = self._index
         span = self._predicted_span(self._span_of_value, (value,), reverse, limit, after=after)
@@ -554,13 +570,16 @@ class Index(Container, Generic[K, V]):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[K, V]]:
-        """The keys and rows with `start <= value < stop`, at most `limit` of them.  A bound leaves out None.
+        """Iterate over the (key, row) pairs of the rows with `start <= value < stop`.
 
-        start, stop: a value, or the first parts of a tuple.
-        prefix: the start of a str, or the first parts of a tuple.
-        after: the value and the key of the previous page's last row.  That row may be gone.  For an attribute that is
-        a list, give the row's whole list.
-        reverse: begin with the highest value.
+        If you give a bound, the rows whose value is None are left out.
+
+        start, stop: The bounds of the range. Each is a value, or the first parts of a tuple.
+        prefix: Selects the str values that start with this text, or the tuples that start with these parts.
+        after: To get the next page, pass `(value, key)` of the last row of the previous page. That works even if the
+            row has been deleted since. If the attribute is a list, pass the row's whole list as the value.
+        reverse: If true, the iteration starts with the highest value.
+        limit: The maximum number of rows.
         """
         span = self._predicted_span(self._span, (start, stop, prefix), reverse, limit, after=after)
         if span[0] < span[1] and (listed := self._list_range(start, stop, prefix)):
@@ -577,9 +596,9 @@ class Index(Container, Generic[K, V]):
         reverse: bool = False,
         limit: int | None = None,
     ) -> int:
-        """How many rows `find` would yield for a value, or else `range` for these bounds.
+        """Return how many rows `find` would yield for a value, or `range` for these bounds.
 
-        It fetches no rows, unless the range covers several items of a list.
+        Counting fetches no rows, unless the index is on a list and the range covers several of its items.
         """
         if value is ...:
             listed = self._list_range(start, stop, prefix)
@@ -589,7 +608,10 @@ class Index(Container, Generic[K, V]):
         elif start is None and stop is None and prefix is None:
             span = self._predicted_span(self._span_of_value, (value,), False, limit, is_count=True)
         else:
-            raise TypeError(f"{self._index.layout.label}.count takes a value or a range; name a range's start=")
+            raise TypeError(
+                f"{self._index.layout.label}.count takes a value or a range, but not both. For a range, pass its "
+                "start by name, as start="
+            )
         return self._index.count(span, limit, sys._getframe(1)) if span[0] < span[1] else 0
 
     def _list_range(self, start: object, stop: object, prefix: object) -> ListRange | None:
@@ -630,9 +652,14 @@ class Index(Container, Generic[K, V]):
                 try:
                     spans = [*map(self._index.stored.span, layout.entries(value))]
                 except TypeError as error:
-                    raise TypeError(f"{error}; after= needs the value of the last row, and then its key") from None
+                    raise TypeError(
+                        f"{error}. Pass the value and the key of the previous page's last row as after="
+                    ) from None
                 if not spans:
-                    raise ValueError(f"{layout.label}.range yields no row with an empty list; give after= the last row")
+                    raise ValueError(
+                        f"{layout.label}.range never yields a row with an empty list, so it cannot continue after "
+                        "such a row. Pass the previous page's last row as after="
+                    )
                 sort_keys = [self._sort_key_of_key(span, after[1]) for span in spans]
                 return ListRange(self._index.stored, whole).place(sort_keys) or min(sort_keys)
         form = names[0] if len(names) == 1 else f"({', '.join(names)})"
@@ -657,13 +684,19 @@ class Index(Container, Generic[K, V]):
         return low, high
 
     def duplicates(self) -> Iterator[list[K]]:
-        """The keys of each group of rows that share a value other than None.  This reads the whole index."""
+        """Yield a list of keys for each group of rows that share a value.
+
+        Rows whose value is None do not count as duplicates. This reads the whole index.
+        """
         return results(self._index.duplicates())
 
     def missing(self) -> Iterator[K]:
-        """The keys of the rows that `find` misses, since they are stored with another value than they are read with.
+        """Yield the keys of the rows that `find` cannot find.
 
-        This reads the whole table.  Assign such a row to reindex it.
+        The servers index the value that is stored. If your class reads a row as a different value, for example because
+        a new validator converts it to lower case, a lookup misses that row. Assign the row again to reindex it.
+
+        This reads the whole table.
         """
         return results(self._index.missing())
 
@@ -690,7 +723,7 @@ class IndexedTable(Table[K, V]):
         names: Any = attributes[0] if len(attributes) == 1 and isinstance(attributes[0], tuple) else attributes
         if names not in self._layouts:
             known = ", ".join(f"by({', '.join(map(repr, one))})" for one in self._layouts)
-            raise TypeError(f"{self._codec.label} has no index on {names!r:.80}; it has {known}")
+            raise TypeError(f"{self._codec.label} has no index on {names!r:.80}. Its indexes are {known}")
         if names not in self._indexes:
             self._indexes[names] = RunIndex(self._rows, self._key, self._keys, self._codec, self._layouts[names])
         return _open_index(self._rows, self._key, self._codec, self._indexes[names])

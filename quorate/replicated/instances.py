@@ -36,16 +36,20 @@ _decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.Del
 
 
 def instance_name(instance: Replicated) -> str:
-    """The name that `on` was given.  In a method, `instance_name(self)` is its own.  This makes no request."""
+    """Return the instance name that was passed to `on`.
+
+    Inside a method, `instance_name(self)` tells you which instance the method is running on. This makes no request.
+    """
     return instance_of(_backend_of(instance, "instance_name").prefix)
 
 
 class _ListInstances:
-    """The sorted names of a class's instances that hold data: `list_instances(Room, client)`.
+    """Return the sorted names of all instances of a class that hold data.
 
-    From asyncio, write `await list_instances.aio(Room, client)`.  It reads a few rows of each, at one revision.
+    Write `list_instances(Room, client)`, or `await list_instances.aio(Room, client)` from asyncio. The call reads a few
+    rows of each instance, all at the same revision.
 
-    client: as for `on`.
+    client: A client, or a replicated object whose client is used, as in `Replicated.on`.
     """
 
     def __call__(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
@@ -59,17 +63,21 @@ class _ListInstances:
 
 
 class _DeleteInstance:
-    """Delete an instance whole, and wait until it is gone: `delete_instance(Room.on(client, "lobby"))`.
+    """Delete all data of an instance, and wait until it is gone.
 
-    From asyncio, write `await delete_instance.aio(room)`.  A call sees the whole instance or an empty one.  Once the
-    deletion has begun, the servers finish it.  The object can still be used, and begins a new instance.
-    Only the counters of `Table.add` stay, so that no key is given twice.
+    Write `delete_instance(Room.on(client, "lobby"))`, or `await delete_instance.aio(room)` from asyncio.
+
+    Other calls see either the whole instance or an empty instance, never a part of it. Once the deletion has started,
+    the servers finish it even if your process exits. You can keep using the object afterwards, and it starts out empty.
+    Only the counters of `Table.add` are kept, so that no key is handed out twice.
     """
 
     def __call__(self, instance: Replicated) -> None:
         deletion = _Deletion(instance)
         if isinstance(deletion.client, Client):
-            raise TypeError("a Client cannot block; write `await delete_instance.aio(...)`, or use a SyncClient")
+            raise TypeError(
+                "a Client cannot make blocking calls. Write `await delete_instance.aio(...)`, or use a SyncClient"
+            )
         while deletion.start:
             with deletion:
                 deletion.note(deletion.client.propose(deletion.command()))
@@ -98,7 +106,7 @@ def _backend_of(instance: object, function: str) -> Backend:
 
 def _refuse_in_method(function: str) -> None:
     if is_method_running():
-        raise TypeError(f"{function} cannot be a part of a transaction; call it outside of commands and queries")
+        raise TypeError(f"{function} cannot be part of a transaction. Call it outside your commands and queries")
 
 
 def _listing(cls: object, client: AnyClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
@@ -168,4 +176,7 @@ class _Deletion:
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         if self._has_begun and isinstance(error, ClientError):
-            raise OutcomeUnknown("the deletion has begun and goes on, but its end was not confirmed") from error
+            raise OutcomeUnknown(
+                "the deletion has started and the servers will continue it, but they did not confirm that it has "
+                "finished"
+            ) from error

@@ -75,7 +75,7 @@ _OF_BATCH: Final = (TooLarge, Duplicate, TypeError)
 
 
 class _ChangeRows:
-    """Call `change(shop, key, row)` for each row of a table, in batches, and return the number of rows.
+    """Call `change(shop, key, row)` for each row of a table, and return the number of rows.
 
         class Shop(Replicated, name="shop"):
             prices: Table[str, int]
@@ -85,14 +85,17 @@ class _ChangeRows:
 
         change_rows(Shop.on(client), Shop.prices, raise_price, name="prices of 2030")
 
-    From asyncio, write `await change_rows.aio(...)`.  Each batch is a command, and other calls go on between them.
+    The rows are changed in batches. Each batch is one command, so other calls continue between the batches. From
+    asyncio, write `await change_rows.aio(...)`.
 
-    change: it may do what a command may, and returns nothing.  Without it each row is saved as the class reads it.
-    It is not called for the rows that it inserts.
-    name: the change is made once under this name: a further call goes on where the last one stopped, in any process.
-    With None nothing is stored, and a row may be changed again; that suits a purge.
-    start, stop, prefix: only these keys, as for `Table.range`.
-    progress: is called after each batch with the number of rows that are done, and an estimate of all.
+    change: Your function, which may do anything that a command may do, and must return nothing. It is not called for
+        the rows that it inserts itself. If you leave it out, each row is saved again just as the class reads it.
+    name: The name under which the progress is stored, so that the change is made only once. If you call `change_rows`
+        again with the same name, from any process, it continues where the last call stopped. With None, no progress is
+        stored and a row may be changed again, which is fine for deleting old rows.
+    start, stop, prefix: Restrict the change to these keys, as in `Table.range`.
+    progress: A function that is called after each batch with two numbers: the rows that are done, and an estimate of
+        the total.
     """
 
     def __call__(
@@ -109,7 +112,9 @@ class _ChangeRows:
     ) -> int:
         walk = _Walk(instance, table, change, name, (start, stop, prefix), progress)
         if isinstance(walk.backend.client, Client):
-            raise TypeError("a Client cannot block; write `await change_rows.aio(...)`, or use a SyncClient")
+            raise TypeError(
+                "a Client cannot make blocking calls. Write `await change_rows.aio(...)`, or use a SyncClient"
+            )
         while not walk.is_done:
             sleep(walk.pause_s)
             with walk.step() as call:
@@ -251,7 +256,7 @@ class _Walk:
         progress: Callable[[int, int], object] | None,
     ) -> None:
         if is_method_running():
-            raise TypeError("change_rows cannot be a part of a transaction; call it outside of commands and queries")
+            raise TypeError("change_rows cannot be part of a transaction. Call it outside your commands and queries")
         self._field = _field_name(instance, table)
         _check_function(change, "change", ("shop", "key", "row"))
         _check_function(progress, "progress", ("done", "total"))
@@ -319,7 +324,10 @@ class _Walk:
             self._size.halve(len(self._tried))
             return True
         if isinstance(error, StoreFull) and self._name is None and self._saves_defaults:
-            form = "%s finds the store full, and stores no defaults in the rows that its function leaves as they are"
+            form = (
+                "%s found the store full. To save space, it will not store defaults in the rows that your function "
+                "leaves unchanged"
+            )
             logger("quorate.calls").warning(form, self._label)
             self._saves_defaults = False
             return True
@@ -335,10 +343,12 @@ class _Walk:
     def _whereabouts(self, error: Exception) -> str:
         knows_row = self._is_in_change or (len(self._tried) == 1 and isinstance(error, _OF_BATCH))
         where = f" in the batch of the row {self._tried[-1]!r:.80}" if knows_row else ""
-        advice = "a further call " + ("begins anew" if self._name is None else "with this name goes on from there")
+        advice = "another call " + (
+            "will start over" if self._name is None else "with this name will continue from there"
+        )
         if isinstance(error, StoreFull) and self._name is not None:
-            advice += ". To delete rows from a full store, give name=None"
-        return f"{self._label} has stopped{where}, with {self.rows_done:,} rows done before it; {advice}"
+            advice += ". To delete rows from a full store, pass name=None"
+        return f"{self._label} stopped{where}, with {self.rows_done:,} rows already done; {advice}"
 
     # --- within transactions ------------------------------------------------------------------------------------------
 
@@ -416,7 +426,10 @@ class _Walk:
             table[key] = row
         # `table.pop(key)` returns the row.  Any other result was most likely meant to replace it.
         elif (result := self._change(state, key, row)) is not None and result is not row and result != row:
-            raise TypeError(f"{self._label} does not store what its function returns; assign it to the table")
+            raise TypeError(
+                f"{self._label} does not store the value that your function returns. Assign the value to the table "
+                "instead"
+            )
         self._is_in_change = False
 
     def _key(self, prefix: str) -> str:
@@ -429,10 +442,14 @@ class _Walk:
         try:
             stored = json.decode(raw, type=_Bookmark)
         except DecodeError:
-            raise ValueError(f"the key {key!r} holds no progress of a change; delete it to begin anew") from None
+            raise ValueError(
+                f"the key {key!r} should hold the progress of this change, but holds something else. Delete the key "
+                "to start over"
+            ) from None
         if stored.bounds != bounds:
             raise ValueError(
-                f"the change {self._name!r} was begun with another start, stop or prefix; give those, or another name"
+                f"the change {self._name!r} was started with a different start, stop or prefix. Pass the same "
+                "arguments as before, or use another name"
             )
         return stored
 
@@ -440,14 +457,18 @@ class _Walk:
 def _field_name(instance: object, table: object) -> str:
     """The attribute of a table that the object's class or one of its bases declares."""
     if not isinstance(instance, Replicated):
-        raise TypeError(f"change_rows takes an object such as Shop.on(client) first, not {instance!r:.80}")
+        raise TypeError(
+            f"the first argument of change_rows must be an object such as Shop.on(client), not {instance!r:.80}"
+        )
     if isinstance(table, Field) and get_origin(table.annotation) is Table:
         for base in type(instance).__mro__:
             for name, member in vars(base).items():
                 if member is table:
                     return name
     owner = type(instance).__name__
-    raise TypeError(f"change_rows takes a Table of {owner} second; write `{owner}.` and the table's name")
+    raise TypeError(
+        f"the second argument of change_rows must be a Table of {owner}. Write `{owner}.` followed by the table's name"
+    )
 
 
 def _check_function(function: Callable[..., object] | None, role: str, parameters: tuple[str, ...]) -> None:
@@ -455,7 +476,9 @@ def _check_function(function: Callable[..., object] | None, role: str, parameter
         return
     wanted = f"change_rows calls {role}({', '.join(parameters)})"
     if isinstance(function, BoundMethod) and role == "change":
-        raise TypeError(f"{wanted}; give the method of the class, as in `Shop.method`, not that of an object")
+        raise TypeError(
+            f"{wanted}, so pass the method of the class, as in `Shop.method`, and not the method of an object"
+        )
     is_lazy = inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function)
     if is_lazy or not callable(function):
-        raise TypeError(f"{wanted}; give a function without `async` and `yield`, not {function!r:.80}")
+        raise TypeError(f"{wanted}, so pass a function without `async` or `yield`, not {function!r:.80}")

@@ -42,9 +42,15 @@ class Method(Generic[P, R]):
             raise TypeError(f"@command and @query take a plain method, not {type(function).__name__}")
         self.label = function.__qualname__.rpartition("<locals>.")[2]
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError(f"{self.label} cannot be `async def`; write `def`, and call it with `await method.aio()`")
+            raise TypeError(
+                f"{self.label} cannot be `async def`. Write a plain `def`, and call it from asyncio with `await "
+                "method.aio()`"
+            )
         if inspect.isgeneratorfunction(function):
-            raise TypeError(f"{self.label} cannot yield, since its transaction ends with the call; return a list")
+            raise TypeError(
+                f"{self.label} cannot yield, because its transaction is over when the call returns. Return a list "
+                "instead"
+            )
         self.function: Callable[..., R] = function
         update_wrapper(self, function)
         self.habits = Habits()
@@ -74,7 +80,10 @@ class Method(Generic[P, R]):
             result = self.function(state, *own_args, **own_kwargs)
             kind: Any = type(result)
             if _is_lazy(kind):
-                raise TypeError(f"{self.label} cannot return a {kind.__name__}; return a list, a dict or a value")
+                raise TypeError(
+                    f"{self.label} cannot return a {kind.__name__}, because its transaction is over when the call "
+                    "returns. Return a list, a dict or a plain value instead"
+                )
             if rows.refusal:
                 raise rows.refusal
             if rows.finish():
@@ -93,7 +102,9 @@ class Method(Generic[P, R]):
         if self.is_query:
             rows.query = self.label
         elif outer is not None:
-            raise TypeError(f"{outer} is a query and cannot call the command {self.label}; make it a @command")
+            raise TypeError(
+                f"{outer} is a query and cannot call the command {self.label}. Make the calling method a @command"
+            )
         try:
             if self.is_query and outer is None:
                 with NestedQuery(rows, (*args, *kwargs.values())):
@@ -104,7 +115,7 @@ class Method(Generic[P, R]):
 
     def _copied(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         if any(map(_is_iterator, map(type, (*args, *kwargs.values())))):
-            raise TypeError(f"{self.label} may run more than once, so it cannot take an iterator; pass a list")
+            raise TypeError(f"{self.label} may run more than once, so it cannot take an iterator. Pass a list instead")
         return tuple(map(copy_data, args)), kwargs and copy_data(kwargs)
 
 
@@ -120,8 +131,8 @@ def _join(running: Any, handle: Any, label: str) -> Any:
     own, other = running._quorate_backend, handle._quorate_backend
     if own.client is not other.client:
         raise TypeError(
-            f"{label} is bound to another client or in_memory() object than its caller, and would start a transaction "
-            f'inside another; reach the instance with {type(handle).__name__}.on(self, "its name")'
+            f"{label} is bound to a different client or in_memory() object than its caller, so it would start a "
+            f'transaction inside another. Reach the instance with {type(handle).__name__}.on(self, "its name") instead'
         )
     rows.classes = rows.classes or {own.prefix: {type(running)}}
     known = rows.classes.setdefault(other.prefix, set())
@@ -147,8 +158,8 @@ def _check_same_types(one: type, other: type) -> None:
     for name, field in mine.items():
         if name in theirs and field.annotation != theirs[name].annotation:
             raise TypeError(
-                f"{one.__name__} and {other.__name__} give the field {name!r} of one instance different types; "
-                "use one of them in a call"
+                f"{one.__name__} and {other.__name__} declare different types for the field {name!r} of the same "
+                "instance. Use only one of these classes within a call"
             )
 
 
@@ -173,10 +184,13 @@ def _awaited(function: F) -> F:
 
 
 class BoundMethod(Generic[P, R]):
-    """A command or a query of one object, such as `desk.book`.
+    """A command or a query that is bound to an object, such as `desk.book`.
 
-    `desk.book("A7", "ann")` blocks until the transaction has ended, and returns or raises what the method did.  It
-    raises a ClientError if the cluster stays away.  After OutcomeUnknown, the command may have taken effect.
+    The call `desk.book("A7", "ann")` blocks until the transaction has finished. It then returns the method's result, or
+    raises the method's exception.
+
+    If the cluster stays unavailable, the call raises a ClientError. If that error is OutcomeUnknown, the command may
+    have taken effect anyway.
     """
 
     __slots__ = ("__dict__", "_backend", "_method", "_object")
@@ -187,7 +201,7 @@ class BoundMethod(Generic[P, R]):
         try:
             self._backend: Backend = owner._quorate_backend
         except AttributeError:
-            raise TypeError(f"{method.label} needs a class that derives from Replicated") from None
+            raise TypeError(f"{method.label} must be defined in a class that derives from Replicated") from None
         # Each `desk.book` is a new object, and a test's patch of `desk.book.aio` must hold for all of them.
         self.__dict__ = owner._quorate_attributes[method]
 
@@ -201,7 +215,7 @@ class BoundMethod(Generic[P, R]):
 
     @_awaited
     def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        """Call the method from asyncio: `await desk.book.aio("A7", "ann")`."""
+        """Call the method from asyncio, as in `await desk.book.aio("A7", "ann")`."""
         return self._run_async(self._call(args, kwargs))
 
     async def _run_async(self, call: Callable[[Transaction], R]) -> R:
@@ -221,8 +235,8 @@ class BoundMethod(Generic[P, R]):
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], stored: bytes = b"") -> Callable[[Transaction], R]:
         if (running := _running.get()) is not None and self._is_inside(running):
             raise TypeError(
-                f"{self._method.label} would start a transaction inside another; "
-                "in a method, call it without .aio, .watch or .stale"
+                f"{self._method.label} would start a transaction inside another. Inside a method, call it without "
+                ".aio, .watch or .stale"
             )
         method = self._method
         run, arguments = partial(method.run, self._object, args, kwargs), (*args, *kwargs.values()) if kwargs else args
@@ -239,25 +253,33 @@ class BoundMethod(Generic[P, R]):
 
 
 class BoundQuery(BoundMethod[P, R]):
-    """A query of one object, such as `desk.count`.  It is called like a command, and in these ways too."""
+    """A query that is bound to an object, such as `desk.count`.
+
+    You call a query just like a command. You can also watch it, or answer it from a local copy.
+    """
 
     __slots__ = ()
 
     def watch(self, /, *args: P.args, **kwargs: P.kwargs) -> QueryWatch[R]:
-        """The present answer, and then each new one: `async for count in desk.count.watch()`.
+        """Yield the query's current result, and then each new result.
 
-        With a SyncClient, `for` works too.  A slow loop skips to the latest answer.
+        Write `async for count in desk.count.watch()`. With a `SyncClient`, a plain `for` works too. If your loop is
+        slower than the changes, it skips to the latest result.
         """
         identify = partial(identity_of, self._object, self._method, args, kwargs)
         return QueryWatch(self._backend, self._call(args, kwargs), identify)
 
     def stale(self, /, *args: P.args, **kwargs: P.kwargs) -> Stale[R]:
-        """The answer from a copy in this process.  It needs no quorum, and may be old: `age_s` says how old."""
+        """Answer the query from a copy of the state in this process.
+
+        This works without a quorum, but the answer may be out of date. The `age_s` of the result tells you how old it
+        is.
+        """
         return self._backend.stale(self._call(args, kwargs))
 
     @_awaited
     def stale_aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Stale[R]]:
-        """`stale` for asyncio: `await desk.count.stale_aio()`."""
+        """Call `stale` from asyncio, as in `await desk.count.stale_aio()`."""
         return self._backend.stale_async(self._call(args, kwargs))
 
 
@@ -300,12 +322,15 @@ class Query(Method[P, R]):
 def command(method: Callable[Concatenate[Any, P], R]) -> Command[P, R]:
     """Mark a method that changes the state.
 
-    The method may run more than once, so it must change nothing but `self`.  Its changes take effect once and whole,
-    or not at all.  If it raises, nothing is written.
+    The method may run more than once, so it must change nothing but `self`. Its changes take effect together and only
+    once, or not at all. If the method raises an exception, nothing is written.
     """
     return Command(method)
 
 
 def query(method: Callable[Concatenate[Any, P], R]) -> Query[P, R]:
-    """Mark a method that only reads.  It may run more than once, and each run sees one consistent state."""
+    """Mark a method that only reads the state.
+
+    Like a command, a query may run more than once. Each run sees one consistent state.
+    """
     return Query(method)

@@ -50,7 +50,7 @@ class NewKeys:
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, label: str) -> None:
         if not keys.are_ints:
-            raise TypeError(f"{label}.add needs a Table[int, ...]; with other keys, write `table[key] = row`")
+            raise TypeError(f"{label}.add needs a Table[int, ...]. For other types of keys, write `table[key] = row`")
         self._run: Transaction = rows.writer(label)
         self._rows, self._table, self._keys, self._label = rows, table, keys, label
         instance, _, name = table[:-1].rpartition("/")
@@ -84,14 +84,16 @@ class NewKeys:
         counter = counter_value(self._run.get(self._counter_key) or b"0")
         if counter is None:
             raise TypeError(
-                f"{self._label} cannot read {self._counter_key!r}: it holds no number; "
-                "set it to the highest key so far with `quorate kv put`"
+                f"{self._label} cannot read {self._counter_key!r}, because the stored value is not a number. Use "
+                "`quorate kv put` to set it to the highest key so far"
             )
         return counter
 
     def _new_block(self, counter: int, size: int) -> _KeyBlock:
         if counter >= _KEY_MAX:
-            raise OverflowError(f"{self._label}.add has no key left below 2**53; choose keys, or use a new table")
+            raise OverflowError(
+                f"{self._label}.add has no key left below 2**53. Choose the keys yourself, or use a new table"
+            )
         highest = self._highest_from(counter)
         return _KeyBlock(highest + 1, min(highest + size, _KEY_MAX), size)
 

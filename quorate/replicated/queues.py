@@ -30,11 +30,13 @@ _numbers: Final = count()
 
 @dataclass(frozen=True)
 class FailedItem(Generic[V]):
-    """An item that consumers have dead-lettered.
+    """An item that consumers have given up on (dead-lettered).
 
-    id: names it for the queue's `resend` and `drop`.
-    item: None if it does not fit the queue's type.
-    error: the class and text of the last exception, or what else ended the last attempt.
+    id: The id to pass to the queue's `resend` or `drop`.
+    item: The item itself, or None if the stored value does not fit the queue's type.
+    error: The class and message of the last exception. If the last attempt failed without an exception, for example
+        because its process died, this describes what happened.
+    attempts: The number of attempts that failed.
     """
 
     id: str
@@ -44,21 +46,24 @@ class FailedItem(Generic[V]):
 
 
 class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
-    """Items in the order of their commits.  All processes can append without conflicts.
+    """A queue that all processes can append to without conflicting with each other.
 
-    Declare it as `outbox: Queue[Mail]`.  `peek`, `popleft`, `len` and loops see only the items that are ready: none
-    that is delayed, claimed by `consume`, or dead-lettered.  Outside of a method, `site.outbox` serves only for
-    `consume` and `schedule`.
+    Declare it as `outbox: Queue[Mail]`. The items are in the order in which they were committed.
+
+    `peek`, `popleft`, `len` and loops see only the items that are ready. They skip items that are delayed, that a
+    consumer has claimed, or that have been dead-lettered. Outside a method, all you can do with `site.outbox` is pass
+    it to `consume` or `schedule`.
     """
 
     __slots__ = ()
     _rows: Rows
 
     def append(self, item: V, *, delay_s: float = 0) -> None:
-        """Add an item at the end, without reading the queue.
+        """Add an item to the end of the queue, without reading the queue.
 
-        delay_s: the item joins the queue so long after the commit, in real time.  Until then no method sees it.
-        A time that has passed, and so is negative, counts as 0.
+        delay_s: The item joins the queue this many seconds after the commit, measured in real time. Until then, no
+            method can see the item. A negative delay counts as 0, so you can compute the delay from a time that has
+            already passed.
         """
         if type(delay_s) in (int, float) and delay_s <= 0:
             delay_ms = 0
@@ -72,7 +77,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         self._rows.put_new(key, self._codec, item).expire(key, delay_ms)
 
     def peek(self) -> V | None:
-        """The oldest item, or None if the queue is empty."""
+        """Return the oldest item without removing it, or None if the queue is empty."""
         return next(iter(self), None)
 
     def popleft(self) -> V:
@@ -83,7 +88,10 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         raise IndexError(f"{self._codec.label} is empty")
 
     def failed(self) -> Iterator[FailedItem[V]]:
-        """The items that consumers have dead-lettered, the earliest first.  The result is false if there are none."""
+        """Iterate over the items that consumers have dead-lettered, earliest first.
+
+        The result is false if there are no such items, so you can test it with `if`.
+        """
         return results(self._failed())
 
     def _failed(self) -> Iterator[FailedItem[V]]:
@@ -104,16 +112,24 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             rows.reader()
 
     def resend(self, item_id: str) -> None:
-        """Move a failed item to the end of the queue, with all its attempts ahead.  Raises KeyError for no such id."""
+        """Move a failed item to the end of the queue, and reset its attempt count.
+
+        Raises KeyError if no failed item has this id.
+        """
         self._rows.writer(self._codec.label).append(self._key, self._codec.without_dropped(self._take_failed(item_id)))
 
     def drop(self, item_id: str) -> None:
-        """Delete a failed item.  Raises KeyError for no such id."""
+        """Delete a failed item.
+
+        Raises KeyError if no failed item has this id.
+        """
         self._take_failed(item_id)
 
     def _take_failed(self, item_id: str) -> bytes:
         if not isinstance(item_id, str):
-            raise TypeError(f"a failed item of {self._codec.label} is named by its id, not by {item_id!r:.80}")
+            raise TypeError(
+                f"a failed item of {self._codec.label} must be identified by its id, not by {item_id!r:.80}"
+            )
         transaction, key = self._rows.writer(self._codec.label), state_prefix(self._key, "failed") + item_id
         if (raw := transaction.get(key)) is None:
             raise KeyError(item_id)
@@ -124,7 +140,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def __delitem__(self, index: int) -> None:
         """Remove an item without decoding it, so also one that does not fit the type.  The oldest has the index 0."""
         if not isinstance(index, int):
-            raise TypeError(f"an index of {self._codec.label} is an int, not {index!r:.80}")
+            raise TypeError(f"an index into {self._codec.label} must be an int, not {index!r:.80}")
         place = index + len(self) if index < 0 else index
         for at, key in enumerate(self._rows.keys(self._key, prefix_end(self._key)) if place >= 0 else ()):
             if at == place:
@@ -198,16 +214,16 @@ class QueueReference(Queue[Any]):
         @property
         def _rows(self) -> NoReturn:
             raise AttributeError(
-                f"{self._codec.label} can be used only inside a @command or a @query, through its `self`, "
-                "or be given to `consume` or `schedule`"
+                f"{self._codec.label} can be used only inside a @command or a @query, through its `self`. Outside a "
+                "method, you can only pass it to `consume` or `schedule`"
             )
 
 
 def delay_ms_of(seconds: object, what: str) -> int:
     """A delay in milliseconds, rounded up.  what: its name in an error."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        hint = "; write its total_seconds()" if isinstance(seconds, timedelta) else ""
-        raise TypeError(f"{what} is a number of seconds, not {seconds!r:.80}{hint}")
+        hint = ". Call total_seconds() to convert a timedelta" if isinstance(seconds, timedelta) else ""
+        raise TypeError(f"{what} must be a number of seconds, not {seconds!r:.80}{hint}")
     if not 0 <= seconds <= DURATION_MAX_S:
-        raise ValueError(f"{what} is from 0 to {DURATION_MAX_S:,} seconds (10 years), not {seconds!r:.80}")
+        raise ValueError(f"{what} must be from 0 to {DURATION_MAX_S:,} seconds (10 years), not {seconds!r:.80}")
     return ceil(round(seconds * 1_000, 6))

@@ -99,7 +99,10 @@ class Rows:
     def reader(self) -> Transaction:
         """The transaction, to read from."""
         if not self.is_open:
-            raise TypeError("replicated state was used after its method had returned; return a list or a dict of it")
+            raise TypeError(
+                "replicated state was used after its method had returned. Copy what you need into a list or a dict, "
+                "and return that"
+            )
         return self._transaction
 
     def writer(self, label: str) -> Transaction:
@@ -331,7 +334,7 @@ class Rows:
 
     def query_error(self, label: str) -> TypeError:
         """The error for a change of the field `label` by the query that is running."""
-        return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
+        return TypeError(f"{self.query} is a query and cannot change {label}. Make the method a @command")
 
     def _check_indexes(self) -> bool:
         tables, self.indexes = self.indexes, {}  # They refer to this object.

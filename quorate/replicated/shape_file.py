@@ -38,20 +38,24 @@ class _Past(msgspec.Struct, omit_defaults=True):
 
 
 def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: Iterable[str] = ()) -> None:
-    """Fail a test if a change of a class would harm its stored data: `check_shape(Desk, "desk.shape.json")`.
+    """Fail a test if a change to a class would harm the data that is already stored.
 
-    The file has the types of the class, and sample rows of each version, which the class must read as before.  The
-    AssertionError names each field, the harm and what to do.  The first run writes the file, and a harmless or accepted
-    change updates it.  Commit it.  Where the variable CI is set, nothing is written, and a missing or outdated file
-    fails.
+    Call it from a test, as in `check_shape(Desk, "desk.shape.json")`, and commit the file that the first run writes.
+    The file records the types of the class, and sample rows from each version. The class must still read those rows as
+    it did before. If a change is harmful, the AssertionError names each affected field, the harm, and what you can do
+    about it.
 
-    accept: the findings to let pass, as the error names them.  Each stands for one change, and not for later ones.
+    A harmless or accepted change updates the file. If the environment variable CI is set, the file is never written,
+    and the test fails if the file is missing or out of date.
+
+    accept: The ids of the findings that you want to allow, copied from the error message. An id accepts only that one
+        change, so a later change to the same field is reported again.
     """
     __tracebackhide__ = True
     if Replicated not in getattr(cls, "__mro__", ()):
         raise TypeError(f"check_shape takes a class that derives from Replicated, not {cls!r:.80}")
     if isinstance(accept, str):
-        raise TypeError(f"accept takes a list, as in [{accept!r:.80}]")
+        raise TypeError(f"accept must be a list, as in [{accept!r:.80}]")
     file, shape, accepted = Path(path).resolve(), shape_of(cls), set(accept)
     saved = file.read_bytes() if file.exists() else None
     old, past = (shape, _Past(samples={})) if saved is None else _decoded(saved, file)
@@ -66,8 +70,10 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
     is_outdated = saved is None or old != shape or bool(misread)
     if os.environ.get("CI", "").strip().lower() not in ("", "0", "false", "no", "off"):
         if is_outdated:
-            state = "is missing" if saved is None else f"lacks the latest changes of {cls.__name__}"
-            raise AssertionError(f"{file} {state}; run this test without the variable CI, and commit the file")
+            state = "is missing" if saved is None else f"does not have the latest changes to {cls.__name__}"
+            raise AssertionError(
+                f"{file} {state}. Run this test without the environment variable CI, and commit the file that it writes"
+            )
     elif is_outdated or (samples != past.samples and os.access(file, os.W_OK)):
         tree = msgspec.to_builtins(shape) | msgspec.to_builtins(_Past(sorted(removed), samples), enc_hook=str)
         try:
@@ -110,8 +116,9 @@ def _warn_of_gaps(cls: type, before: dict[str, History], after: dict[str, Histor
     known = {path for one in before.values() for path in one.no_sample}
     if gaps := sorted({path for one in after.values() for path in one.no_sample} - known):
         message = (
-            f"check_shape could make no sample of {', '.join(gaps)} in {cls.__name__}, and compares only types there: "
-            f"the class refuses its values, or stores them differently each time; you can add a valid row to {file}"
+            f"check_shape could not make a sample of {', '.join(gaps)} in {cls.__name__}, so it compares only the "
+            "types there. The class either refuses the sample values, or stores them differently each time. You can "
+            f"add a valid row to {file} yourself"
         )
         with suppress(UserWarning):  # A gap is no harm, even where warnings are errors.
             warnings.warn(message, stacklevel=3)
@@ -123,8 +130,8 @@ def _decoded(saved: bytes, file: Path) -> tuple[Shape, _Past]:
         tree = json.loads(_SHORTENED.sub(lambda found: f'"{FILLER * int(found[1])}"', text))
         return msgspec.convert(tree, Shape), msgspec.convert(tree, _Past)
     except (ValueError, msgspec.ValidationError) as error:
-        advice = "restore it from version control; after a merge conflict, take the side that has shipped"
-        raise AssertionError(f"{file} holds no shape ({error}); {advice}") from None
+        advice = "Restore it from version control. After a merge conflict, take the side that you have already shipped"
+        raise AssertionError(f"{file} is not a valid shape file ({error}). {advice}") from None
 
 
 def _write(file: Path, tree: object, newline: str) -> None:

@@ -108,7 +108,7 @@ class ShapeCheck:
         except Exception as error:  # The call may have committed, so nothing here may make it fail.
             if is_from_signal(error):
                 raise
-            _log.debug("the shape of %s is not checked: %r", self._label, error)
+            _log.debug("could not check the shape of %s: %r", self._label, error)
             return ShapeProgress()
         progress.has_read = True
         progress.has_written |= has_written
@@ -120,7 +120,7 @@ class ShapeCheck:
         if future.cancelled() or isinstance(error := future.exception(), NoLeader | OutcomeUnknown | Unreachable):
             progress.has_read = progress.has_written = False
         elif error:  # Such as a full store, or a list in the format of a later release.
-            _log.debug("the shape of %s is not checked or not stored: %r", self._label, error)
+            _log.debug("could not check or store the shape of %s: %r", self._label, error)
 
     async def _check(self, client: Client, prefix: str, key: str, *, stores: bool) -> None:
         store, own = plain_store(client), StoredShape(self._label, self.shape())

@@ -122,7 +122,7 @@ class Batch:
         """End the calls with the error of a request. Only those in a commit can have an unknown outcome."""
         unsent = error
         if isinstance(error, OutcomeUnknown):
-            unsent = NoLeader("the cluster did not answer in time: try again; nothing was written")
+            unsent = NoLeader("the cluster did not answer in time, so nothing was written. Try again")
             unsent.__cause__ = error
         for call in self._calls:
             if call.is_sent or not call.is_over:
@@ -179,7 +179,10 @@ class Batch:
         except Compacted as error:
             if error.revision == BEING_DELETED:
                 raise
-            why = "the store changes too fast for so long a call: read fewer rows"
+            why = (
+                "the call took so long that the servers no longer keep the revision that it was reading. Read fewer "
+                "rows in one call"
+            )
             self._contention.lose(self._open_calls(), Compacted(why, error.revision))
             return
         if calls and not self._hands_back():

@@ -96,7 +96,9 @@ class _Batcher:
         """After a driver was interrupted: queue its unsent calls again, and end the sent ones with OutcomeUnknown."""
         for call in reversed(calls):
             if call.is_sent or call.ending is not None:
-                call.end(error=OutcomeUnknown("this call's commit was interrupted: it may have been applied or not"))
+                call.end(
+                    error=OutcomeUnknown("this call's commit was interrupted, so it may or may not have been applied")
+                )
             else:
                 self._waiting.appendleft(call)
 

@@ -39,8 +39,8 @@ _GRACE_S: Final = 0.15
 _REPAIRING_LOSSES_MAX: Final = 2
 """After more losses a call saves no old rows unasked: without those it may need no commit."""
 
-LOCK_LOST: Final = "the lock of this call is not held any more; nothing was written"
-CLAIM_LOST: Final = "the handler that makes this call does not have its item any more; nothing was written"
+LOCK_LOST: Final = "the lock that protects this call is no longer held, so nothing was written"
+CLAIM_LOST: Final = "the handler that made this call no longer has its item, so nothing was written"
 
 is_in_method: Final = ContextVar("is_in_method", default=False)
 
@@ -350,15 +350,19 @@ class MethodCall:
         """End a call whose time is over."""
         self.is_over = True
         error: ClientError
-        what = f"{self.label} has waited for timeout_s={self.timeout_s:g}"
+        what = f"{self.label} timed out after timeout_s={self.timeout_s:g}"
         if self.is_sent:
-            error = OutcomeUnknown(f"{what}, and its commit has no answer: it may have been applied or not")
+            error = OutcomeUnknown(
+                f"{what} while waiting for the response to its commit. The commit may or may not have been applied"
+            )
         elif self.was_turned_back:
-            why = f"other writers kept changing or reserving {self.contested_rows}, and may be slow or paused"
-            error = Conflict(f"{what}: {why}. Read fewer rows, or try again; nothing was written", 0)
+            why = f"other writers kept changing or reserving {self.contested_rows}, and they may be slow or paused"
+            error = Conflict(f"{what}, because {why}. Read fewer rows, or try again; nothing was written", 0)
         else:
-            advice = "try again, with fewer calls at once or a larger timeout_s"
-            error = NoLeader(f"{what} on the cluster or on earlier calls: {advice}; nothing was written")
+            advice = "Try again with fewer concurrent calls or a larger timeout_s"
+            error = NoLeader(
+                f"{what} while waiting for the cluster or for earlier calls. {advice}; nothing was written"
+            )
         self.end(error=error)
 
     # --- for its caller -----------------------------------------------------------------------------------------------

@@ -178,7 +178,10 @@ class Contention:
             return
         for call in calls if error else [call for call in calls if call.contested] or calls:
             if call.is_overdue:
-                why = f"other writers kept changing {call.contested_rows}: read fewer rows, or try again"
+                why = (
+                    f"the call gave up, because other writers kept changing {call.contested_rows}. Read fewer rows, "
+                    "or try again"
+                )
                 call.end(error=error or Conflict(f"{why}; nothing was written", self._snapshot.revision))
 
     async def after_loss(self, calls: list[MethodCall], retry: Retry) -> None:

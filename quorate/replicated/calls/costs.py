@@ -39,29 +39,35 @@ class Cause(StrEnum):
     """Why a call was costly, and what to try."""
 
     CONFLICTS = (
-        "other calls keep changing what it reads in {field}: read fewer rows, spread the changes over more rows, "
-        "or count with a Counter"
+        "other calls keep changing what it reads in {field}. Read fewer rows, spread the changes over more rows, or "
+        "use a Counter for counting"
     )
     SCAN = (
-        "it scans {rows:,} rows of {table}: declare an index with Table(index=[...]) and look rows up with "
+        "it scans {rows:,} rows of {table}. Declare an index with Table(index=[...]) and look rows up with "
         "by(...).find(), or give range() a limit"
     )
     UNBUILT = (
-        "it scans {rows:,} rows of {table}, because the servers do not keep the index that it uses: if this program's "
-        "key may only read, declare the index in a program that writes too; otherwise see `quorate status` for the "
-        "cluster's level and the room in its store"
+        "it scans {rows:,} rows of {table}, because the servers do not maintain the index that it uses. If this "
+        "program's key is read-only, also declare the index in a program that can write. Otherwise, check the "
+        "cluster's level and the free space in its store with `quorate status`"
     )
     FETCHES = (
-        "it fetches its rows in many steps: read keys with get_many(keys), put the values of lookups into a list "
-        "before their loop, use count() for a number, or read fewer in a call"
+        "it fetches its rows in many separate requests. Read keys together with get_many(keys), collect the values "
+        "that you look up in a list before the loop, use count() if you only need a number, or read fewer rows in "
+        "one call"
     )
-    BUILD = "it waited for the servers to build an index: later calls will not"
-    ROWS = "it reads or writes thousands of rows: use count() for a number, or split the work into several calls"
+    BUILD = "it waited for the servers to build an index. Later calls will not have to wait"
+    ROWS = (
+        "it reads or writes thousands of rows. Use count() if you only need a number, or split the work into several "
+        "calls"
+    )
     METHOD = (
-        "its own code took {running_s:.1f} s in all runs, and other calls of the instance may wait for it: "
-        "move slow work out of the method, or handle fewer rows in a call"
+        "its own code took {running_s:.1f} s over all its runs, and other calls to the instance may have to wait for "
+        "it. Move slow work out of the method, or handle fewer rows in one call"
     )
-    WAITING = "it waited for the cluster or for other calls: see `quorate status`, and look for a slow method"
+    WAITING = (
+        "it waited for the cluster or for other calls. Check `quorate status`, and look for another method that is slow"
+    )
 
 
 _warned: Final[dict[tuple[str, Cause], object]] = {}
@@ -69,13 +75,14 @@ _warned: Final[dict[tuple[str, Cause], object]] = {}
 
 @dataclass
 class RequestCount:
-    """What the calls in a `count_requests` block have cost together.
+    """The total cost of the calls in a `count_requests` block.
 
-    requests: all requests to servers. These are the fetches and commits, and a few more for a long call, after a
-        conflict, or if the host's server is behind.
-    fetches: how often rows were fetched.
-    commits: how often a commit was sent.
-    runs: how often a method was started. A run that lacks a row may be repeated after the fetch.
+    requests: The number of all requests to servers. Most are fetches and commits. There are a few extra requests for a
+        long call, after a conflict, or if this host's server is lagging behind.
+    fetches: How many times rows were fetched.
+    commits: How many times a commit was sent.
+    runs: How many times a method was started. This can exceed the number of calls, because a method that needs a row
+        may be stopped and run again after the row has been fetched.
     """
 
     requests: int = 0
@@ -91,11 +98,13 @@ _counting: Final = RLock()  # A signal handler may make a call.
 
 @contextmanager
 def count_requests() -> Iterator[RequestCount]:
-    """Count the requests of the replicated calls in a block: `with count_requests() as count`.
+    """Count the requests that the calls to replicated objects make inside a block.
 
-    It counts the calls of this thread or task, and of the tasks that it starts, that end within the block. Each of
-    them runs alone and with an empty cache, so earlier calls do not hide its cost. An object from `in_memory()` gives
-    the counts of a client without a server on its host. `stale` queries and `client.kv` are not counted.
+    Use it as `with count_requests() as count`. A call is counted if it finishes inside the block, and comes from this
+    thread or task, or from a task that it starts. `stale` queries and `client.kv` are not counted.
+
+    Each counted call runs alone and with an empty cache, so that earlier calls cannot hide its cost. An object from
+    `in_memory()` gives you the same counts as a client that has no server on its own host.
     """
     block = [RequestCount()]
     token = _counts.set((*_counts.get(), block))

@@ -187,7 +187,10 @@ async def _definitions_beside(link: Link, index: StoredIndex) -> dict[str, Defin
 
 @cache
 def _warn_of_default(table: str, names: str) -> None:
-    form = "the table %s needs yet another index, because the default of %s keeps changing; use a default_factory"
+    form = (
+        "the table %s needs yet another index, because the default of %s keeps changing. Use a default_factory for a "
+        "default that is computed"
+    )
     logger("quorate.calls").warning(form, table, names)
 
 

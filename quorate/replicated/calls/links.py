@@ -44,15 +44,17 @@ _Request = Callable[..., Any]
 """A call of a client, which takes `timeout_s`."""
 
 NO_DEADLINES: Final = (
-    "a table's add, a ttl_s or a delay_s needs a cluster of level 4: upgrade every server, then see `quorate status`; "
-    "nothing was written"
+    "Table.add, ttl_s and delay_s need a cluster of level 4, so nothing was written. Upgrade every server, and then "
+    "check the level with `quorate status`"
 )
 
 
 def refuse_in_child(pid: int) -> NoReturn:
     """End a call that began in another process, before a fork."""
     stay_in_process(pid)
-    raise Unreachable("this call began before a fork, and goes on in the parent only: do not repeat it here")
+    raise Unreachable(
+        "this call started before a fork, and continues only in the parent process. Do not repeat it in the child"
+    )
 
 
 class Link(ABC):
@@ -189,7 +191,9 @@ class ThreadLink(BlockingLink):
         try:
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s + self._calls[0].timeout_s)
         except (TimeoutError, RuntimeError, CancelledError):
-            raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
+            raise OutcomeUnknown(
+                "the event loop of this call has stopped, so the call may or may not have been applied"
+            ) from None
 
 
 class StoreLink(BlockingLink):
@@ -239,4 +243,7 @@ def decoded(result: bytes, kind: Any) -> Any:
         if isinstance(answer, Unindexed):
             raise IndexUnready(answer)
         return answer
-    raise Refused("replicated classes need a cluster of level 3: upgrade every server, then see `quorate status`")
+    raise Refused(
+        "replicated classes need a cluster of level 3. Upgrade every server, and then check the level with `quorate "
+        "status`"
+    )

@@ -61,7 +61,10 @@ _batchers: WeakKeyDictionary[AnyClient, _Batchers] = WeakKeyDictionary()
 def runner_of(client: AnyClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
     if is_in_method.get() and not has_interrupted(MethodCall.run.__code__, SingleFetch.run.__code__):
-        raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
+        raise RuntimeError(
+            "a method cannot start another transaction. Call other methods through `self`, or after this method has "
+            "returned"
+        )
     pid, connection = os.getpid(), connection_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
         return Runner(client, _Batchers(pid, connection, timeout_of(client)))

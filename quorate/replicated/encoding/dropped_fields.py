@@ -21,12 +21,17 @@ def check_dropped(shape: Shape, label: str) -> None:
         outer, _, name = path.rpartition(".")
         records = [shape.records[one] for one in shape.holders(path)]
         if path in shape.fields or (records and all(one.place_of(name) in one.fields for one in records)):
-            raise TypeError(f"{label} drops {path!r}, but still has that field; remove one of the two")
+            raise TypeError(
+                f"{label} drops {path!r}, but still has that field. Remove the field, or take it out of dropped"
+            )
         if outer and not records and not any(path.startswith(other + ".") for other in shape.dropped):
-            raise TypeError(f"{label} drops {path!r}, but has no record at {outer!r}; check the spelling")
+            raise TypeError(f"{label} drops {path!r}, but has no record at {outer!r}. Check the spelling")
         if records and not name.isdigit() and all(one.positions is not None for one in records):
             position = f"{outer}.{len(records[0].fields)}"
-            raise TypeError(f"{label} drops {path!r}, but that record is an array; name a position, as in {position!r}")
+            raise TypeError(
+                f"{label} drops {path!r}, but that record is stored as an array, without field names. Name the field "
+                f"by its position, as in {position!r}"
+            )
 
 
 class Dropper:

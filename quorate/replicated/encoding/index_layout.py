@@ -106,7 +106,7 @@ def declared(
         for one in given:
             names = one if isinstance(one, tuple) else (one,)
             if not names or not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
-                raise TypeError(f"an index is an attribute's name or a tuple of different ones, not {one!r:.80}")
+                raise TypeError(f"an index must be an attribute's name, or a tuple of different names, not {one!r:.80}")
             found[names] = argument == "unique"
     folded = [*ignore_case] if isinstance(ignore_case, Iterable) and not isinstance(ignore_case, str) else None
     if folded is None or not all(isinstance(name, str) for name in folded):
@@ -208,8 +208,8 @@ class IndexLayout:
         with suppress(AttributeError):  # The row is deleted, or the method may yet complete the record.
             if isinstance(items := self.getters[at](record), tuple) and len(items) > ROW_ITEMS_MAX:
                 raise TooLarge(
-                    f"{self.label}: a row has {len(items):,} items in {self.names[at]}, and an index takes "
-                    f"{ROW_ITEMS_MAX:,}; spread them over several rows"
+                    f"{self.label}: a row has {len(items):,} items in {self.names[at]}, but an index allows at most "
+                    f"{ROW_ITEMS_MAX:,} per row. Spread the items over several rows"
                 )
 
     def counts_as_unique(self, value: Any) -> bool:
@@ -225,9 +225,11 @@ class IndexLayout:
             return (value,)
         if not isinstance(value, tuple) or len(value) > size or (len(value) < size and not may_be_short):
             shorter = (
-                " or fewer" if may_be_short else "; for the first parts use range(prefix=...) or count(prefix=...)"
+                " or less"
+                if may_be_short
+                else ". To match only the first parts, use range(prefix=...) or count(prefix=...)"
             )
-            raise TypeError(f"{self.label}: {value!r:.80} is not a tuple of {size}{shorter}")
+            raise TypeError(f"{self.label}: {value!r:.80} is not a tuple of length {size}{shorter}")
         return value
 
     def entry(self, value: Any) -> str:
@@ -274,7 +276,10 @@ class IndexLayout:
                 if is_from_signal(error):
                     raise
             if self.has_list and stored is None and self.definition.list_length(tree_of(row)) > ROW_ITEMS_MAX:
-                self.warn(f"misses rows with over {ROW_ITEMS_MAX:,} items; shorten those that its missing() names")
+                self.warn(
+                    f"misses rows with more than {ROW_ITEMS_MAX:,} items. Find those rows with the index's missing(), "
+                    "and shorten their lists"
+                )
             elif stored is None or entries != stored:
                 self.warn_of_missed_rows()
             if self.is_unique and entries:
@@ -285,13 +290,16 @@ class IndexLayout:
     def warn_of_missed_rows(self) -> None:
         """Log that lookups miss rows, and how to fix that."""
         self.warn(
-            "misses rows that are read with another value than they are stored with; "
-            f"save them again with quorate.change_rows(instance, {self._table}, name=None)"
+            "misses rows, because the class reads a different value from them than the value that is stored. "
+            f"Save them again with quorate.change_rows(instance, {self._table}, name=None)"
         )
 
     def warn_of_duplicates(self) -> None:
         """Log that rows share a unique value, and how to fix that."""
-        self.warn("is unique, but has duplicates; change or delete all but one row of each group in its duplicates()")
+        self.warn(
+            "is unique, but has duplicates. List them with the index's duplicates(), and change or delete all but "
+            "one row of each group"
+        )
 
     def warn(self, problem: str) -> None:
         """Log a warning about this index, once."""
@@ -304,7 +312,10 @@ class IndexLayout:
         parts = self.parts(value, may_be_short=True)
         for one, part in zip(self._attributes, parts, strict=False):
             if isinstance(part, str) and len(_FOLDS.get(one.part.kind, str.__str__)(part)) > TEXT_CHARS_MAX:
-                raise ValueError(f"{self.label} is in order only in the first {TEXT_CHARS_MAX} characters of a text")
+                raise ValueError(
+                    f"{self.label} sorts a text only by its first {TEXT_CHARS_MAX} characters, so a bound or prefix "
+                    "cannot be longer than that"
+                )
         return self._text(parts)
 
     def prefix(self, prefix: Any) -> str:
@@ -312,7 +323,7 @@ class IndexLayout:
         if len(self.names) > 1:
             return self._text(self.parts(prefix, may_be_short=True))
         if self._attributes[0].kind is not str:
-            raise TypeError(f"{self.label}: a prefix is the start of a str, or the first parts of a tuple")
+            raise TypeError(f"{self.label}: a prefix must be the start of a str, or the first parts of a tuple")
         return self.bound(prefix).rstrip("$#")  # These end a text, and a list that it is stored in.
 
     def _text(self, parts: tuple[Any, ...]) -> str:
@@ -364,7 +375,9 @@ def _items_from_json(items: Any, kind: Any) -> Any:
 
 def _folded(attribute: _Attribute, table: str, kind: str) -> _Attribute:
     if attribute.kind is not str:
-        raise TypeError(f"{table}: ignore_case is for a str, but {attribute.name} holds {attribute.kind.__name__}")
+        raise TypeError(
+            f"{table}: ignore_case works only for a str, but {attribute.name} holds {attribute.kind.__name__}"
+        )
     return attribute._replace(part=attribute.part._replace(kind=kind))
 
 
@@ -418,7 +431,9 @@ def _options(kind: Any) -> list[Any]:
 def _attribute(records: list[Any], name: str, table: str) -> _Attribute:
     found = [_attribute_of(record, name, table) for record in records]
     if any(one != found[0] for one in found):
-        raise TypeError(f"{table}: all classes of its rows must store {name!r} alike, with one type and default")
+        raise TypeError(
+            f"{table}: to index {name!r}, all classes of its rows must store that field with the same type and default"
+        )
     return found[0]
 
 
@@ -431,7 +446,7 @@ def _attribute_of(record: Any, name: str, table: str) -> _Attribute:
     names = [*model.model_fields] if model else [field.name for field in record.fields]
     if name not in names:
         close = get_close_matches(name, names, 1)
-        hint = f"did you mean {close[0]!r}?" if close else f"it stores {', '.join(names)}"
+        hint = f"did you mean {close[0]!r}?" if close else f"its fields are {', '.join(names)}"
         raise TypeError(f"{table}: {record.cls.__name__} has no field {name!r} to index; {hint}")
     label = f"{table}: {record.cls.__name__}.{name}"
     field = _model_field(model, name, label) if model else record.fields[names.index(name)]
@@ -494,7 +509,7 @@ def _class_of(options: list[Any], label: str) -> Any:
             classes.add(_CLASSES.get(type(option)))
     if len(classes) != 1 or None in classes:
         raise TypeError(
-            f"{label} cannot be indexed; use a str, int, float, Decimal, bool, UUID, date, datetime or enum, "
-            "or a list, tuple or set of one of them"
+            f"{label} cannot be indexed, because of its type. Use a str, int, float, Decimal, bool, UUID, date, "
+            "datetime or enum, or a list, tuple or set of one of these types"
         )
     return classes.pop()

@@ -50,7 +50,7 @@ def instance_of(prefix: str) -> str:
 def path_segment(name: object, of: str) -> str:
     """A name as one segment of a key."""
     if not isinstance(name, str):
-        raise TypeError(f"the name of {of} is a str, not {type(name).__name__}")
+        raise TypeError(f"the name of {of} must be a str, not {type(name).__name__}")
     if not name:
         raise ValueError(f"the name of {of} must not be empty")
     # HTTP clients remove "." and ".." from a path.
@@ -59,7 +59,7 @@ def path_segment(name: object, of: str) -> str:
 
 def _datetime_text(key: datetime) -> str:
     if key.utcoffset() is None:
-        raise ValueError("a datetime key needs a time zone; try datetime.now(UTC)")
+        raise ValueError("a datetime key needs a time zone. Try datetime.now(UTC)")
     return key.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
@@ -131,8 +131,8 @@ class KeyCodec:
         self._formats = _FORMATS | {kind: _enum_format(kind, base) for kind in self._types if (base := enum_base(kind))}
         if not parts or any(kind not in self._formats for kind in self._types):
             raise TypeError(
-                f"{label}: a key is a str, int, UUID, date, datetime, an enum of str or of int, or a tuple of them, "
-                f"not {annotation}"
+                f"{label}: a key must be a str, int, UUID, date, datetime, an enum of str or of int, or a tuple of "
+                f"these types, not {annotation}"
             )
         plain = [_PLAIN.get(kind, _NEVER_PLAIN) for kind in self._types]
         self._is_plain = re.compile(SEPARATOR.join(pattern for pattern, _ in plain)).fullmatch
@@ -147,7 +147,7 @@ class KeyCodec:
         if not self._is_tuple:
             return self._part(self._types[0], key)
         if not isinstance(key, tuple) or len(key) != len(self._types):
-            raise TypeError(f"{self._label}: a key is a tuple of {len(self._types)}, not {key!r:.80}")
+            raise TypeError(f"{self._label}: a key must be a tuple of length {len(self._types)}, not {key!r:.80}")
         return tuple_text(map(self._part, self._types, key))
 
     def encode_prefix(self, prefix: Any) -> str:
@@ -156,7 +156,10 @@ class KeyCodec:
             return tuple_text(map(self._part, self._types, prefix)) + SEPARATOR if prefix else ""
         if not self._is_tuple and self._types[0] is str:
             return self.encode(prefix)
-        raise TypeError(f"{self._label}: a prefix is the start of a str key, or a tuple shorter than a tuple key")
+        raise TypeError(
+            f"{self._label}: a prefix must be the start of a str key, or the first parts of a tuple key without the "
+            "last part"
+        )
 
     def encode_bound(self, bound: Any) -> str:
         """The text of a range's start or stop. The first parts of a tuple sort before all keys that have them."""
@@ -169,7 +172,7 @@ class KeyCodec:
         try:
             return self.encode(from_json(key, self._types if self._is_tuple else self._types[0]))
         except TypeError as error:
-            raise TypeError(f"{error}; after= needs the key of the last row") from None
+            raise TypeError(f"{error}. Pass the key of the previous page's last row as after=") from None
 
     def encode_typed(self, text: str) -> str:
         """The text of a key that a person has typed, such as 7.  Raises TypeError or ValueError for no such key.
@@ -202,8 +205,8 @@ class KeyCodec:
         except (ValueError, OverflowError):
             pass
         raise TypeError(
-            f"{self._label}: the stored key {row!r} has another type or spelling than this table's keys; "
-            f"remove it with the table's delete_stored({text!r}), or use a new table"
+            f"{self._label}: the stored key {row!r} has a different type or spelling than this table's keys. Remove "
+            f"the row with the table's delete_stored({text!r}), or use a new table"
         )
 
     def decode_all(self, rows: Sequence[str], start: int) -> list[Any]:

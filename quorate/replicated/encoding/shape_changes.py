@@ -21,8 +21,8 @@ _ALSO_READS: Final = {
     "list": ("set", "tuple"),
     "set": ("list", "tuple"),
 }
-_MIGRATE: Final = "add a field with a new name, and migrate"
-_TWO_RELEASES: Final = "ship a release that only reads such values before one that writes them"
+_MIGRATE: Final = "add a field with a new name, and migrate the data to it"
+_TWO_RELEASES: Final = "first ship a release that can read such values, and only then a release that writes them"
 
 
 class Harm(StrEnum):
@@ -65,7 +65,9 @@ def compare(old: Shape, new: Shape) -> list[Finding]:
         elif name not in new.dropped:
             heirs = [one for one in new.fields.keys() - old.fields if str(new.fields[one]) == str(old.fields[name])]
             heir = heirs[0] if len(heirs) == 1 else "NEW_NAME"
-            advice = f'rename it with stored_as={{"{heir}": "{name}"}}, or end it with dropped=["{name}"]'
+            advice = (
+                f'if you renamed it, add stored_as={{"{heir}": "{name}"}}; if you removed it, add dropped=["{name}"]'
+            )
             found.append(Finding(name, Harm.HIDES, "the field is gone", advice, is_removal=True))
     for name in sorted(new.fields.keys() & old.dropped):
         found.append(Finding(name, Harm.UNREADABLE, "a dropped field may have left rows here", "choose another name"))
@@ -146,7 +148,7 @@ class _ReadCheck:
                 form = "record" if record.positions is None else "array"
                 what = f"the {form} of {', '.join(sorted(record.tags().values() or record.fields))}"
             if self._is_upgrade:
-                return Finding(path, self._harm, f"{what} is gone", "keep it until no row has it")
+                return Finding(path, self._harm, f"{what} is gone", "keep it until no stored row uses it")
             return Finding(path, self._harm, f"{what} is new", _TWO_RELEASES)
         if self._is_upgrade:
             return Finding(path, self._harm, f"{written} became {read}", _MIGRATE)
@@ -195,7 +197,12 @@ class _ReadCheck:
         for at, name in enumerate(written.positions or ()):
             if self._is_upgrade and (place := read.place_of(name)) not in (name, str(at)):
                 change = f"{name} has moved to position {place}"
-                yield Finding(f"{path}.{at}", Harm.HIDES, change, "keep the order of a record that is an array")
+                yield Finding(
+                    f"{path}.{at}",
+                    Harm.HIDES,
+                    change,
+                    "keep the order of the fields, because this record is stored as an array",
+                )
         for name, one in sorted(written.fields.items()):
             if name in read.fields:
                 yield from self._values(one, read.fields[name], f"{path}.{name}")
@@ -205,14 +212,14 @@ class _ReadCheck:
             if self._is_upgrade and name not in written.required:
                 yield Finding(f"{path}.{name}", self._harm, "they may lack this required field", "give it a default")
             elif name not in written.fields:
-                advice = "ship a release that gives it a default before one that removes it"
+                advice = "first ship a release that gives the field a default, and only then a release that removes it"
                 yield Finding(f"{path}.{name}", self._harm, "old code requires this field", advice)
 
     def _unknown(self, read: Record, path: str, *, is_dropped: bool) -> Iterator[Finding]:
         if self._is_upgrade:
             if not is_dropped:
                 harm = self._harm if read.forbids_unknown else Harm.HIDES
-                advice = f'keep its name, or end it with dropped=["{path}"]'
+                advice = f'keep its name, or remove it for good with dropped=["{path}"]'
                 yield Finding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
         elif is_dropped:
             yield Finding(path, self._harm, "old code drops this field", "choose another name")

@@ -39,7 +39,7 @@ class Type(Struct, frozen=True, omit_defaults=True):
 
     def __post_init__(self) -> None:
         if len(self.of) != _PARTS.get(self.kind, len(self.of)):
-            raise ValueError(f"a {self.kind} lacks its types")
+            raise ValueError(f"the inner types of a {self.kind} are missing")
 
     def __str__(self) -> str:
         if self.kind in ("union", "value"):

@@ -85,8 +85,10 @@ class _DoubtError(Exception):
     """Nobody can know whose some unknown fields are."""
 
 
-_COPIED = "change that record in place, or remove, move and replace records in separate commands"
-_IN_PLACE = "read the row and change it in place within the command, or `del` it first to drop those fields"
+_COPIED = "change that record in place, or use separate commands to remove, move and replace records"
+_IN_PLACE = (
+    "read the row and change it in place within the command, or `del` the row first if you want to drop those fields"
+)
 
 
 class UnknownFields(msgspec.Struct, eq=False):
@@ -241,7 +243,7 @@ class _Merge:
                         is_doubt = part not in self._inherited and is_like(record, part)
                     if is_doubt:
                         kind = type(record).__name__
-                        why = f"a new {kind} may be a copy of one that is gone, and had {_listed(part)}"
+                        why = f"a new {kind} may be a copy of a removed record that had {_listed(part)}"
                         raise _refusal(draft, f"{why}; {_COPIED}")
 
     def refuse_moved_equals(self) -> None:
@@ -252,7 +254,7 @@ class _Merge:
                 orphans = () if draft.before is None else self._orphans(draft.before)
                 lost[draft.key] = {(type(part.value), canonical(part.known)): part for part in orphans}
             if lost[draft.key] and (part := lost[draft.key].get((type(record), canonical(tree)))):
-                why = f"a new {type(record).__name__} equals one that had {_listed(part)} in another place"
+                why = f"a new {type(record).__name__} equals a record in another place that had {_listed(part)}"
                 raise _refusal(draft, f"{why}; {_IN_PLACE}")
 
     def _orphans(self, part: ValuePart) -> Iterator[ValuePart]:
@@ -334,7 +336,9 @@ class _Merge:
         if id(before.value) not in self._alive or _is_made_from(value, before):
             return before
         if before.own_fields() and _may_be_copy(value, before):
-            raise _DoubtError(f"a new {type(value).__name__} may be a copy of the one that it has displaced; {_COPIED}")
+            raise _DoubtError(
+                f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_COPIED}"
+            )
         return None  # The fields have moved away with their record.
 
     def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: ValuePart | None = None) -> None:
@@ -348,8 +352,8 @@ class _Merge:
                 raise _DoubtError(_opaque(item))
             if hidden is not None and hidden.own_fields() and id(item) not in reached:
                 raise _DoubtError(
-                    f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; "
-                    "run this command with code that knows them"
+                    f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; run this command "
+                    "with a release that knows those fields"
                 )
 
     def _can_inherit(self, item: Any, collections: bool) -> bool:
@@ -397,7 +401,10 @@ class _Merge:
                 own = left.get(place)
                 likeness = -1 if own not in rivals else _likeness(tree[place], own)
                 if any(_likeness(tree[place], inner) >= likeness for inner in rivals if inner is not own):
-                    raise _DoubtError(f"several items of a list were replaced at once; {_COPIED}")
+                    raise _DoubtError(
+                        "several items of a list were replaced together, so it is unclear which old item each one "
+                        f"replaces; {_COPIED}"
+                    )
                 assert own is not None
                 found[place] = own
         elif id(value) not in self._were_read and self._were_read.isdisjoint(present):
@@ -405,7 +412,9 @@ class _Merge:
             taken = set(found.values())
             lost = {type(inner.value) for inner in gone.values() if inner not in taken and self._has_orphans(inner)}
             if any(type(items[place]) in lost for place in new if place not in found):
-                raise _DoubtError(f"a new {type(value).__name__} has items that may be changed old ones; {_IN_PLACE}")
+                raise _DoubtError(
+                    f"a new {type(value).__name__} has items that may be changed copies of the old items; {_IN_PLACE}"
+                )
         return found
 
 
@@ -504,8 +513,8 @@ def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
         if draft.codec.reads_back(draft.value, raw):
             kept.add(name)
         elif not (_has_same_classes(draft, raw) or _was_used(part, name[1])):
-            why = f"{name[0].__name__} cannot be read here with {name[1]!r:.80}"
-            raise _refusal(draft, f"{why}; run this command with code that knows that field")
+            why = f"this release cannot read a {name[0].__name__} that has {name[1]!r:.80}"
+            raise _refusal(draft, f"{why}; run this command with a release that knows that field")
     return encode(kept.__contains__)
 
 
@@ -559,8 +568,8 @@ def _listed(part: ValuePart) -> str:
 
 def _opaque(value: Any) -> str:
     return (
-        f"the stored form of a {type(value).__name__} does not show which record has which; "
-        "leave it as it is, or run this command with code that knows them"
+        f"the stored form of a {type(value).__name__} does not show which record each field belongs to; leave the "
+        "value unchanged, or run this command with a release that knows those fields"
     )
 
 

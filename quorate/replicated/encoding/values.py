@@ -68,7 +68,9 @@ def dump_model(value: Any) -> Any:
         return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
     if (real := real_class(type(value))) is not type(value):
         return real.fromisoformat(value.isoformat())
-    raise TypeError(f"{type(value).__name__} has no JSON form; use a dataclass, or an attrs, msgspec or Pydantic class")
+    raise TypeError(
+        f"{type(value).__name__} cannot be converted to JSON. Use a dataclass, or an attrs, msgspec or Pydantic class"
+    )
 
 
 def _load_model(kind: Any, tree: Any) -> Any:
@@ -77,7 +79,7 @@ def _load_model(kind: Any, tree: Any) -> Any:
     if not _is_model(kind):
         if (real := real_class(kind)) is not kind:
             return msgspec.convert(tree, real)
-        raise TypeError(f"{kind} has no JSON form")
+        raise TypeError(f"{kind} cannot be read from JSON")
     return kind.model_validate_json(to_json(tree), **_by_name(kind))
 
 
@@ -203,7 +205,7 @@ class ValueCodec:
             return False
 
     def _refusal(self, error: Exception) -> TypeError:
-        hint = " (JSON has null for None, NaN and infinity)" if MSGSPEC_NULL_FOR_FLOAT in str(error) else ""
+        hint = " (JSON stores NaN and infinity as null, just like None)" if MSGSPEC_NULL_FOR_FLOAT in str(error) else ""
         return TypeError(f"{self.label} cannot store this value: {_one_line(error)}{hint}")
 
 
@@ -384,7 +386,8 @@ def _check_attributes(value: Any, back: Any, place: _Place) -> None:
             _check_same(mine, theirs, (place, back, name))
         except (TypeError, ValueError):
             raise TypeError(
-                f"{kind.__name__} has no field {name!r}; declare it with a type, or start its name with _"
+                f"{kind.__name__} has no field {name!r}. Declare it with a type, or start its name with _ if it "
+                "should not be stored"
             ) from None
     if _is_model(kind) and (value.__pydantic_extra__ or back.__pydantic_extra__):
         _check_items(value.__pydantic_extra__ or {}, back.__pydantic_extra__ or {}, (place, back, "model_extra"))

@@ -41,11 +41,11 @@ from quorate.replicated.samples.writer import Writer, refusal
 
 _EXAMPLES: Final = 3
 _KEEP_VALUES: Final = "give each member the value that it had"
-_KEEP_READING: Final = "read old values as before, or add a field with a new name, and migrate"
+_KEEP_READING: Final = "read old values as before, or add a field with a new name and migrate the data to it"
 _KEEP_DEFAULT: Final = (
     "first store the old default with change_rows; if the default is computed at each start, accept {}:varies"
 )
-_REINDEX: Final = "write all rows with change_rows before you rely on the index"
+_REINDEX: Final = "save all rows again with change_rows before you rely on the index"
 _MAKE_DISTINCT: Final = "first give the rows distinct values, or None, with change_rows"
 
 

@@ -233,14 +233,14 @@ class IndexReads:
         """Raise TooLarge if it has scanned more rows than a commit can validate. Smaller calls would not help."""
         if self._scanned_rows > ROWS_READ_MAX and (layout := self.index.layout):
             advice = (
-                "index a plain field that holds a copy"
+                "copy the value into a plain field and index that field"
                 if layout.is_scanned
-                else f"see `quorate status`: the index needs level {layout.definition.level}, room in the store and "
-                "among the table's indexes, and a key that may define it"
+                else f"check `quorate status`: the index needs level {layout.definition.level}, free space in the "
+                "store, a free place among the table's indexes, and a client key that may define it"
             )
             raise TooLarge(
-                f"{layout.label} has to scan its table, since the servers do not keep this index, and a command may "
-                f"read at most {ROWS_READ_MAX} rows; nothing was written. Look it up in a query, or {advice}"
+                f"{layout.label} has to scan its table, because the servers do not maintain this index. A command may "
+                f"read at most {ROWS_READ_MAX} rows, so nothing was written. Do the lookup in a query, or {advice}"
             )
 
     def forget_guesses(self) -> None:

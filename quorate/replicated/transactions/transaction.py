@@ -739,8 +739,8 @@ def _within_limits(commit: Commit) -> bytes:
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:
         raise TooLarge(
-            f"a command's keys and new rows have {len(command)} bytes, and the limit is {COMMAND_BYTES_MAX}: split the "
-            f"work into several calls; nothing was written. {_IN_BATCHES}"
+            f"the command's keys and new rows take {len(command)} bytes, but the limit is {COMMAND_BYTES_MAX}, so "
+            f"nothing was written. Split the work into several calls. {_IN_BATCHES}"
         )
     return command
 

@@ -60,9 +60,14 @@ class Background(ABC):
         self.stop()
 
     def start(self) -> Self:
-        """Take part until `stop` or the end of this process.  A forked child does not take part."""
+        """Start running in the background, until you call `stop` or this process exits.
+
+        This needs a `SyncClient`. If the process forks afterwards, only the parent continues the background work.
+        """
         if not isinstance(self._client, SyncClient):
-            raise TypeError(f"with a Client, write `async with {self._NAME}(...)`")
+            raise TypeError(
+                f"start() and a plain `with` need a SyncClient. With a Client, write `async with {self._NAME}(...)`"
+            )
         atexit.register(self.stop)  # Before `_submit`, whose own hook then runs first.
         self._begin(None)
         return self
@@ -70,7 +75,9 @@ class Background(ABC):
     def stop(self) -> None:
         """End the task, and wait for it."""
         if not isinstance(self._client, SyncClient):
-            raise TypeError(f"with a Client, a {self._NOUN} stops at the end of its `async with`")
+            raise TypeError(
+                f"stop() needs a SyncClient. With a Client, a {self._NOUN} stops when you leave its `async with` block"
+            )
         atexit.unregister(self.stop)
         with suppress(Unreachable):  # closing the client has ended it
             if ended := self._end():
@@ -82,10 +89,12 @@ class Background(ABC):
 
     def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
         if self._pid == os.getpid():
-            raise RuntimeError(f"this {self._NOUN} is started already")
+            raise RuntimeError(f"this {self._NOUN} has already been started")
         if is_uwsgi_master():
             logger(f"quorate.{self._NAME}").warning(
-                "a %s in uWSGI's master can hang the workers that it forks: give uWSGI --lazy-apps", self._NOUN
+                "a %s in uWSGI's master process can hang the workers that the master forks. Start uWSGI with "
+                "--lazy-apps",
+                self._NOUN,
             )
         client, stopping = async_client(self._client), asyncio.Event()
         self._ended = self._submit(client, home, stopping)

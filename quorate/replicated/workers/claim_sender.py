@@ -45,7 +45,10 @@ class ClaimSender:
         """Send a request once. Raises ClientError."""
         answer = await self._client.propose(ForStore(encode(claim)), timeout_s=timeout_s)
         if is_unknown_command(answer):
-            raise Refused("consume needs a cluster of level 4: upgrade every server, then see `quorate status`")
+            raise Refused(
+                "consume needs a cluster of level 4. Upgrade every server, and then check the level with `quorate "
+                "status`"
+            )
         claimed = result_of(answer, Claimed)
         self.last_error = None
         return claimed
@@ -87,5 +90,5 @@ class ClaimSender:
         if kind is self.last_error:  # One timeout proves nothing: this process may have stood still.
             self.outage_at = monotonic()
         elif self._client.is_open:
-            log.warning("a consumer of %s waits, and keeps trying: %s", self._queue, error)
+            log.warning("a request from a consumer of %s failed, and the consumer keeps trying: %s", self._queue, error)
         self.last_error = kind

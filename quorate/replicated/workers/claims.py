@@ -115,7 +115,12 @@ class Claims:
             for at in range(0, len(endings), CLAIMS_MAX):
                 await self.sender.send(self.request(endings=endings[at : at + CLAIMS_MAX]), timeout_s)
         except ClientError as error:
-            log.warning("a consumer of %s has stopped, and its claims have to run out: %s", self.queue, error)
+            log.warning(
+                "a consumer of %s stopped without giving back its items, so they return to the queue when their "
+                "claims expire: %s",
+                self.queue,
+                error,
+            )
         except asyncio.CancelledError:
             self.tokens.update(held)  # A cancelled call may never be sent, so the consumer tries again as it ends.
             raise
@@ -131,7 +136,10 @@ class Claims:
             if len(self.longer_ttls_s) >= CLAIMS_MAX:  # Other consumers have taken most of them.
                 self.longer_ttls_s.clear()
             self.longer_ttls_s[place] = max(self.ttl_s, min(2 * unrenewed_s, _LONGER_MAX_S))
-            why = f": no renewal came through for {unrenewed_s:.1f} s. If a job holds the GIL so long, raise ttl_s"
+            why = (
+                f", because its claim could not be renewed for {unrenewed_s:.1f} s. If a job holds the GIL for that "
+                "long, increase ttl_s"
+            )
         log.warning("a consumer of %s has lost an item that it was handling (%s)%s", self.queue, place, why)
 
     def has_seen_outage(self) -> bool:

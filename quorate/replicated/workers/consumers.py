@@ -74,25 +74,30 @@ class _Settings:
 
 
 class consume(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
-    """Call `handler(item)` for the items of a queue, in the background.  Any number of processes can share the work.
+    """Call `handler(item)` in the background for each item of a queue.
 
         async with consume(site.outbox, send_mail):
             await serve()
 
-    With a SyncClient, `with` and `start` work too.  Entering does not wait for the cluster.
+    Any number of processes can consume the same queue and share the work. Entering the block does not wait for the
+    cluster. With a `SyncClient`, you can also use a plain `with`, or call `start`.
 
-    handler: a function or a coroutine function, which gets each item at least once.  Or a `@command` of an object on
-    the same client, which commits together with the item's removal, and so takes effect exactly once.
-    concurrency: how many items this consumer handles at a time.
-    attempts: an item that has failed so often is dead-lettered, where the queue's `failed` shows it.
-    retry_s: the pause after an item's first failure.  Each further one is twice as long, up to an hour.
-    ttl_s: if this process dies or stands still, its items count as failed after this time.
-    stop_s: how long a stop waits for running jobs.  By default that is the rest of the grace under a `quorate run` that
-    is stopping, 2 seconds in a worker that its web server recycles, and else 8 seconds.
-    time_limit_s: a job that runs for longer has failed its attempt, and loses its item.
+    handler: A function or a coroutine function, which gets each item at least once. You can also pass a `@command` of
+        an object on the same client. A command takes effect exactly once, because it is committed together with the
+        removal of the item.
+    concurrency: How many items this consumer handles at the same time.
+    attempts: After this many failed attempts, an item is dead-lettered. The queue's `failed` lists those items.
+    retry_s: The pause after an item's first failure, in seconds. The pause doubles after each further failure, up to an
+        hour.
+    ttl_s: If this process dies or stalls, its running attempts count as failed after this many seconds.
+    stop_s: How many seconds the consumer waits for running jobs when it stops. The default is normally 8 seconds. It is
+        2 seconds in a worker that its web server is recycling, and the rest of the grace period when `quorate run` is
+        stopping.
+    time_limit_s: If a job runs for longer than this many seconds, its attempt fails and the job loses its item.
 
-    Commands of replicated objects that the handler calls take effect only while it has its item.  When it loses the
-    item, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
+    The commands that the handler calls on replicated objects take effect only while the handler still has its item.
+    When the handler loses the item, a coroutine is cancelled. A plain function cannot be cancelled, so its next call to
+    a replicated object raises LeaseLost instead.
     """
 
     _NAME, _NOUN = "consume", "consumer"
@@ -115,23 +120,26 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
                 f"not {type(queue).__name__}"
             )
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
-            raise ValueError(f"concurrency is a number of items from 1 to {CONCURRENCY_MAX}, not {concurrency!r:.80}")
+            raise ValueError(
+                f"concurrency must be a number of items from 1 to {CONCURRENCY_MAX}, not {concurrency!r:.80}"
+            )
         if type(attempts) is not int or attempts < 1:
-            raise ValueError(f"attempts is a number, 1 or more, not {attempts!r:.80}")
+            raise ValueError(f"attempts must be a whole number, 1 or more, not {attempts!r:.80}")
         delay_ms_of(retry_s, "retry_s")
         check_ttl(ttl_s)
         if stop_s is not None and not (_is_number(stop_s) and stop_s >= 0):
-            raise ValueError(f"stop_s is a number of seconds, 0 or more, or None, not {stop_s!r:.80}")
+            raise ValueError(f"stop_s must be 0 or more seconds, or None, not {stop_s!r:.80}")
         if time_limit_s is not None and not (_is_number(time_limit_s) and 0 < time_limit_s < inf):
-            raise ValueError(f"time_limit_s is a number of seconds above 0, or None, not {time_limit_s!r:.80}")
+            raise ValueError(f"time_limit_s must be a number of seconds above 0, or None, not {time_limit_s!r:.80}")
         super().__init__(queue.backend.client)
         checked = Handler(handler, self._client)
         self._settings = _Settings(queue, checked, concurrency, attempts, retry_s, ttl_s, stop_s, time_limit_s)
 
     def stop(self) -> None:
-        """Take no more items, and wait up to `stop_s` for running jobs.
+        """Stop taking items, and wait up to `stop_s` seconds for the running jobs.
 
-        Then coroutines are cancelled, and their items go back.  A function keeps its item while the process lives.
+        After that time, coroutines are cancelled and their items return to the queue. A plain function cannot be
+        cancelled, so it keeps its item while it runs, unless the process exits.
         """
         super().stop()
         release_sigterm()
@@ -253,7 +261,9 @@ class _Consumer:
         self._cut([job for job in claims.jobs() if job not in kept])
         if kept and not stop.ends_process():
             log.warning(
-                "a consumer of %s has stopped; functions that go on with their items: %d", self._queue, len(kept)
+                "a consumer of %s has stopped, but cannot interrupt its running functions (%d), which keep their items",
+                self._queue,
+                len(kept),
             )
             if not stop.is_closing:
                 stop.release()
@@ -284,7 +294,10 @@ class _Consumer:
             for job in running:
                 job.ending = self._retries.failure(job, RECYCLED)
         elif running:
-            text = "a consumer of %s gives back %s that did not finish within stop_s or the grace of `run --grace`"
+            text = (
+                "a consumer of %s is giving back %s that did not finish within stop_s or the grace period of `run "
+                "--grace`"
+            )
             log.warning(text, self._queue, counted(len(running), "job"))
         for job in jobs:
             job.cancel()
@@ -523,7 +536,7 @@ class _Consumer:
         if not await self._renewer.may_begin(job):
             job.ending = Ending(job.claim, "give_back")
         elif error := self._decode(job):
-            log.error("%s does not fit its type, and is dead-lettered", self._claims.label(job))
+            log.error("%s does not fit the queue's type, and is dead-lettered", self._claims.label(job))
             job.ending = Ending(job.claim, "set_aside", error=error)
         return job.ending is None
 
@@ -552,7 +565,10 @@ class _Consumer:
             if monotonic() > self._refused_at + 2 * _FULL_MAX_S:
                 self._full_s = _FULL_FIRST_S
             if not self._refused:
-                log.warning("items of %s wait without a failure, since the store is full", self._queue)
+                log.warning(
+                    "items of %s are waiting because the store is full. This does not count as a failed attempt",
+                    self._queue,
+                )
                 self._start_chore(self._wait_for_room_in_store())
             job.end()
             job.unload()
@@ -608,7 +624,9 @@ class _Consumer:
     async def _wait_for_turn(self, suspect: Job) -> None:
         """Count a suspect's loss only when its turn has come: a death while it waits must cost it nothing."""
         pause_s = 0 if self._is_in_memory else self._retries.pause_s(suspect)
-        log.warning("%s runs alone in its process after %.3g s, since %s", self._claims.label(suspect), pause_s, LOST)
+        log.warning(
+            "%s will run alone in its process after %.3g s, because %s", self._claims.label(suspect), pause_s, LOST
+        )
         suspect.unload()
         await asyncio.sleep(pause_s)
         async with quarantine.turn(suspect):

@@ -25,7 +25,7 @@ _WEEKDAYS: Final = {name: day for day, name in enumerate(("SUN", "MON", "TUE", "
 }
 """Sunday is both 0 and 7."""
 _RANGE: Final = re.compile(r"(\w+)-(\w+)(?:/0*([1-9][0-9]{0,8}))?").fullmatch
-_ZONE_ADVICE: Final = 'tz is the name of a time zone, such as "Europe/Berlin"'
+_ZONE_ADVICE: Final = 'tz must be the name of a time zone, such as "Europe/Berlin"'
 
 
 class Cron:
@@ -33,7 +33,7 @@ class Cron:
 
     def __init__(self, expression: str, tz: str) -> None:
         if not isinstance(expression, str):
-            raise TypeError(f"cron is a str, not {expression!r:.80}: {_CRON_ADVICE}")
+            raise TypeError(f"cron must be a str, not {expression!r:.80}: {_CRON_ADVICE}")
         fields = _NICKNAMES.get(expression.strip().lower(), expression).upper().split()
         plain = [*fields[:-1], *map(_without_wrapping, fields[-1:])]
         try:
@@ -76,8 +76,8 @@ def _zone_of(tz: str) -> ZoneInfo:
     if not isinstance(tz, str):
         raise TypeError(f"{_ZONE_ADVICE}, not {tz!r:.80}")
     if tz == "localtime":
-        raise ValueError(f"{_ZONE_ADVICE}: 'localtime' differs between machines")
+        raise ValueError(f"{_ZONE_ADVICE}. You cannot use 'localtime', because it differs between machines")
     try:
         return ZoneInfo(tz)
     except (KeyError, ValueError, OSError):
-        raise ValueError(f"{_ZONE_ADVICE}, and there is none named {tz!r:.80}") from None
+        raise ValueError(f"{_ZONE_ADVICE}, but there is no zone named {tz!r:.80}") from None

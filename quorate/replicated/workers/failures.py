@@ -57,7 +57,11 @@ class Retries:
                 return None
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
             if is_outage or (is_stopping and any(map(_is_from_exit, causes))):
-                log.warning("%s goes back without a failure", self._claims.label(job), exc_info=error)
+                log.warning(
+                    "%s returns to the queue, and this does not count as a failed attempt",
+                    self._claims.label(job),
+                    exc_info=error,
+                )
                 return Ending(job.claim, "give_back")
             return self.failure(job, error)
         finally:
@@ -73,7 +77,7 @@ class Retries:
             log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
             return Ending(job.claim, "set_aside", error=text)
         pause_s = self.pause_s(job)
-        log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
+        log.warning("%s, and will be retried in %.3g s%s", what, pause_s, cause, exc_info=error)
         return Ending(job.claim, "retry", ceil(pause_s * 1_000))
 
     def pause_s(self, job: Job) -> float:

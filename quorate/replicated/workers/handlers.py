@@ -225,11 +225,14 @@ class Handler:
         """How long the command has lately run for one item, without its requests."""
         self._is_async = inspect.iscoroutinefunction(function)
         if isinstance(inner, BoundQuery):
-            raise TypeError(f"consume takes a function or a @command, and {inner!r} is a query")
+            raise TypeError(f"consume takes a function or a @command as its handler, but {inner!r} is a query")
         if self._command is not None:
             backend, method = parts_of(self._command)
             if backend.client is not client:
-                raise TypeError(f"{inner!r} cannot commit with its queue: bind both objects to the same client")
+                raise TypeError(
+                    f"{inner!r} cannot commit together with its queue, because they use different clients. Bind both "
+                    "objects to the same client"
+                )
             function = partial(method, None, *self._args, **self._kwargs)
         _check_function(function)
 
@@ -531,9 +534,12 @@ def _check_function(function: Callable[..., object]) -> None:
     if not callable(function):
         raise TypeError(f"consume takes a function as its handler, not {type(function).__name__}")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError("consume takes a function without `yield`: nothing would iterate over it")
+        raise TypeError("the handler of consume cannot use `yield`, because nothing would iterate over the generator")
     try:
         with suppress(ValueError):  # some built-in functions have no signature
             signature_of(function, follow_wrapped=False).bind(None)
     except TypeError as error:
-        raise TypeError(f"consume calls its handler with one item ({error}): use functools.partial") from None
+        raise TypeError(
+            f"consume calls its handler with one item, but this handler cannot be called that way ({error}). Use "
+            "functools.partial to supply other arguments"
+        ) from None

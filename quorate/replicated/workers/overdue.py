@@ -45,7 +45,11 @@ class Overdue:
         self._jobs = [job for job in self._jobs if job in timed_runs]
         is_full = sum(map(_is_hung, self._jobs)) >= HUNG_MAX
         if is_full and not self._was_full:
-            log.error("a consumer of %s takes no items while %d functions hang: restart it", self._queue, HUNG_MAX)
+            log.error(
+                "a consumer of %s is not taking items, because %d of its functions hang. Restart its process",
+                self._queue,
+                HUNG_MAX,
+            )
         self._was_full = is_full
         return is_full
 

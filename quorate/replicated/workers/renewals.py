@@ -84,7 +84,7 @@ class Renewer:
             run_s = monotonic() - job.began_at
             if not job.ending and job.deadline == inf and run_s >= max(LONG_S, 2 * job.logged_s):
                 job.logged_s = run_s
-                text = "%s has been running for %.0f s: time_limit_s ends a job that hangs%s"
+                text = "%s has been running for %.0f s. Set time_limit_s if you want a job that hangs to fail%s"
                 log.warning(text, self._claims.label(job), run_s, job.whereabouts())
 
     # --- on the client's loop -----------------------------------------------------------------------------------------

@@ -54,22 +54,24 @@ _decode_time: Decode[etcd.DeadlinesResponse | etcd.Refusal | Failed] = decoder(
 
 
 class schedule(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
-    """Append `item` to a queue once for each due time, however many processes run this schedule.
+    """Append `item` to a queue once at each due time, no matter how many processes run this schedule.
 
         async with schedule(site.outbox, "digest", cron="0 3 * * *", tz="Europe/Berlin"):
             async with consume(site.outbox, send_mail):
                 await serve()
 
-    With a SyncClient, `with` and `start` work too.  Entering does not wait for the cluster.
+    Entering the block does not wait for the cluster. With a `SyncClient`, you can also use a plain `with`, or call
+    `start`.
 
-    cron: the minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily".  A sixth field in front
-    gives the second.
-    tz: the name of the time zone.
-    max_late_s: skip a due time if its item would be appended more than this many seconds late, and log a warning.  By
-    default there is no limit.
+    cron: The minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily". To give the second too,
+        put a sixth field in front.
+    tz: The name of the time zone in which `cron` is read.
+    max_late_s: If the item would be appended more than this many seconds late, the schedule skips that due time and
+        logs a warning. By default there is no limit.
 
-    After an outage, one item makes up for all missed times.  A first start makes up for none.  A schedule is its queue,
-    item, cron and zone: changing one of them makes a first start.
+    After an outage, the schedule appends a single item for all the times that it missed. When a schedule starts for the
+    very first time, it appends nothing for earlier times. A schedule is identified by its queue, item, `cron` and `tz`,
+    so if you change any of these, it counts as a new schedule.
     """
 
     _NAME = _NOUN = "schedule"
@@ -87,7 +89,10 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
         self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz), _checked_limit(max_late_s))
 
     def stop(self) -> None:
-        """Append no more from this process.  It waits up to a second for a commit that is under way."""
+        """Stop appending items from this process.
+
+        If a commit is in progress, this waits up to a second for it.
+        """
         super().stop()
 
     def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
@@ -101,12 +106,12 @@ def _checked_limit(max_late_s: object) -> float:
     if max_late_s is None:
         return inf
     if isinstance(max_late_s, bool) or not isinstance(max_late_s, int | float):
-        hint = "; write its total_seconds()" if isinstance(max_late_s, timedelta) else ""
-        raise TypeError(f"max_late_s is a number of seconds or None, not {max_late_s!r:.80}{hint}")
+        hint = ". Call total_seconds() to convert a timedelta" if isinstance(max_late_s, timedelta) else ""
+        raise TypeError(f"max_late_s must be a number of seconds or None, not {max_late_s!r:.80}{hint}")
     if not max_late_s >= 1:
         raise ValueError(
-            f"max_late_s must be at least 1, not {max_late_s!r:.80}, because every item is appended a little after its "
-            "due time; try 60 to skip missed runs, or None for no limit"
+            f"max_late_s must be at least 1, not {max_late_s!r:.80}, because every item is appended a little after "
+            "its due time. Try 60 to skip missed runs, or None for no limit"
         )
     return max_late_s
 
@@ -145,11 +150,14 @@ class _ClusterClock:
         # The store knows only the time of its last entry, so an empty commit goes first.
         stamped = await self._client.propose(ForStore(encode(TimedCommit())))
         if is_unknown_command(stamped):
-            raise Refused("schedule needs a cluster of level 4: upgrade every server, then see `quorate status`")
+            raise Refused(
+                "schedule needs a cluster of level 4. Upgrade every server, and then check the level with `quorate "
+                "status`"
+            )
         result_of(stamped, Changed)
         answer = _decode_time(await self._client.read(ForStore(encode(etcd.DeadlinesRequest()))))
         if not isinstance(answer, etcd.DeadlinesResponse) or not answer.wall_ms:
-            raise Refused("the cluster does not tell its time: see `quorate status`")
+            raise Refused("the cluster did not report its time, which a schedule needs. Check `quorate status`")
         self.revision = answer.header.revision
         return answer.wall_ms / 1000
 
@@ -187,7 +195,11 @@ class _InCluster:
             except ClientError as error:
                 kind = Unreachable if is_transient(error) else type(error)
                 if kind is not last_error and self._client.is_open:
-                    _log.warning("a schedule of %s waits, and keeps trying: %s", self._queue.prefix, error)
+                    _log.warning(
+                        "a request from a schedule of %s failed, and the schedule keeps trying: %s",
+                        self._queue.prefix,
+                        error,
+                    )
                 last_error = kind
                 await asyncio.sleep(_RETRY_S)
 

@@ -49,23 +49,28 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
         async with singleton(client, "mailer", send_mail):
             await serve()
 
-    With a SyncClient, `with` and `start` work too.  The process that holds the lock `name` runs the work.
-    Entering does not wait for that lock.
+    The processes compete for the lock called `name`, and the process that holds the lock runs the work. Entering the
+    block does not wait for the lock. With a `SyncClient`, you can also use a plain `with`, or call `start`.
 
-    work: a function or a coroutine function.  If it raises, the error is logged, and it starts again, here or
-    elsewhere.  If it returns, this process keeps the lock.
-    ttl_s: if this process dies, another one takes over after this time.
+    work: A function or a coroutine function. If it raises an exception, the exception is logged and the work starts
+        again, in this process or in another. If it returns, this process keeps the lock, so no other process starts the
+        work.
+    ttl_s: If this process dies, another process takes over after this many seconds.
 
-    Commands of replicated objects that `work` calls take effect only while this process holds the lock.  When it loses
-    the lock or stops, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
-    Work with threads of its own uses `singleton.fenced` and `singleton.wait_until_lost`.
+    The commands that `work` calls on replicated objects take effect only while this process holds the lock. When the
+    process loses the lock or stops, a coroutine is cancelled. A plain function cannot be cancelled, so its next call to
+    a replicated object raises LeaseLost instead.
+
+    If your work starts its own threads, use `singleton.fenced` and `singleton.wait_until_lost`.
     """
 
     _NAME = _NOUN = "singleton"
 
     def __init__(self, client: AnyClient, name: str, work: Callable[[], object], *, ttl_s: float = 10.0) -> None:
         if not isinstance(client, AnyClient):
-            raise TypeError(f"singleton takes a Client or a SyncClient first, not {type(client).__name__}")
+            raise TypeError(
+                f"the first argument of singleton must be a Client or a SyncClient, not {type(client).__name__}"
+            )
         check_key(name)
         check_name(name)
         check_ttl(ttl_s)
@@ -85,37 +90,42 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
             await stopping
 
     def stop(self) -> None:
-        """End the work, wait for it for up to `ttl_s`, and release the lock."""
+        """Stop the work, wait up to `ttl_s` seconds for it to finish, and release the lock."""
         super().stop()
 
     @staticmethod
     def wait_until_lost(timeout_s: float | None = None) -> bool:
-        """In the work: block until this process loses the lock or stops, and return True.  The work should then end.
+        """Block until this process loses the lock or stops, and then return True.
 
-        It returns False if the lock is still held after `timeout_s`.  A coroutine is cancelled instead, and needs none.
+        Call this from inside the work, and let the work finish when you get True. You get False if the process still
+        holds the lock after `timeout_s` seconds. A coroutine does not need this function, because it is cancelled when
+        the lock is lost.
         """
         fence = _own_fence("wait_until_lost")
         if timeout_s is not None and not timeout_s >= 0:
-            raise ValueError(f"timeout_s is a number of seconds, 0 or more, or None, not {timeout_s!r:.80}")
+            raise ValueError(f"timeout_s must be 0 or more seconds, or None, not {timeout_s!r:.80}")
         if _is_on_loop():
             raise RuntimeError(
-                "wait_until_lost would block the event loop: a coroutine is cancelled when the lock is lost, "
-                "so write `await asyncio.Event().wait()`"
+                "wait_until_lost would block the event loop. A coroutine is cancelled when the lock is lost, so "
+                "write `await asyncio.Event().wait()` instead"
             )
         return fence.wait_until_over(timeout_s)
 
     @staticmethod
     def fenced(function: Callable[P, R]) -> Callable[P, R]:
-        """In the work: wrap a function or a coroutine function that another thread will call, such as a scheduled job.
+        """Wrap a function so that its commands take effect only while this run of the work holds the lock.
 
-        Its commands take effect only while this run of the work holds the lock.  After that it raises LeaseLost, and
-        does not begin.
+        Call this from inside the work, for a function or coroutine function that another thread will call, such as a
+        scheduled job. Once the lock is lost, the wrapper raises LeaseLost instead of calling the function.
         """
         fence = _own_fence("fenced")
         if not callable(function):
-            raise TypeError(f"fenced takes a function, not {type(function).__name__}: write `job`, not `job()`")
+            raise TypeError(f"fenced takes a function, not {type(function).__name__}. Write `job`, not `job()`")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError("fenced takes a function without `yield`: wrap the function that iterates over it")
+            raise TypeError(
+                "fenced cannot wrap a function that uses `yield`. Wrap the function that iterates over the generator "
+                "instead"
+            )
         return fence.around(function)
 
     def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
@@ -141,7 +151,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
                     await self._supervise(client, run)
             except ClientError as error:
                 if client.is_open:
-                    _log.warning("singleton %r does not hold its lock, and tries again: %s", self._name, error)
+                    _log.warning("singleton %r does not hold its lock, and will try again: %s", self._name, error)
             if task.cancelling():
                 return  # a lease that was lost at the same time has hidden the cancellation
             if run is not None:
@@ -186,7 +196,7 @@ class _WorkThread:
                 asyncio.run(rest) if home is None else wait_for(asyncio.run_coroutine_threadsafe(rest, home))
         except BaseException as error:
             if not (self._fence.is_over and isinstance(error, _ENDINGS)):
-                _log.exception("singleton %r failed, and starts again", self._fence.name)
+                _log.exception("singleton %r failed, and will be restarted", self._fence.name)
             call_soon(self._loop, self.has_failed.set)
         finally:
             call_soon(self._loop, self.has_ended.set)
@@ -201,7 +211,9 @@ class _WorkThread:
 def _own_fence(name: str) -> Fence:
     fence = FENCE.get()
     if fence is None or isinstance(fence, ClaimFence):
-        raise RuntimeError(f"singleton.{name} belongs to a singleton's work: call it there, or in a fenced function")
+        raise RuntimeError(
+            f"singleton.{name} was called outside a singleton's work. Call it inside the work, or in a fenced function"
+        )
     return fence
 
 
@@ -216,11 +228,14 @@ def _is_on_loop() -> bool:
 
 def _check_work(work: Callable[[], object]) -> None:
     if not callable(work):
-        raise TypeError(f"singleton takes a function, not {type(work).__name__}: write `work`, not `work()`")
+        raise TypeError(f"singleton takes a function, not {type(work).__name__}. Write `work`, not `work()`")
     if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
-        raise TypeError("singleton takes a function without `yield`: nothing would iterate over it")
+        raise TypeError("the work of a singleton cannot use `yield`, because nothing would iterate over the generator")
     try:
         with suppress(ValueError):  # some built-in functions have no signature
             signature_of(work, follow_wrapped=False).bind()
     except TypeError as error:
-        raise TypeError(f"singleton calls its function without arguments ({error}): use functools.partial") from None
+        raise TypeError(
+            f"singleton calls its function without arguments, but this function needs some ({error}). Use "
+            "functools.partial to supply them"
+        ) from None

@@ -39,9 +39,15 @@ class Timetable:
         self.queue, self._cron, self._item = queue, cron, codec.encode(item)
         self._max_late_s = max_late_s
         if len(self._item) > _ITEM_BYTES_MAX:
-            raise ValueError(f"a schedule's item has at most {_ITEM_BYTES_MAX >> 10} KiB: keep its data in a table")
+            raise ValueError(
+                f"a schedule's item may have at most {_ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
+                "schedule only its key"
+            )
         if codec.encode(item) != self._item:
-            raise ValueError("this item has other JSON each time, so each process would append it: schedule its id")
+            raise ValueError(
+                "this item is encoded as different JSON each time, so every process would treat it as a separate "
+                "schedule and append it. Schedule the item's id instead"
+            )
         instance, field, _ = queue.rsplit("/", 2)
         digest = sha256(cron.text.encode() + b"\n" + _identity(codec, self._item)).hexdigest()[:32]
         self.key = f"{instance}/~schedule/{field}/{digest}"

@@ -24,7 +24,11 @@ from transport.protocol import SESSION_OPEN
         ({"a": "", "": ""}, BadRequest, "a key must not be empty"),
         ({"a": "", "k" * 2_049: ""}, TooLarge, "a key of 2049 bytes; the limit is 2048"),
         ({"a": "", "b": bytes(2 << 20)}, TooLarge, "a value of 2097152 bytes; the limit is"),
-        ({"a": bytes(900_000), "b": bytes(900_000)}, TooLarge, "2 keys of 18000.. bytes together; the limit is"),
+        (
+            {"a": bytes(900_000), "b": bytes(900_000)},
+            TooLarge,
+            "2 keys with 18000.. bytes in total, because the limit is",
+        ),
     ],
     ids=["none", "many", "empty", "long", "large", "heavy"],
 )
@@ -66,7 +70,9 @@ async def test_what_no_server_takes_is_not_sent() -> None:
             blocking.close()
             with pytest.raises(TooLarge, match="the limit is 2048"):
                 await client.kv.watch(long, prefix=True)
-            with pytest.raises(TooLarge, match=r"lock's name that makes a key of \d+ bytes; the limit is 2048"):
+            with pytest.raises(
+                TooLarge, match=r"name is too long: its key would have \d+ bytes, and the limit is 2048"
+            ):
                 client.lock("ü" * 500)
         assert not [request for request in server.requests if request.op in (*WRITES, "read", "attested", "watch")]
 
@@ -114,7 +120,7 @@ async def test_a_client_outside_its_async_with_refuses_calls() -> None:
 @pytest.mark.parametrize("address", [None, 7946, ["127.0.0.1:7946", "127.0.0.1:7956"]])
 def test_an_address_of_another_type_is_refused(address: Any) -> None:
     """A setting that is not there, or a list of addresses, is named as what it is."""
-    with pytest.raises(TypeError, match=f"an address must be str, HOST:PORT, not {type(address).__name__}"):
+    with pytest.raises(TypeError, match=f"an address must be str, as in 'HOST:PORT', and not {type(address).__name__}"):
         Client(address)
 
 
@@ -137,11 +143,11 @@ async def test_keys_and_values_of_other_types_are_refused() -> None:
 @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), float("inf"), 1e300])
 async def test_invalid_timeout_raises_before_sending(timeout_s: float) -> None:
     """Nothing is sent that nobody could wait for."""
-    with pytest.raises(ValueError, match="timeout_s is seconds, more than 0"):
+    with pytest.raises(ValueError, match="timeout_s must be a number of seconds, more than 0"):
         Client(timeout_s=timeout_s)
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
-            with pytest.raises(ValueError, match="timeout_s is seconds, more than 0"):
+            with pytest.raises(ValueError, match="timeout_s must be a number of seconds, more than 0"):
                 await client.kv.put("a", "1", timeout_s=timeout_s)
         assert not [request for request in server.requests if request.op in WRITES]
 
@@ -157,7 +163,7 @@ async def test_arguments_that_cannot_be_sent(arguments: Any) -> None:
                 client.call("status", arguments), client.kv.put("a", "1"), return_exceptions=True
             )
             assert isinstance(outcomes[0], TypeError)
-            assert "'status' cannot be asked with these arguments" in str(outcomes[0])
+            assert "'status' cannot be called with these arguments" in str(outcomes[0])
             assert outcomes[1] == 1
 
 
@@ -181,7 +187,7 @@ async def test_commands_and_queries_of_other_types_are_refused(ask: str, wrong: 
                 getattr(client, ask)(wrong), client.kv.put("a", "1"), client.kv.get("b"), return_exceptions=True
             )
             assert isinstance(outcomes[0], TypeError)
-            assert str(outcomes[0]) == f"a command or query is bytes, not {type(wrong).__name__}"
+            assert str(outcomes[0]) == f"a command or query must be bytes, not {type(wrong).__name__}"
             assert list(outcomes[1:]) == [1, None]
 
 

@@ -126,7 +126,9 @@ async def test_a_lock_that_is_held_is_not_entered_by_another_task() -> None:
     async with lock:
         key, token = lock.key, lock.token
         for _ in range(2):
-            with pytest.raises(RuntimeError, match=r"entered already.*make one Lock.*client\.lock\(") as refused:
+            with pytest.raises(
+                RuntimeError, match=r"already in use.*Create a separate Lock.*client\.lock\("
+            ) as refused:
                 await asyncio.create_task(other())
             assert "\n" not in str(refused.value)
         assert (lock.key, lock.token, lock.is_held) == (key, token, True)
@@ -141,7 +143,7 @@ async def test_a_lock_that_is_waited_for_is_not_entered_either() -> None:
     lock = lock_of(store)
     first = asyncio.create_task(lock.__aenter__())
     await asyncio.sleep(0)
-    with pytest.raises(RuntimeError, match="entered already"):
+    with pytest.raises(RuntimeError, match="already in use"):
         await lock.__aenter__()
     first.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -200,7 +202,7 @@ async def test_a_lease_keeps_the_same_two_rules() -> None:
     with pytest.raises(LeaseLost, match="lease 1 has ended"):
         await lose(store, lease)
     async with lease:
-        with pytest.raises(RuntimeError, match="entered already"):
+        with pytest.raises(RuntimeError, match="already in use"):
             await lease.__aenter__()
         assert (lease.id, lease.is_held) == (2, True)
     assert not store.alive
@@ -345,5 +347,5 @@ async def test_a_renewal_is_not_waited_for_longer_because_the_machine_slept(monk
             slept_s = 2 * DAY_S
             await asyncio.Event().wait()
 
-    with pytest.raises(LeaseLost, match="lease 1 could not be renewed in time: the machine has slept"):
+    with pytest.raises(LeaseLost, match="lease 1 could not be renewed in time: the machine was suspended"):
         await asyncio.wait_for(hold(), DEADLINE_S)

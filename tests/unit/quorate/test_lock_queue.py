@@ -150,7 +150,7 @@ async def test_a_holder_stops_without_a_renewal_when_its_lock_is_taken_away(how,
             await (kv.delete(lock.key) if how == "delete" else kv.revoke(int(lock.key[-16:], 16)))
             await asyncio.Event().wait()
 
-    with pytest.raises(LeaseLost, match="has ended, or its key"):
+    with pytest.raises(LeaseLost, match="is gone, or its key"):
         await asyncio.wait_for(hold(), 30)
     async with lock:
         await until(lambda: shop.waiting)

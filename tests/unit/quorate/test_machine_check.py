@@ -128,7 +128,9 @@ def test_a_mistake_is_named(machine, words):
         check_state_machine(machine, NAMES, [b""])
 
 
-@pytest.mark.parametrize(("machine", "words"), [(Stricter, "command 3.*previous class"), (Reformatted, "of the other")])
+@pytest.mark.parametrize(
+    ("machine", "words"), [(Stricter, "command 3.*previous class"), (Reformatted, "the other's snapshots")]
+)
 def test_a_class_that_disagrees_with_the_deployed_one(machine, words):
     """Each is sound by itself."""
     check_state_machine(machine, NAMES, [b""], hash_seeds=0)

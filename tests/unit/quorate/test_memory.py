@@ -258,9 +258,9 @@ async def test_a_closed_client_frees_its_locks_and_ends_its_watches(client: Memo
 def test_what_it_cannot_do_is_refused_in_a_line(client: MemoryClient) -> None:
     """Nothing waits."""
     for seconds in -1, nan, inf:
-        with pytest.raises(ValueError, match="moves ahead"):
+        with pytest.raises(ValueError, match="can only move forward"):
             client.advance(seconds)
-    with pytest.raises(BadRequest, match="no servers to answer 'status'"):
+    with pytest.raises(BadRequest, match="no servers that could answer 'status'"):
         client.status()
     with pytest.raises(TypeError, match="another process"):
         pickle.dumps(client)

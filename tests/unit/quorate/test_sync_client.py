@@ -61,11 +61,11 @@ def test_errors_are_those_of_the_client(server: FakeServer) -> None:
         assert lost.value.revision == 1
         with pytest.raises(TypeError, match="a value must be bytes or str, not int"):
             client.kv.put("a", 3)  # type: ignore[arg-type]
-        with pytest.raises(BadRequest, match="use txn"):
+        with pytest.raises(BadRequest, match="Use txn"):
             client.kv.put("a", "3", revision=1, lease=1)
         with pytest.raises(TooLarge, match="the limit is"):
             client.kv.put("a", b"x" * 2_000_000)
-        with pytest.raises(ValueError, match="timeout_s is seconds"):
+        with pytest.raises(ValueError, match="timeout_s must be a number of seconds"):
             client.kv.put("a", "3", timeout_s=0)
 
     assert sum(request.op in WRITES for request in server.requests) == 2
@@ -76,7 +76,7 @@ def test_answers_of_another_state_machine_are_not_taken_for_the_stores() -> None
     with (
         FakeServer(lambda request: ok(request, [[b"7"], 1, 0] if request.op == "read" else [])) as server,
         SyncClient(server.address) as client,
-        pytest.raises(RequestFailed, match="another state machine"),
+        pytest.raises(RequestFailed, match="a different state machine"),
     ):
         client.kv.get("a")
 
@@ -86,7 +86,7 @@ def test_a_client_takes_one_address_by_keyword_or_none() -> None:
     with FakeServer(Script()) as server, SyncClient(address=server.address, timeout_s=20) as client:
         assert client.kv.put("a", "1") == 1
     SyncClient().close()
-    with pytest.raises(ValueError, match="timeout_s is seconds"):
+    with pytest.raises(ValueError, match="timeout_s must be a number of seconds"):
         SyncClient(timeout_s=-1)
 
 

@@ -294,6 +294,6 @@ async def test_a_client_refuses_calls_from_another_loop_or_thread() -> None:
     """It says whose it is, and what to take instead; it would wait for ever."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
-            with pytest.raises(RuntimeError, match="make one for each loop, or a SyncClient for threads"):
+            with pytest.raises(RuntimeError, match="create a Client for each loop, or use a SyncClient from threads"):
                 await asyncio.to_thread(asyncio.run, client.kv.get("a"))
             assert await client.kv.get("a") is None

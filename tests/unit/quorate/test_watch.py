@@ -67,7 +67,7 @@ async def test_a_watch_from_a_future_revision_is_refused(kind: type[Script]) -> 
     with FakeServer(kind()) as server:
         async with Client(server.address) as client:
             last = await client.kv.put("a", "1")
-            with pytest.raises(BadRequest, match="revision 2 is not reached yet; the last is 1"):
+            with pytest.raises(BadRequest, match="revision 2 is not reached yet; the latest revision is 1"):
                 await client.kv.watch("a", after=last + 1)
             assert (await client.kv.watch("a", after=last)).revision == last
             assert (await client.kv.watch("a", after=0)).revision == 0

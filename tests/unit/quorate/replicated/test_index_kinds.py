@@ -91,7 +91,7 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     client, kind = Local(level=level), site_of(Post, unique=["tags"], ignore_case=["tags"])
     site = kind.on(client)
     await site.change.aio(fill, {1: Post(["a", "b", "B"]), 2: Post(["c", "d"]), 3: Post(), 4: Post()})
-    with pytest.raises(Duplicate, match="the row 1 has 'A'"):
+    with pytest.raises(Duplicate, match="the row 1 already has 'A'"):
         await site.change.aio(lambda self: self.users[2].tags.append("A"))
 
     def swap(self: Any) -> None:
@@ -102,7 +102,7 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     await site.change.aio(fill, {1: Post(["c", "d"]), 2: Post(["a", "b"])})
     assert await site.ask.aio(ranged, "tags", {}) == [2, 1]
     client.before_commit = lambda: kind.on(Local(client.store, level)).change.aio(put, 5, Post(["x", "Y"]))
-    with pytest.raises(Duplicate, match="the row 5 has 'y'"):
+    with pytest.raises(Duplicate, match="the row 5 already has 'y'"):
         await site.change.aio(put, 6, Post(["e", "y"]))
     assert client.store.keyspace.indexes.list_count == (level == 6)
 
@@ -228,9 +228,9 @@ def test_a_model_is_found_by_the_values_that_it_converts() -> None:
     ("indexes", "text"),
     [
         ({"index": [("plans", "codes")]}, "only one attribute of an index may be a list"),
-        ({"index": ["price"], "ignore_case": ["price"]}, "ignore_case is for a str"),
+        ({"index": ["price"], "ignore_case": ["price"]}, "ignore_case works only for a str"),
         ({"index": ["price"], "ignore_case": "price"}, "ignore_case takes a list"),
-        ({"ignore_case": ["price"]}, "which is in no index"),
+        ({"ignore_case": ["price"]}, "which is not in any index"),
     ],
 )
 def test_a_wrong_declaration_is_refused(indexes: dict[str, Any], text: str) -> None:

@@ -162,7 +162,7 @@ def test_a_form_that_no_sample_shows_is_written_and_refuses_a_duplicate(dump, ca
     with pytest.raises(Duplicate):
         site.change(put, 1, row(value=42))
     assert site.ask(missing, "value") == [41, 42]
-    assert "unexpected stored form" in caplog.text
+    assert "stored in an unexpected form" in caplog.text
 
 
 def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(caplog):
@@ -212,7 +212,7 @@ async def test_a_large_table_whose_model_moves_the_field_takes_writes_and_warns(
     await site.change.aio(put, 20_000, row(value=-1))
 
     assert await site.ask.aio(lambda state: state.users[20_000].value) == -1
-    assert "by('value') takes duplicates" in caplog.text
+    assert "by('value') cannot prevent duplicates" in caplog.text
 
 
 @dataclass

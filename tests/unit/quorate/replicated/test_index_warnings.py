@@ -16,7 +16,7 @@ from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv
 from tests.unit.quorate.replicated.sites import Local, User, fill, found, people, put, ranged, site_of
 
-MISSES = "misses rows that are read with another value"
+MISSES = "misses rows, because the class reads a different value"
 DUPLICATES = "is unique, but has duplicates"
 
 

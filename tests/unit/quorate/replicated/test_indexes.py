@@ -112,7 +112,7 @@ def test_each_kind_of_record_is_indexed_with_the_defaults_of_old_rows(kind: Any,
         assert site.ask(found, "team", "red") == ["a", "b"]
         assert site.ask(ranged, ("team", "id"), {"prefix": ("red",)}) == ["b", "a"]
         assert site.ask(found, "team", None if kind is Typed else "none") == ["old"]
-        with pytest.raises(Duplicate, match="the row 'old' has 9"):
+        with pytest.raises(Duplicate, match="the row 'old' already has 9"):
             site.change(put, "c", kind(id=9))
 
 
@@ -142,8 +142,8 @@ class Serialized(pydantic.BaseModel):
         (Model, {"index": ["Team"]}, "did you mean 'team'"),
         (User, {"unique": "email"}, "unique takes a list"),
         (User, {"index": ("plan", "age")}, "index takes a list"),
-        (User, {"index": [("age", "age")]}, "a tuple of different ones"),
-        (User, {"index": [()]}, "an index is an attribute's name"),
+        (User, {"index": [("age", "age")]}, "a tuple of different names"),
+        (User, {"index": [()]}, "an index must be an attribute's name"),
         (str, {"index": ["email"]}, "only a table of records"),
         (Serialized, {"index": ["name"]}, "has a serializer"),
         *((Odd, {"index": [name]}, f"Odd.{name} cannot be indexed") for name in ("price", "tags", "either")),
@@ -172,9 +172,9 @@ def test_a_subclass_inherits_indexes_and_adds_its_own() -> None:
     assert site.ask(found, "age", 1) == site.ask(found, "email", "1@x") == [1]
     with pytest.raises(Duplicate):
         site.change(put, 7, User("1@x"))
-    with pytest.raises(TypeError, match=r"has no index on \('plan',\); it has by\('email'\), by\('age'\)"):
+    with pytest.raises(TypeError, match=r"has no index on \('plan',\)\. Its indexes are by\('email'\), by\('age'\)"):
         site.ask(found, "plan", Plan.PRO)
-    with pytest.raises(TypeError, match="annotate it"):
+    with pytest.raises(TypeError, match="Annotate it"):
         type("Bare", (Runs,), {"users": Table(index=["age"])})
 
 

@@ -180,12 +180,12 @@ def test_a_stand_in_on_the_other_handle_is_called(a: Room) -> None:
     [
         (lambda room: room.ask(lambda it: Room.on(it, "b").post(2, Message("x"))), "is a query and cannot call"),
         (lambda room: Room.on(room, "b").ask(lambda _: setattr(room.messages[1], "likes", 1)), "is a query"),
-        (lambda _: Room.in_memory().texts(), r"another client .* Room.on\(self"),
-        (lambda _: Room.on(SyncClient("127.0.0.1:13000")).texts(), r"another client .* Room.on\(self"),
+        (lambda _: Room.in_memory().texts(), r"a different client .* Room.on\(self"),
+        (lambda _: Room.on(SyncClient("127.0.0.1:13000")).texts(), r"a different client .* Room.on\(self"),
         (lambda room: Room.on(room, "b").texts.stale(), "without .aio, .watch or .stale"),
-        (lambda room: NewRoom.on(room, "a").pin(1), "give the field 'messages' of one instance different types"),
-        (lambda room: list_instances(Room, room), "outside of commands"),
-        (delete_instance, "outside of commands"),
+        (lambda room: NewRoom.on(room, "a").pin(1), "different types for the field 'messages' of the same instance"),
+        (lambda room: list_instances(Room, room), "outside your commands"),
+        (delete_instance, "outside your commands"),
     ],
 )
 def test_a_mistake_writes_nothing_in_any_instance(a: Room, mistake: Callable[[Room], object], text: str) -> None:

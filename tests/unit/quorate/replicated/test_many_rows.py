@@ -201,7 +201,7 @@ def test_a_range_limits_the_rows_and_belongs_to_the_name(client, club):
 
     club.do(lambda club: club.notes.update({(who, at): 1 for who in ("al", "ann", "bo") for at in range(3)}))
     assert change_rows(club, Club.notes, double, name="a/b", prefix=("ann",), start=("ann", 1)) == 2
-    with pytest.raises(ValueError, match="another start, stop or prefix"):
+    with pytest.raises(ValueError, match="a different start, stop or prefix"):
         change_rows(club, Club.notes, double, name="a/b", prefix=("bo",))
     assert change_rows(club, Club.notes, double, name=None, start=("bo",), stop=("al",)) == 0
     assert club.do(lambda club: [*club.notes.values()]) == [1, 1, 1, 1, 2, 2, 1, 1, 1]
@@ -241,7 +241,7 @@ def test_a_bad_row_is_named_and_the_repaired_function_goes_on(club, error, spoil
         if number == 150:
             spoil(club, user)
 
-    with pytest.raises(error, match=r"change_rows\(Club.users\) has stopped in the batch of the row 150,"):
+    with pytest.raises(error, match=r"change_rows\(Club.users\) stopped in the batch of the row 150,"):
         change_rows(club, Club.users, change, name="gift")
     change_rows(club, Club.users, Club.reward, name="gift")
     assert club.points() == [1] * 200
@@ -380,7 +380,7 @@ async def test_a_lasting_outage_ends_it():
 
     away = Away()
     away.is_open = True
-    with pytest.raises(NoLeader, match="with this name goes on"):
+    with pytest.raises(NoLeader, match="with this name will continue"):
         await change_rows.aio(Club.on(away), Club.users, Club.reward, name="gift")
     assert away.commits == 10
 
@@ -417,10 +417,10 @@ async def test_a_backfill_of_a_unique_field_from_another_table_takes_few_request
         (lambda club: change_rows(club, Club.users, club.reward, name="x"), "the method of the class"),
         (lambda club: change_rows(club, Club.users, asyncio.sleep, name="x"), "without `async`"),
         (lambda club: change_rows(club, Club.users, name="x", progress=True), r"progress\(done, total\)"),
-        (lambda club: change_rows(club, Club.users, lambda *_: User("new"), name="x"), "assign it to the table"),
-        (lambda club: change_rows(club, Club.users, name=7), "is a str"),
+        (lambda club: change_rows(club, Club.users, lambda *_: User("new"), name="x"), "Assign the value to the table"),
+        (lambda club: change_rows(club, Club.users, name=7), "must be a str"),
         (lambda club: change_rows(club, Club.users, name="x", start="7"), "a key of type int"),
-        (lambda club: club.do(lambda club: change_rows(club, Club.users, name="x")), "outside of commands"),
+        (lambda club: club.do(lambda club: change_rows(club, Club.users, name="x")), "outside your commands"),
         (lambda club: change_rows(Club.on(Local()), Club.users, name="x"), r"change_rows\.aio"),
     ],
 )
@@ -432,5 +432,5 @@ def test_a_mistake_gets_advice_and_does_not_use_up_the_name(club, call, advice):
 
 
 def test_the_table_of_an_object_gets_the_advice_to_name_the_class(club):
-    with pytest.raises(AttributeError, match="takes it from the class"):
+    with pytest.raises(AttributeError, match="pass the table of the class"):
         change_rows(club, club.users, name="x")

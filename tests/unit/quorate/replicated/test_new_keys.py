@@ -165,7 +165,7 @@ def test_misuse_is_refused() -> None:
         with pytest.raises(TypeError, match="is a query"):
             shop.ask(lambda shop: shop.orders.add("x"))
         client.kv.put(COUNTER, "-5")
-        with pytest.raises(TypeError, match="holds no number"):
+        with pytest.raises(TypeError, match="is not a number"):
             shop.order()
         client.kv.put(COUNTER, str(2**53 - 2))
         assert shop.order() == 2**53 - 1

@@ -101,7 +101,7 @@ def test_a_forged_cursor_stays_within_the_range_and_a_wrong_one_is_explained():
             index.range(after=(("free", "1"), 1))
         with pytest.raises(TypeError, match="expected a key of type int, got '1'"):
             index.range(after=(("free", 1), "1"))
-        with pytest.raises(TypeError, match="after= needs the key of the last row"):
+        with pytest.raises(TypeError, match="key of the previous page's last row as after="):
             index.find((Plan.FREE, 1), after=(1, 1))
         with pytest.raises(TypeError, match=r"use range\(prefix="):
             index.find((Plan.FREE,), after=1)

@@ -49,7 +49,7 @@ def test_renamed_fields_share_rows_indexes_deadlines_and_items_with_old_code(cli
     change_rows(new, type(new).wallets, lambda _bank, _key, row: setattr(row, "cents", 6), name="once")
     assert old.ask(lambda bank: [key for key, _ in bank.accounts.by("cents").find(6)]) == [1]
     assert not [item.key for item in client.kv.list("").items if "wallets" in item.key or "shape" in item.key]
-    with pytest.raises(TypeError, match="'accounts' of one instance different types"):
+    with pytest.raises(TypeError, match="different types for the field 'accounts' of the same instance"):
         old.do(lambda _: new.ask(repr))
     client.advance(61)
     assert next(answers) == (0, 9, 1)
@@ -132,8 +132,8 @@ def test_an_item_that_a_handler_stores_loses_what_its_queue_or_its_table_drops(c
         ('stored_as={"accounts.phone": "mobile"}', "fields of the class itself"),
         ('stored_as="cap"', "fields of the class itself"),
         ('stored_as={"cap": "old"}, dropped=["old"]', "still has"),
-        ('dropped="accounts.fax"', "takes a list"),
-        ('dropped=["accounts."]', "takes a list"),
+        ('dropped="accounts.fax"', "must be a list"),
+        ('dropped=["accounts."]', "must be a list"),
         ('dropped=["accounts.phone"]', "still has"),
         ('dropped=["acounts.fax"]', "no record at 'acounts'"),
         ('dropped=["rates.eur"]', "no record at 'rates'"),

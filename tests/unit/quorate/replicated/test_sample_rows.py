@@ -185,7 +185,7 @@ def test_samples_are_found_for_a_strict_model(file):
 
 def test_it_says_where_it_has_no_sample_and_takes_a_row_from_the_file(file):
     line = "iban: Annotated[str, need(lambda text: text.startswith('DE89'))]"
-    with pytest.warns(UserWarning, match="no sample of users in Bank"):
+    with pytest.warns(UserWarning, match="could not make a sample of users in Bank"):
         check_shape(bank(line, "email: str"), file)
     tree = json.loads(file.read_text())
     tree["samples"]["users"]["versions"] = [{"row": {"name": "Bo", "iban": "DE8937", "email": "b"}}]
@@ -201,7 +201,7 @@ def test_it_says_where_it_has_no_sample_and_takes_a_row_from_the_file(file):
     ],
 )
 def test_a_field_without_samples_leaves_the_others_checked(file, kind):
-    with pytest.warns(UserWarning, match=r"no sample of users\.secret in"):
+    with pytest.warns(UserWarning, match=r"could not make a sample of users\.secret in"):
         check_shape(bank(f"secret: {kind}", "email: str"), file)
     assert told(file, bank(f"secret: {kind}", LOWER)).keys() == {("users.email", MEANING)}
 
@@ -291,7 +291,7 @@ def test_a_default_from_the_environment_is_compared_but_never_shown(file, secret
 
 def test_a_secret_that_is_the_only_valid_value_does_not_become_a_sample(file, secret, monkeypatch):
     line = "key: Annotated[str, need(lambda text: text == os.environ['KEY'])] = os.environ['KEY']"
-    with pytest.warns(UserWarning, match=r"no sample of users\.key"):
+    with pytest.warns(UserWarning, match=r"could not make a sample of users\.key"):
         check_shape(bank(line), file)
     assert secret not in file.read_text()
     monkeypatch.setenv("KEY", "another")

@@ -170,7 +170,7 @@ def test_accepting_a_finding_accepts_no_later_change_of_its_field(file):
 
 def test_ci_fails_without_a_current_file_and_writes_none(file, monkeypatch):
     """A field that the file lacks could later be removed unseen."""
-    for edits, text in (({}, "is missing"), (ADDED, "lacks the latest changes")):
+    for edits, text in (({}, "is missing"), (ADDED, "does not have the latest changes")):
         monkeypatch.setenv("CI", "true")
         for _ in range(2):
             with pytest.raises(AssertionError, match=text):
@@ -197,7 +197,7 @@ def test_a_file_without_a_shape_is_refused_and_kept(file, text):
     """It may be another file altogether."""
     file.parent.mkdir()
     file.write_text(text)
-    with pytest.raises(AssertionError, match="holds no shape"):
+    with pytest.raises(AssertionError, match="is not a valid shape file"):
         check_shape(release().Bank, file)
     assert file.read_text() == text
 

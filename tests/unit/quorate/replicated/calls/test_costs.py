@@ -176,7 +176,7 @@ def test_a_scan_of_many_pages_names_its_table_and_advises_an_index(client, warni
     monkeypatch.setattr("quorate.replicated.transactions.transaction.FULL_PAGE_ROWS", 20)
     filled(client, 2_000).total()
     (line,) = warnings()
-    assert "it scans 2,000 rows of shop.links: declare an index" in line
+    assert "it scans 2,000 rows of shop.links. Declare an index" in line
     assert SECRET not in line
 
 
@@ -190,7 +190,7 @@ def test_a_call_that_keeps_losing_names_no_key(client: SyncClient, warnings: Cal
 
     shop.restock(SECRET, interfere)
     (line,) = warnings()
-    assert "other calls keep changing what it reads in shop.stock:" in line
+    assert "other calls keep changing what it reads in shop.stock. " in line
     assert SECRET not in line
 
 

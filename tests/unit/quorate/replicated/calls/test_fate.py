@@ -446,5 +446,5 @@ def test_a_call_that_a_fork_has_copied_commits_in_the_parent_only(
     """The copy raises. Greenlets: tests/recipes/test_gevent.py."""
     key = uuid4().hex
     command = [sys.executable, "-c", FORKS_IN_CALLS, address, key, caller]
-    assert "began before a fork" in subprocess.check_output(command, env=environment(), text=True, timeout=90)
+    assert "started before a fork" in subprocess.check_output(command, env=environment(), text=True, timeout=90)
     assert run(client, lambda tx: tx.get(key)) == b"1"

@@ -228,8 +228,8 @@ def test_a_set_whose_members_look_alike_is_kept_or_emptied() -> None:
     """Old code sees one member where two are stored."""
     shop = Shop(tuple[set[Item], list[Item]], k=[[A1, A2], []])
     assert shop.run("rows['k'][1].append(Item('cc'))")["k"] == [[A1, A2], [item("cc")]]
-    shop.refuses("rows['k'][0].add(Item('cc'))", "which record has which")
-    shop.refuses("rows['k'][1].append(rows['k'][0].pop())", "which record has which")
+    shop.refuses("rows['k'][0].add(Item('cc'))", "which record each field belongs to")
+    shop.refuses("rows['k'][1].append(rows['k'][0].pop())", "which record each field belongs to")
     assert shop.run("rows['k'][0].clear()")["k"] == [[], [item("cc")]]
 
 
@@ -365,8 +365,10 @@ def test_a_record_that_equals_its_default_is_stored_for_its_unknown_fields() -> 
 def test_a_row_that_was_edited_outside_the_call_loses_no_field_in_silence(read) -> None:
     """Its records are all new, so only their content and their places tell which is which."""
     shop = Shop(Order, k=order(todo=[A1, B3]))
-    shop.refuses(f"{read}rows['k'] = Order([Item('aa', 4), Item('bb'), Item('cc')])", "may be changed old ones")
-    shop.refuses(f"{read}rows['k'] = Order([Item('aa', 4)])", "may be changed old ones")
+    shop.refuses(
+        f"{read}rows['k'] = Order([Item('aa', 4), Item('bb'), Item('cc')])", "may be changed copies of the old items"
+    )
+    shop.refuses(f"{read}rows['k'] = Order([Item('aa', 4)])", "may be changed copies of the old items")
     shop.refuses(f"{read}rows['k'] = Order([Item('aa')], [Item('bb')])", "in another place")
     assert shop.run(f"{read}rows['k'] = Order([Item('aa', 4), Item('bb')])")["k"]["todo"] == [item("aa", 1, 4), B3]
     assert shop.run(f"{read}rows['k'] = Order([Item('cc'), Item('aa', 4), Item('bb')])")["k"]["todo"][2] == B3

@@ -133,7 +133,7 @@ def test_too_many_hung_functions_pause_the_consumer_until_they_end(memory, partn
     tally = Tally.on(memory)
     tally.add(1, 2, 3)
     with consume(tally.jobs, partner.call, attempts=1, **LIMIT):
-        wait_until("it says so", lambda: "while 2 functions hang" in caplog.text and len(tally.failed()) >= 2)
+        wait_until("it says so", lambda: "2 of its functions hang" in caplog.text and len(tally.failed()) >= 2)
         assert len(memory.kv.list("replicated/tally/default/jobs/").items) == 1
         partner.recovered.set()
         wait_until("it goes on", lambda: 3 in partner.calls)

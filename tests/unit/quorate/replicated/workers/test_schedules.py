@@ -249,7 +249,7 @@ def test_the_key_is_a_stored_format():
         ({"cron": "0 24 * * *"}, "bad hour"),
         ({"cron": "0 0 30 2 *"}, "bad day"),
         ({"cron": "0 0 */31 * 1#2"}, "never due"),
-        ({"cron": 3}, "is a str"),
+        ({"cron": 3}, "must be a str"),
         ({"cron": ""}, "number of fields"),
         *(({"cron": f"0 0 * * {days}"}, "bad day-of-week") for days in ("SAT-SUN/0", "8-1", "SAT-SON")),
         *(({"max_late_s": limit}, "at least 1") for limit in (0, 0.5, -1, float("nan"))),

@@ -143,7 +143,7 @@ def test_a_fenced_coroutine_cannot_write_from_another_loop_without_the_lock(quor
 def test_mistakes_are_raised_to_the_caller(quorate_servers: Servers) -> None:
     client = Client(*quorate_servers.addresses)
 
-    with pytest.raises(TypeError, match="write `work`, not"):
+    with pytest.raises(TypeError, match="Write `work`, not"):
         singleton(client, "job", None)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="without arguments"):
         singleton(client, "job", len)  # type: ignore[arg-type]
@@ -151,7 +151,7 @@ def test_mistakes_are_raised_to_the_caller(quorate_servers: Servers) -> None:
         singleton(client, "job", dict, ttl_s=0)
     with pytest.raises(TypeError, match="async with"):
         singleton(client, "job", dict).start()
-    with pytest.raises(RuntimeError, match="belongs to a singleton's work"):
+    with pytest.raises(RuntimeError, match="called outside a singleton's work"):
         singleton.fenced(dict)
-    with pytest.raises(RuntimeError, match="belongs to a singleton's work"):
+    with pytest.raises(RuntimeError, match="called outside a singleton's work"):
         singleton.wait_until_lost()

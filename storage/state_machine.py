@@ -27,40 +27,41 @@ Method = TypeVar("Method", bound=Callable[..., Iterable[bytes]])
 class StateMachine(Protocol):
     """The methods of a state machine. Pass a class with them to `Node`, or to `start --app`.
 
-    It must be deterministic: the same commands in the same order give the same state and results on every server. So it
-    uses no clock, no random numbers and no files. Commands, queries and results are bytes, in a format of your own.
+    Every server applies the same commands in the same order, and must reach the same state and results. So your class
+    must be deterministic, and cannot use a clock, random numbers or files. Commands, queries and results are bytes, in
+    a format that you choose.
 
-    Servers compare their results and snapshots. If equal states can give different snapshots, add a method
-    `compared_state()`: it is like `snapshot`, but its bytes are only compared.
+    The servers compare their results and snapshots to detect a difference. If equal states can give different
+    snapshots, add a method `compared_state()`. It works like `snapshot`, but its bytes are only used for comparing.
 
-    No two threads call it at once.
+    The server never calls the methods from two threads at the same time.
     """
 
     def apply(self, command: bytes) -> bytes:
-        """Apply a committed command; returns its result.
+        """Apply a committed command, and return its result.
 
-        It must not raise. Return an error as a result instead.
+        This method must not raise. Return an error as a result instead.
         """
 
     def read(self, query: bytes) -> bytes:
-        """Answer a query. It must change nothing, and must not raise."""
+        """Answer a query. This method must change nothing, and must not raise."""
 
     def snapshot(self) -> Iterable[bytes]:
-        """The whole state, in chunks of at most 256 KiB: a list, or a generator.
+        """Return the whole state as a list or a generator of chunks, each of at most 256 KiB.
 
         The server takes all chunks before it applies the next command. For a large state, see `frozen_view`.
         """
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the whole state by that of a snapshot. Raise an exception if the chunks are not one."""
+        """Replace the whole state with the state in a snapshot. Raise an exception if the chunks are invalid."""
 
 
 @public
 def frozen_view(snapshot: Method) -> Method:
-    """Decorator for the `snapshot` of a large state: the server applies commands while it takes the chunks.
+    """Decorate the `snapshot` of a large state, so that the server can apply commands while it reads the chunks.
 
     The chunks must still show the state at the time of the call, so return a copy, or parts that no command changes.
-    The server then does not pause meanwhile, and does not hold all chunks in memory.
+    In return, the server does not pause for the snapshot, and does not hold all chunks in memory.
     """
     if isgeneratorfunction(snapshot) or isasyncgenfunction(snapshot):
         raise TypeError(
@@ -121,22 +122,22 @@ class Levelled(Protocol):
 @public
 @runtime_checkable
 class Timed(Protocol):
-    """The base class of a state machine that needs a clock: the log's, which is the same on every server.
+    """The base class of a state machine that needs a clock. It gets the log's time, which is the same on every server.
 
-    The clock counts milliseconds from the cluster's beginning. It never goes back, and stands still while nobody leads.
-    It moves with log entries only, so `read` sees the time of the last one.
+    The clock counts milliseconds from the cluster's beginning. It never goes back, and stops while there is no leader.
+    The clock moves only when a log entry is applied, so `read` sees the time of the last entry.
     """
 
     time_ms: int = 0
     """The log's time. The server sets it, also after `restore`."""
 
     def advance(self, time_ms: int) -> None:
-        """Called when the time has moved, before the commands of that time: end what is due. It must not raise."""
+        """Expire whatever is due. The server calls this before it applies the commands of a new time. Do not raise."""
         return
 
     @property
     def next_end_ms(self) -> int | None:
-        """When `advance` has to be called even if no command comes; None for never. It is asked often: be quick."""
+        """The time at which `advance` is due even without a command, or None. Keep it quick: it is read often."""
         return None
 
 

@@ -11,7 +11,7 @@ from transport.util.public import public
 
 @public
 class QuorateError(Exception):
-    """Something failed that a user can act on. `exit_code` is the process's exit code when it ends a command."""
+    """The base class of Quorate's errors. A command that fails with the error exits with `exit_code`."""
 
     exit_code = 1
     is_final = False
@@ -31,14 +31,14 @@ class AddressError(QuorateError, ValueError):
 
 @public
 class ConfigError(QuorateError):
-    """A setting that cannot work; the message names it and says what to try."""
+    """A setting cannot work. The message names the setting and says what to try."""
 
     exit_code = 2
 
 
 @public
 class KeyFileError(QuorateError):
-    """A key file cannot be read, or what it holds is not a key."""
+    """A key file cannot be read, or it does not hold a key."""
 
     exit_code = 2
 

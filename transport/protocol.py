@@ -253,8 +253,9 @@ AGE_UNKNOWN_MS: Final = -1
 class Stale(Struct, Generic[T], frozen=True):
     """An answer from one server's own copy.
 
-    age_s: how many seconds ago the copy was known to be up to date. A server knows that by hearing from the leader, or
-    as leader from a majority, so it can be off by an election timeout. None: it has heard nobody since it was started.
+    `age_s` says how many seconds ago the copy was known to be up to date. A follower learns that when it hears from the
+    leader, and the leader when it hears from a majority, so the age can be wrong by up to an election timeout. The age
+    is None if the server has not heard from any other server since it was started.
     """
 
     answer: T

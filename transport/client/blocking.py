@@ -363,31 +363,32 @@ class BlockingClient(Generic[C]):
     # --- calls --------------------------------------------------------------------------------------------------------
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply a command to the state machine; returns its result.
+        """Apply a command to the state machine, and return its result.
 
-        The command is then on disk on a majority of the servers, and was applied once, however often it was sent.
-        OutcomeUnknown is raised when no answer comes in time: the command may have been applied or not.
+        When the call returns, the command is on the disks of a majority of the servers. It was applied only once, even
+        if the client had to send it again. If no answer comes in time, the call raises OutcomeUnknown, and the command
+        may or may not have been applied.
         """
         thread = self._thread()
         result: bytes = thread.ask(thread.client._command_kind, command, timeout_s)
         return result
 
     def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
-        """The answer of the state machine to a query.  It is linearizable: all writes before this call are in it."""
+        """Return the state machine's answer to a query, which reflects every write that finished before this call."""
         result: bytes = self._thread().ask(LINEARIZABLE, query, timeout_s)
         return result
 
     def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
-        """The answer from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
+        """Answer a query from one server's copy, even without a leader. `age_s` says how old the answer may be."""
         result: Stale[bytes] = self._thread().ask(STALE, query, timeout_s)
         return result
 
     def status(self) -> dict[str, Any]:
-        """The status of the server that is asked, and of its cluster."""
+        """Return the status of the server that is asked, and of its cluster."""
         status: dict[str, Any] = self._thread().ask("status", {}, None)
         return status
 
     def members(self) -> list[dict[str, Any]]:
-        """The members as one server sees them."""
+        """Return the members of the cluster, as the server that is asked sees them."""
         rows: list[dict[str, Any]] = self._thread().ask("members", {}, None)
         return rows

@@ -176,7 +176,7 @@ class Client:
         await self.close()
 
     async def connect(self) -> None:
-        """Connect to a server; `async with` does it.  Raises Unreachable when none answers in time."""
+        """Connect to a server, which `async with` does for you. Raises Unreachable if no server answers in time."""
         self._open_here()
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -254,10 +254,11 @@ class Client:
     # --- calls --------------------------------------------------------------------------------------------------------
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply a command to the state machine; returns its result.
+        """Apply a command to the state machine, and return its result.
 
-        The command is then on disk on a majority of the servers, and was applied once, however often it was sent.
-        OutcomeUnknown is raised when no answer comes in time: the command may have been applied or not.
+        When the call returns, the command is on the disks of a majority of the servers. It was applied only once, even
+        if the client had to send it again. If no answer comes in time, the call raises OutcomeUnknown, and the command
+        may or may not have been applied.
         """
         call, promise = self._ask(self._command_kind, command, timeout_s)
         try:
@@ -267,29 +268,29 @@ class Client:
         return result
 
     async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
-        """The answer of the state machine to a query.  It is linearizable: all writes before this call are in it."""
+        """Return the state machine's answer to a query, which reflects every write that finished before this call."""
         _, promise = self._ask(LINEARIZABLE, query, timeout_s)
         result: bytes = await promise
         return result
 
     async def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
-        """The answer from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
+        """Answer a query from one server's copy, even without a leader. `age_s` says how old the answer may be."""
         _, promise = self._ask(STALE, query, timeout_s)
         result: Stale[bytes] = await promise
         return result
 
     async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
-        """Run an operation by its name, such as "raft.peers"; returns the answer as plain data."""
+        """Run an operation by its name, such as "raft.peers", and return the answer as plain data."""
         _, promise = self._ask(op, {} if arguments is None else arguments, timeout_s)
         return await promise
 
     async def status(self) -> dict[str, Any]:
-        """The status of the server that is asked, and of its cluster."""
+        """Return the status of the server that is asked, and of its cluster."""
         status: dict[str, Any] = await self.call("status")
         return status
 
     async def members(self) -> list[dict[str, Any]]:
-        """The members as one server sees them."""
+        """Return the members of the cluster, as the server that is asked sees them."""
         rows: list[dict[str, Any]] = await self.call("members")
         return rows
 

@@ -17,9 +17,9 @@ NO_ROOM = "the store is full: delete keys, or raise --quota or the servers' memo
 
 @public
 class ClientError(QuorateError):
-    """A request failed; the text says why, in one line.
+    """A request failed. The message says why, in one line.
 
-    certainly_not_applied: the command was not carried out, so it can be sent again.
+    If `certainly_not_applied` is true, the command was not carried out, so you can safely send it again.
     """
 
     certainly_not_applied: ClassVar[bool] = True
@@ -34,34 +34,35 @@ class Unreachable(ClientError):  # noqa: N818 - these are named by what is the c
 
 @public
 class TurnedAway(Unreachable):
-    """A server refuses the connection, mostly because of its key. Trying again does not help."""
+    """A server refuses the connection, usually because of the client's key. Trying again does not help."""
 
 
 @public
 class NoLeader(ClientError):  # noqa: N818
-    """The cluster had no leader or no quorum until the time was over. Nothing was changed."""
+    """The cluster had no leader or no quorum until the call timed out. Nothing was changed."""
 
     exit_code = 4
 
 
 @public
 class Diverged(NoLeader):
-    """The server's log contradicts that of its cluster, so it answers no reads. Ask another server."""
+    """The server's log contradicts the cluster's log, so the server answers no reads. Ask another server."""
 
 
 @public
 class ClusterReplaced(NoLeader):
-    """Only servers of another cluster answer, as after `recover` or a restore into a new cluster. Nothing was changed.
+    """Only servers of another cluster answer. Nothing was changed.
 
-    What this client has read or written may be lost. Make a new client, and read again.
+    This happens after `recover`, or after a restore into a new cluster. Data that this client has read or written may
+    be lost, so create a new client and read again.
     """
 
 
 @public
 class OutcomeUnknown(ClientError):  # noqa: N818
-    """The request was sent, and no answer came: it may have been carried out or not.
+    """The request was sent, but no answer came, so the request may or may not have been carried out.
 
-    Look first before sending it again, unless doing it twice does no harm.
+    Read the state before you send the request again, unless it does no harm to carry it out twice.
     """
 
     exit_code = 4
@@ -70,9 +71,10 @@ class OutcomeUnknown(ClientError):  # noqa: N818
 
 @public
 class SessionExpired(OutcomeUnknown):
-    """A command was sent again, but its session had expired: an earlier attempt may have been applied or not.
+    """A command was sent again, but its session had expired, so an earlier attempt may have been applied.
 
-    A session expires when thousands of others were used since.
+    The session is what lets servers recognize a repeated command. It expires when thousands of other clients have
+    written since this client's last write.
     """
 
 
@@ -88,17 +90,17 @@ class TooLarge(ClientError):  # noqa: N818
 
 @public
 class NotFound(ClientError):  # noqa: N818
-    """The key, lease, member or the like does not exist."""
+    """The key, lease or member that you named does not exist."""
 
 
 @public
 class Refused(ClientError):  # noqa: N818
-    """The server refuses the request; the text says why."""
+    """The server refuses the request. The message says why."""
 
 
 @public
 class BadRequest(ClientError):  # noqa: N818
-    """The arguments are wrong, or the server is of a release that does not know the request."""
+    """The arguments are wrong, or the server runs a release that does not know the request."""
 
 
 @public

@@ -70,9 +70,7 @@ class Report:
         if ends[0].id == ends[1].id:
             return {
                 "ok": False,
-                "reason": (
-                    f"both ends are the same member ({ends[0].name} and {ends[0].name}): name two different members"
-                ),
+                "reason": (f"{ends[0].name} and {ends[0].name} are the same member: name two different members"),
             }
         places = [self._place(end.id) for end in ends]
         if places[0] is None or places[1] is None:

@@ -116,8 +116,8 @@ class HandlerWatch:
                 log.error("%s. It is currently at\n%s", why, "".join(stack.format()))
             elif self.current is None:
                 log.warning(
-                    "the event loop has been blocked for %.0f s, and this server cannot respond until the loop continues. "
-                    "Move blocking calls to a thread. The loop is currently at\n%s",
+                    "the event loop has been blocked for %.0f s, and this server cannot respond until the loop "
+                    "continues. Move blocking calls to a thread. The loop is currently at\n%s",
                     blocked_s,
                     "".join(stack.format()),
                 )

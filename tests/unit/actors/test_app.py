@@ -55,20 +55,20 @@ def test_a_class_of_the_current_directory() -> None:
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("own_apps", "names no class: write MODULE:CLASS"),
-        ("own_apps:", "names no class"),
-        ("own-apps:Whole", "names no class"),
-        (":Whole", "names no class"),
-        ("nowhere_at_all:X", "there is no module nowhere_at_all in "),
-        ("nowhere_at_all.apps:X", "there is no module nowhere_at_all in "),
-        ("own_apps.more:X", "the module own_apps.more cannot be imported|there is no module own_apps.more"),
+        ("own_apps", "does not name a class: write it as MODULE:CLASS"),
+        ("own_apps:", "does not name a class"),
+        ("own-apps:Whole", "does not name a class"),
+        (":Whole", "does not name a class"),
+        ("nowhere_at_all:X", "the module nowhere_at_all was not found in "),
+        ("nowhere_at_all.apps:X", "the module nowhere_at_all was not found in "),
+        ("own_apps.more:X", "the module own_apps.more (cannot be imported|was not found)"),
         ("bad_syntax:X", r"bad_syntax cannot be imported: SyntaxError: [^()]+ \([^()]*bad_syntax.py, line 1\)$"),
         ("bad_import:X", "bad_import cannot be imported: ModuleNotFoundError: .*bad_import.py, line 1"),
         ("exits:X", "exits cannot be imported: SystemExit"),
         ("own_apps:Hole", "own_apps has no Hole: did you mean Whole?"),
-        ("own_apps:number", "number is no class, it is of type int"),
-        ("own_apps:Half", "Half is no state machine, it lacks snapshot, restore"),
-        ("own_apps:Broken", r"Broken cannot be made: OSError: no disk \(.*own_apps.py, line 10\)"),
+        ("own_apps:number", "number is not a class, but an object of type int"),
+        ("own_apps:Half", "Half is not a state machine, because it is missing snapshot, restore"),
+        ("own_apps:Broken", r"cannot create the app Broken: OSError: no disk \(.*own_apps.py, line 10\)"),
     ],
 )
 def test_what_is_no_app(name: str, words: str) -> None:
@@ -83,7 +83,7 @@ def test_what_is_no_app(name: str, words: str) -> None:
 def test_a_node_is_given_an_app_by_its_name_or_itself(here: Path) -> None:
     """A program hears of a class that is no state machine when it makes the node, before there is a data directory."""
     Node(NodeConfig(here / "data", app="own_apps:Whole"))
-    with pytest.raises(AppError, match="lacks apply, read, snapshot, restore"):
+    with pytest.raises(AppError, match="is missing apply, read, snapshot, restore"):
         Node(NodeConfig(here / "data"), dict)  # type: ignore[arg-type]
 
     assert not (here / "data").exists()

@@ -29,7 +29,7 @@ from actors.server.node import Node
         ({"max_voters": True}, "max_voters takes a whole number, not bool"),
         ({"monitor_port": 1.5}, "monitor_port takes a whole number, not float"),
         ({"dead_server_timeout": "9"}, "dead_server_timeout takes a number, not str"),
-        ({"tags": ["a=b"]}, "tags takes a mapping of texts, not list"),
+        ({"tags": ["a=b"]}, "tags takes a mapping of strings, not list"),
     ],
 )
 def test_a_setting_of_another_type(settings: dict[str, Any], line: str) -> None:

@@ -56,17 +56,20 @@ def test_what_a_start_refuses(settings: dict[str, Any], refused: str) -> None:
         (
             {},
             [
-                "every user of this machine can command the server",
-                "every user of this machine can read and write by HTTP",
+                "every user of this machine can control the server",
+                "every user of this machine can read and write through HTTP",
             ],
         ),
-        (KEY, ["every user of this machine can read and write by HTTP: --http-tokens"]),
-        (TOKENS, ["every user of this machine can command the server at 127.0.0.1:7946: --key"]),
-        (KEY | {"http_hosts": ("kv.test", "kv")}, ["everybody who reaches kv.test or kv can read and write by HTTP"]),
-        ({"http": "off"}, ["can command the server at 127.0.0.1:7946"]),
+        (KEY, ["every user of this machine can read and write through HTTP: use --http-tokens"]),
+        (TOKENS, ["every user of this machine can control the server at 127.0.0.1:7946: use --key"]),
+        (
+            KEY | {"http_hosts": ("kv.test", "kv")},
+            ["anyone who can reach kv.test or kv can read and write through HTTP"],
+        ),
+        ({"http": "off"}, ["can control the server at 127.0.0.1:7946"]),
         (
             PORT | HTTP | {"insecure": True},
-            ["everybody in the network can command", "everybody in the network can read"],
+            ["anyone on the network can control", "anyone on the network can read"],
         ),
         (KEY | TOKENS, []),
         (KEY | {"secure": True}, []),
@@ -126,9 +129,9 @@ def test_what_others_can_change_is_warned_of(tmp_path: Path, caplog: pytest.LogC
 @pytest.mark.parametrize(
     ("settings", "cure", "line"),
     [
-        (KEY | {"secure": True}, TOKENS, "give --http-tokens"),
+        (KEY | {"secure": True}, TOKENS, "use --http-tokens"),
         (HTTP | TOKENS, {"tls_cert": "c"}, "unencrypted"),
-        ({"tls_cert": "c", "etcd_url": "http://a:1"}, {"etcd_url": "https://a:1"}, "write https://"),
+        ({"tls_cert": "c", "etcd_url": "http://a:1"}, {"etcd_url": "https://a:1"}, "change the URL to https://"),
     ],
 )
 def test_a_missing_option_is_named(caplog, settings, cure, line):

@@ -95,14 +95,14 @@ async def test_a_server_that_knows_the_leader_asks_it() -> None:
 @pytest.mark.parametrize(
     ("known_leader", "reasons", "why"),
     [
-        ("", {"me": "refused: it is asked of nobody"}, r"no leader took {out}; .* when the cluster has a quorum"),
+        ("", {"me": "refused: it is asked of nobody"}, r"no leader removed {out}; .* when the cluster has a quorum"),
         (
             ADDRESSES["c"],
             {"me": "refused: only 1 of the 2 voters left would be up", "b": "waiting"},
-            r"the leader at c:1 did not take {out} \(refused: only 1 of the 2 voters .* be up\); see `raft peers`",
+            r"the leader at c:1 did not remove {out} \(refused: only 1 of the 2 voters .* be up\); see `raft peers`",
         ),
-        (ADDRESSES["c"], {}, r"the leader at c:1 did not take {out}; see `raft peers`"),
-        (ADDRESSES["c"], None, r"no leader took {out}, and why is not known \(there is no actor reconciler\)"),
+        (ADDRESSES["c"], {}, r"the leader at c:1 did not remove {out}; see `raft peers`"),
+        (ADDRESSES["c"], None, r"no leader removed {out}, and the reason is unknown \(there is no actor reconciler\)"),
     ],
 )
 def test_a_server_that_is_not_taken_out_stays(
@@ -110,7 +110,7 @@ def test_a_server_that_is_not_taken_out_stays(
 ) -> None:
     """It says so, in time, and for what reason: that a quorum is missing it cannot know where there is a leader."""
     monkeypatch.setattr(leaving, "STEP_TIMEOUT_S", 0.2)
-    text = "cannot leave: " + why.format(out=r"me out of the Raft configuration within 0\.2 s")
+    text = "cannot leave: " + why.format(out=r"me from the Raft configuration within 0\.2 s")
 
     @story
     async def refused() -> None:

@@ -53,7 +53,7 @@ async def test_only_the_incarnation_that_loaded_last_writes(tmp_path: Path) -> N
         built.stage.system.kill("raft", 1)
         await built.settle()
         built.write(2, incarnation=1, append=entries(5, 6))
-        assert await built.ask(SnapshotStage(1, 0, [b"x"])) == SnapshotStaged("raft@2 has loaded since")
+        assert await built.ask(SnapshotStage(1, 0, [b"x"])) == SnapshotStaged("raft@2 has since loaded the log")
         built.write(1, incarnation=2, append=entries(5, 5))
 
         assert await built.settle() == [(2, 1, "")]
@@ -91,8 +91,8 @@ async def test_a_full_disk_is_told_and_nothing_overtakes_the_refused_write(tmp_p
 
         assert second[:2] == (1, 2)
         assert "the disk is full" in second[2]
-        assert third == (1, 3, "write 2 before it was refused")
-        assert fourth == (1, 4, "write 2 before it was refused")
+        assert third == (1, 3, "an earlier write (2) was refused")
+        assert fourth == (1, 4, "an earlier write (2) was refused")
 
         built.write(2, append=entries(2, 4))
         built.write(3, append=entries(5, 6))
@@ -332,7 +332,7 @@ async def test_a_step_of_shrinking_that_is_refused_is_logged_once(
         with mock.patch.object(RaftDb, "can_shrink", new=True):
             await built.settle()
         assert (await built.ask(PersistenceStatusRequest())).value["errors"] > 1
-    assert caplog.text.count("the files cannot shrink") == 1
+    assert caplog.text.count("cannot shrink the files") == 1
 
 
 @story

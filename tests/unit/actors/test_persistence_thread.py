@@ -76,7 +76,7 @@ async def test_a_disk_that_fills_during_a_commit_refuses_the_writes_behind_it(tm
         built.thread.let_go()
         first, second = await built.settle()
         assert "the disk is full" in first[2]
-        assert second == (1, 2, "write 1 before it was refused")
+        assert second == (1, 2, "an earlier write (1) was refused")
 
         disk.refuse(None)
         built.write(1, hard_state=TERM, append=entries(2, 4))
@@ -238,5 +238,5 @@ async def test_a_commit_that_hangs_is_logged_before_it_ends(tmp_path: Path, capl
         await hold_a_write(built)
         await built.settle()
         (line,) = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
-        assert f"a write to {tmp_path} has not ended for 2 s" in line
+        assert f"a write to {tmp_path} has not finished after 2 s" in line
         built.thread.let_go()

@@ -65,10 +65,10 @@ def test_empty_servers_of_the_previous_release_count():
     [
         ({"quorum": True}, "has a quorum"),
         ({"id": "b", "recovering": True}, "`recover`"),
-        ({"known_level": 4}, "does not know level 5"),
+        ({"known_level": 4}, "does not support level 5"),
         ({"unshipped_max_s": None}, "without --backup-to"),
-        ({"cluster_id": "a neighbour"}, "it finds 1"),
-        ({"id": "one server at two addresses"}, "it finds 2"),
+        ({"cluster_id": "a neighbour"}, "this server finds only 1"),
+        ({"id": "one server at two addresses"}, "this server finds only 2"),
         (KEEPS_DATA | {"known_level": 7, "bootstrap_expect": 3, "peer_options": ("app:1",)}, "may only be restarting"),
         (KEEPS_DATA, "runs an earlier release, which keeps its data until you start 1 more empty server"),
     ],
@@ -133,7 +133,7 @@ def test_a_survivor_steps_aside_only_for_servers_that_can_found_a_cluster(peers,
 
 def test_a_server_without_bootstrap_expect_would_hold_the_founders_back():
     evidence = among(dict.fromkeys("axyz", "N"), {"N": "axyz"}, bootstrap_expect=0)
-    assert "z does not have --bootstrap-expect 3" in why_stay(after(0), evidence, RESTART_S)
+    assert "z was not started with --bootstrap-expect 3" in why_stay(after(0), evidence, RESTART_S)
 
 
 def test_too_few_survivors_name_the_one_with_the_latest_log():
@@ -154,7 +154,7 @@ def test_too_few_survivors_name_the_one_with_the_latest_log():
 def test_voters_that_nobody_has_replaced_get_time_to_restart(peers, given, wait_s):
     evidence = among(dict.fromkeys("abs", peers), given, voters="abcde")
 
-    assert f"they get {wait_s:g} s" in why_stay(after(wait_s - 1), evidence, RESTART_S)
+    assert f"they have {wait_s:g} s" in why_stay(after(wait_s - 1), evidence, RESTART_S)
     assert not why_stay(after(wait_s), evidence, RESTART_S)
 
 
@@ -170,4 +170,4 @@ def test_a_later_commit_has_to_be_shipped_too(applied):
 def test_a_programs_own_state_machine_needs_a_person(tmp_path):
     config = NodeConfig(tmp_path, peers="app.internal:7946", bootstrap_expect=3, backup_to="s3://bucket/app")
     assert not why_never(config, STORE)
-    assert "ships no single writes" in why_never(config, "bank")
+    assert "does not ship individual writes" in why_never(config, "bank")

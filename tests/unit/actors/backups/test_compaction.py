@@ -153,7 +153,7 @@ async def test_refused_deletes_warn_and_multiply_no_request():
     allowed, refused = Leader(), Leader()
     refused.refused = "delete"
     await asyncio.gather(allowed.ship(1000), refused.ship(1000))
-    assert refused.warning == "old backups are not pruned: 403 Forbidden"
+    assert refused.warning == "cannot prune old backups: 403 Forbidden"
     assert refused.requests.pop("delete") <= 1000 / ROUND_S
     assert refused.requests <= allowed.requests
     assert cover(refused.parts()) == cover(allowed.parts())

@@ -61,7 +61,7 @@ def test_only_the_cluster_that_served_last_takes_the_lease_back_although_it_has_
 
 def test_founders_wait_until_the_lease_is_released_or_stale():
     """The ownership lease that they write keeps naming the latest backup."""
-    with pytest.raises(MustWaitError, match="stopped renewing that for 30 s;"):
+    with pytest.raises(MustWaitError, match=r"has not been renewed for 30 s\."):
         take(FOUNDERS, is_stale=False)
     for lease in take(FOUNDERS), take(FOUNDERS, replace(HELD, released=True), is_stale=False):
         assert (lease.cluster_id, lease.restoring, lease.released, lease.latest) == (
@@ -98,7 +98,7 @@ def test_founders_take_only_the_lease_of_their_key(theirs, ours, retired, is_tak
     if is_taken:
         assert take(me, found).keys == ours
     else:
-        with pytest.raises(LeaseRefusedError, match="are of a cluster with"):
+        with pytest.raises(LeaseRefusedError, match="belong to a cluster with"):
             take(me, found)
 
 
@@ -110,10 +110,10 @@ def test_the_owner_writes_its_new_key_into_the_lease():
 @pytest.mark.parametrize(
     ("me", "backups", "why"),
     [
-        (FOUNDERS, [FIRST], "has gone"),
-        (FOUNDERS, [], "has gone"),
+        (FOUNDERS, [FIRST], "is missing from"),
+        (FOUNDERS, [], "is missing from"),
         (FOUNDERS, [*BOTH, backup(3, doubt="it differs")], "in doubt"),
-        (evolve(FOUNDERS, app="Guests"), BOTH, "of the app 'KeyValueStore'"),
+        (evolve(FOUNDERS, app="Guests"), BOTH, "belong to the app 'KeyValueStore'"),
         (evolve(OLD, term=2), BOTH, "a leader of term 3"),
         (evolve(OLD, cluster_id="cccccccc", term=9, servers=("s4",)), BOTH, "belongs to cluster aaaaaaaa"),
     ],
@@ -144,7 +144,7 @@ def test_a_cluster_takes_its_lease_back_only_from_founders_that_never_served():
 
 def test_a_cluster_that_began_without_the_backup_writes_none():
     """Its empty store would become the latest backup."""
-    with pytest.raises(LeaseRefusedError, match="began without the latest backup"):
+    with pytest.raises(LeaseRefusedError, match="started without the latest backup"):
         take(evolve(FOUNDERS, term=1, is_empty=False), take(FOUNDERS))
 
 
@@ -152,7 +152,7 @@ def test_a_restore_counts_only_if_its_backup_is_still_the_latest():
     """The leader may have been paused between its commit and its put."""
     restored = evolve(FOUNDERS, restored=SECOND.name)
     for found, backups in (take(FOUNDERS), [*BOTH, backup(3)]), (replace(HELD, released=True), BOTH):
-        with pytest.raises(MustWaitError, match="begins again"):
+        with pytest.raises(MustWaitError, match="is starting over"):
             take(restored, found, backups)
 
 

@@ -29,9 +29,9 @@ def test_the_url_for_clients(etcd, given, url):
     ("settings", "words"),
     [
         ({"etcd": "0.0.0.0:2379"}, "refusing to serve etcd's API"),
-        ({"etcd": "127.0.0.1:7947"}, "for HTTP and for --etcd"),
-        ({"etcd": "127.0.0.1:0"}, "name a port"),
-        ({"etcd_url": "http://a:1"}, "give --etcd"),
+        ({"etcd": "127.0.0.1:7947"}, "for both HTTP and --etcd"),
+        ({"etcd": "127.0.0.1:0"}, "choose a fixed port"),
+        ({"etcd_url": "http://a:1"}, "add --etcd"),
         ({"etcd": "127.0.0.1:2379", "etcd_url": "a:1"}, "not the URL"),
     ],
 )
@@ -48,5 +48,5 @@ def test_the_first_lines_name_the_open_door_and_a_port_for_the_next_server(monke
 
     text = banner(config, Identity("1", "a", config.bind, 1))
 
-    assert "can read and write by etcd's API" in text
+    assert "can read and write through etcd's API" in text
     assert text.endswith(" --etcd 127.0.0.1:2389")

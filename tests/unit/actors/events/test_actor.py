@@ -121,7 +121,7 @@ async def test_what_is_not_known_is_said(tmp_path: Path) -> None:
         refused = (await server.ask(SendQuery("load", b"", tags={"role": "("}))).value
         too_large = (await server.ask(SendEvent("deploy", b"x" * 600, coalesce=True))).value
 
-        assert "not known here" in unknown["reason"]
+        assert "no longer knows query" in unknown["reason"]
         assert "not closed" in refused["reason"]
         assert "at most 512" in too_large["reason"]
 

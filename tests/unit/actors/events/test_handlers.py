@@ -62,12 +62,12 @@ def test_a_command_is_split_as_a_shell_would_and_no_shell_runs_it() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("member-joined=run", "'member-joined' is no event"),
-        ("user:=run", "no event"),
-        ("member-join:x=run", "no event"),
+        ("member-joined=run", "'member-joined' is not an event"),
+        ("user:=run", "not an event"),
+        ("member-join:x=run", "not an event"),
         ("user:x=", "no command"),
-        ("user:x=sh 'a", "not understood"),
-        ("PATH=/bin run", "'PATH' is no event"),
+        ("user:x=sh 'a", "cannot parse the command"),
+        ("PATH=/bin run", "'PATH' is not an event"),
     ],
 )
 def test_a_malformed_handler_is_refused_with_the_reason(text: str, why: str) -> None:
@@ -176,8 +176,8 @@ async def test_a_handler_gets_its_input_and_its_environment() -> None:
 @pytest.mark.parametrize(
     ("job", "why"),
     [
-        (shell("echo broken >&2; exit 3"), "ended with exit code 3: broken"),
-        (shell("kill -9 $$"), "ended by signal 9"),
+        (shell("echo broken >&2; exit 3"), "exited with code 3: broken"),
+        (shell("kill -9 $$"), "killed by signal 9"),
         (Job({}, b"", command=("/no/such/command",)), "cannot be run"),
         (shell("exit 0", b"x" * 1_000_000), ""),
     ],

@@ -85,7 +85,7 @@ async def test_only_so_many_may_wait() -> None:
     feed = EventFeed("a")
     waiting = [asyncio.create_task(feed.read(feed.end, 10)) for _ in range(READERS_MAX)]
     await asyncio.sleep(0)
-    with pytest.raises(MailboxFull, match="follow this already"):
+    with pytest.raises(MailboxFull, match="already following this stream"):
         await feed.read(feed.end, 10)
     waiting[0].cancel()
     await asyncio.sleep(0)

@@ -212,8 +212,10 @@ async def test_force_leave(tmp_path: Path) -> None:
         assert (answer.value["ok"], answer.value["status"]) == (True, "left")
         assert await servers[1].sees(n0="alive", n1="alive", n2="left") < 0.2
 
-        assert (await servers[0].ask(ForceLeave("x"))).value["reason"] == "no member is named x: 'members' lists them"
-        assert "leaves with 'leave'" in (await servers[0].ask(ForceLeave("n0"))).value["reason"]
+        assert (await servers[0].ask(ForceLeave("x"))).value[
+            "reason"
+        ] == "there is no member named x; run 'members' to list them"
+        assert "use 'leave' instead" in (await servers[0].ask(ForceLeave("n0"))).value["reason"]
 
 
 @story
@@ -261,9 +263,11 @@ async def test_gossip_from_no_server_is_ignored(tmp_path: Path) -> None:
 async def test_an_impossible_name_is_one_clear_line(tmp_path: Path) -> None:
     """No other server would take such a record."""
     async with House(tmp_path) as house:
-        with pytest.raises(IdentityError, match=r"cannot join a cluster as x+: id or name has a wrong length"):
+        with pytest.raises(
+            IdentityError, match=r"cannot join a cluster as x+: the id or the name has an invalid length"
+        ):
             await house.start("x" * 200, cluster_id="c0")
-        with pytest.raises(TagsError, match="the tags have 604 characters together: at most 512 are allowed"):
+        with pytest.raises(TagsError, match="the tags have 604 characters in total, but at most 512 are allowed"):
             await house.start("n0", cluster_id="c0", tags={"note": "x" * 600})
 
 

@@ -17,5 +17,5 @@ async def test_a_silent_address_is_a_warning_only_while_a_member_should_answer_t
             await first.ask(MembersRequest())
 
     assert [line for line in caplog.messages if "no link to" in line] == [
-        "this server needs n2:7946, and has no link to it: No route to host"
+        "this server needs to reach n2:7946, but has no link to it: No route to host"
     ]

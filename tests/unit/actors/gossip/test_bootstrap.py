@@ -120,8 +120,8 @@ def test_different_numbers_start_nothing_and_both_say_so() -> None:
     net.run(20)
 
     assert clusters([one, other]) == {""}
-    assert "b at b:7946 expects 3 servers and this server expects 2" in one.notes()
-    assert "a at a:7946 expects 2 servers and this server expects 3" in other.notes()
+    assert "b at b:7946 expects 3 servers but this server expects 2" in one.notes()
+    assert "a at a:7946 expects 2 servers but this server expects 3" in other.notes()
     assert one.core.report.status(net.now)["mustering"] == ["b:7946: expects 3 servers, not 2"]
 
 
@@ -144,7 +144,7 @@ def test_more_servers_than_expected_found_one_cluster_together(names_itself: boo
     hosts = [net.add(name, peers=peers[name], expect=3) for name in "abc"]
     net.run(20)
     assert clusters(hosts) == {""}
-    assert "starting no cluster yet: d:7946: no answer yet" in hosts[0].notes()
+    assert "not starting a cluster yet: d:7946: no answer yet" in hosts[0].notes()
     hosts.append(net.add("d", peers=peers["d"], expect=3))
 
     assert net.until(lambda: net.agree(hosts), 20)

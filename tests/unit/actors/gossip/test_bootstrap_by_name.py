@@ -39,7 +39,7 @@ def test_a_dead_address_holds_founders_back_until_it_leaves_the_name() -> None:
 
     assert not net.cluster_id
     (line,) = waits(net, first)
-    assert line.startswith(f"{NAME} at {dead}: no answer yet; it may be a member of a cluster")
+    assert line.startswith(f"{NAME} at {dead}: no answer yet; it may belong to an existing cluster")
     assert first.notes().count(line) == 1
     net.withdraw(dead)
     assert_founded(net)
@@ -51,11 +51,11 @@ def test_founders_wait_for_a_name_without_addresses_and_then_for_more_servers() 
     net.failing_share = 1.0
     first, _ = launch(net, 2)
     net.run(20)
-    assert waits(net, first) == [f"{NAME}: the name gives no address yet (no address)"]
+    assert waits(net, first) == [f"{NAME}: the name does not resolve to an address yet (no address)"]
 
     net.failing_share = 0.0
     net.run(20)
-    assert waits(net, first) == ["the peers lead to 2 of the 3 servers that are expected"]
+    assert waits(net, first) == ["the peers lead to only 2 of the 3 expected servers"]
     launch(net, 1)
     assert_founded(net)
 
@@ -103,7 +103,7 @@ def test_founders_say_why_the_backup_target_holds_them_back() -> None:
     net.run(20)
 
     assert waits(net, first) == ["cluster 0ld holds the ownership lease"]
-    assert "starting no cluster yet: cluster 0ld holds the ownership lease" in first.notes()
+    assert "not starting a cluster yet: cluster 0ld holds the ownership lease" in first.notes()
     assert_founded(net)
 
 
@@ -140,4 +140,6 @@ def test_more_founders_than_a_configuration_holds_are_told_so() -> None:
     first, *_ = launch(net, FOUNDERS_MAX + 1)
     net.run(0.5)
 
-    assert waits(net, first) == [f"more than {FOUNDERS_MAX} servers are named; start fewer, and add the others later"]
+    assert waits(net, first) == [
+        f"the peers name more than {FOUNDERS_MAX} servers; start the cluster with fewer, and add the others later"
+    ]

@@ -67,7 +67,7 @@ def test_an_unnamed_founder_does_not_unite_two_names():
     net.run(10)
 
     assert {host.disk.cluster_id for host in hosts} == {""}
-    assert "starts the cluster named y, not x" in hosts[0].notes()
+    assert "is starting the cluster named y, not x" in hosts[0].notes()
     restart(hosts[2], "")
     assert net.until(lambda: net.agree(hosts), 30)
     assert names(hosts) == {"x"}
@@ -105,15 +105,15 @@ def test_members_that_were_named_differently_at_once_say_so():
 @pytest.mark.parametrize("given", ["a b", "a\n", ":a", "a:", "a:b:c", "x" * 129, "${NAMESPACE}"])
 def test_what_is_no_name_is_refused(given):
     """A variable that the platform has not filled in would name all clusters alike."""
-    with pytest.raises(ConfigError, match=r"--cluster-name .* is no name"):
+    with pytest.raises(ConfigError, match=r"--cluster-name .* is not a valid name"):
         NodeConfig("data", cluster_name=given).check()
 
 
 def test_the_name_cannot_be_changed_or_crowded_out_by_tags():
     """It would pass by the checks of a start."""
-    with pytest.raises(ConfigError, match="give --cluster-name"):
+    with pytest.raises(ConfigError, match="use --cluster-name instead"):
         NodeConfig("data", tags={CLUSTER_TAG: "x"}).check()
     with pytest.raises(ConfigError, match="--cluster-name adds the tag"):
         NodeConfig("data", tags={"a": "x" * 500}, cluster_name="x").check()
-    with pytest.raises(TagsError, match="follows --cluster-name"):
+    with pytest.raises(TagsError, match="can only be changed with --cluster-name"):
         changed({CLUSTER_TAG: "x"}, {}, [CLUSTER_TAG])

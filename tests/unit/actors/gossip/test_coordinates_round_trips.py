@@ -95,8 +95,8 @@ def test_questions_without_an_answer_say_why() -> None:
     """A name nobody has, one member twice, and a member that has not been measured yet."""
     report = Lone("a", "b", "c").core.report
 
-    assert report.rtt("nobody", "")["reason"] == "no member is called 'nobody'; 'members' lists them"
-    assert report.rtt("a", "nobody")["reason"] == "no member is called 'nobody'; 'members' lists them"
-    assert report.rtt("me", "")["reason"] == "me is me: name two different members"
-    assert report.rtt("a", "")["reason"].startswith("me has not measured a yet")
+    assert report.rtt("nobody", "")["reason"] == "there is no member named 'nobody'; run 'members' to list them"
+    assert report.rtt("a", "nobody")["reason"] == "there is no member named 'nobody'; run 'members' to list them"
+    assert report.rtt("me", "")["reason"] == "me and me are the same member: name two different members"
+    assert report.rtt("a", "")["reason"].startswith("me has not measured the round trip to a yet")
     assert not report.rtt("b", "a")["ok"]

@@ -30,7 +30,7 @@ def test_an_address_that_another_cluster_reuses(seed: int) -> None:
     assert all(host.statuses() == {"n0": "alive", "n1": "alive", "n2": "failed"} for host in hosts[:2])
     assert foreign.statuses() == {"foreign": "alive"}
     assert not any(host.core.report.other_clusters(net.now) for host in net.up())
-    assert "looks here for a server of another cluster" in foreign.notes()
+    assert "is looking for a server of another cluster" in foreign.notes()
     assert "two clusters never merge" in hosts[0].notes() + hosts[1].notes()
 
 

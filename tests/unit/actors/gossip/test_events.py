@@ -262,7 +262,7 @@ def test_who_sends_faster_than_gossip_can_tell_is_told_to_wait() -> None:
     me = Lone("peer")
     for number in range(OWN_MAX):
         me.do(me.core.send_event(me.now, f"e{number}", b"", coalesce=False)[1])
-    with pytest.raises(DispatchError, match="512 events and queries are still on their way"):
+    with pytest.raises(DispatchError, match="512 events and queries are still waiting to be sent"):
         me.core.send_event(me.now, "one more", b"", coalesce=False)
     assert me.core.report.status(me.now)["event_queue"] == OWN_MAX
     told = {event.name for _, message in sent(me.wait(10), Gossip) for event in message.events}
@@ -302,9 +302,9 @@ def test_two_that_heard_the_same_say_no_more() -> None:
     [
         ("", b"", "1 to 128"),
         ("x" * 129, b"", "1 to 128"),
-        ("a\nb", b"", "printed"),
+        ("a\nb", b"", "unprintable"),
         ("deploy", b"x" * EVENT_BYTES_MAX, "at most 512"),
-        ("_quorate_ping", b"", "Quorate's own"),
+        ("_quorate_ping", b"", "reserved for Quorate"),
     ],
 )
 def test_what_cannot_be_sent_is_said(name: str, payload: bytes, why: str) -> None:

@@ -247,9 +247,9 @@ def test_size_limits() -> None:
         (wanted("q", timeout_s=1e9), "timeout"),
         (wanted("q", timeout_s=float("nan")), "timeout"),
         (wanted("q", nodes=[f"n{n}" for n in range(65)]), "64 filters"),
-        (wanted("_quorate_x"), "Quorate's own"),
+        (wanted("_quorate_x"), "reserved for Quorate"),
         (wanted(""), "1 to 128"),
-        (wanted("q", nodes=["peer", "nobody"]), "^no member is called 'nobody'; 'members' lists them$"),
+        (wanted("q", nodes=["peer", "nobody"]), "^there is no member named 'nobody'; run 'members' to list them$"),
     ],
 )
 def test_what_cannot_be_asked_is_said(query: SendQuery, why: str) -> None:

@@ -51,7 +51,7 @@ def test_no_peer_answers_and_no_cluster_is_started(seed: int) -> None:
     assert joiner.core.report.status(net.now)["join_state"] == "joining"
     assert (
         joiner.core.report.status(net.now)["seeking"][0]["error"]
-        == "no answer within 0.5 s: can it reach this server at n1:7946?"
+        == "no answer within 0.5 s: check that it can reach this server at n1:7946"
     )
     assert net.sent["gossip.join"] > 40
     assert len(joiner.notes().splitlines()) < 12
@@ -113,8 +113,8 @@ def test_two_clusters_never_merge(seed: int) -> None:
     net.run(30)
 
     assert (ours.statuses(), theirs.statuses()) == ({"n0": "alive"}, {"m0": "alive"})
-    line = "n0 at n0:7946 belongs to cluster c0 and m0 at m0:7946 to cluster c1: two clusters never merge"
-    assert f"refused to let n0:7946 in: {line}" in theirs.notes()
+    line = "n0 at n0:7946 belongs to cluster c0 and m0 at m0:7946 to cluster c1, and two clusters never merge"
+    assert f"refused to let n0:7946 join: {line}" in theirs.notes()
     assert f"m0:7946 refused this server: {line}" in ours.notes()
     (away,) = theirs.core.report.status(net.now)["turned_away"]
     assert (away["name"], away["address"], line in away["reason"]) == ("n0", "n0:7946", True)
@@ -210,7 +210,7 @@ def test_joining_by_hand(seed: int) -> None:
     assert done == {
         "n0:7946": "that is this server itself",
         "n1:7946": "",
-        "nobody:1": "no answer within 0.5 s: can it reach this server at n0:7946?",
+        "nobody:1": "no answer within 0.5 s: check that it can reach this server at n0:7946",
     }
 
 
@@ -326,7 +326,7 @@ def test_what_the_links_do_not_take_is_tried_again_soon() -> None:
 @pytest.mark.parametrize(
     ("gone", "error"),
     [
-        ("silent", "no answer within 1 s: can it reach this server at me:1?"),
+        ("silent", "no answer within 1 s: check that it can reach this server at me:1"),
         ("not taken", "no connection"),
         ("refused port", "connection refused"),
     ],
@@ -370,7 +370,7 @@ def test_an_unsound_join_is_refused() -> None:
     ((_, nameless),) = sent(lone.get(Join(1, "", record("a", -1)), "a"), JoinRefused)
 
     assert (forged.reason, nameless.reason) == (
-        "the member record is about another server",
+        "the member record describes a different server",
         "a counter is out of range",
     )
     assert notes(lone.effects).count("refused to let") == 2

@@ -21,7 +21,9 @@ def test_a_server_with_another_app_is_turned_away() -> None:
     net.run(10)
 
     assert (ours.statuses(), other.disk.cluster_id) == ({"n0": "alive"}, "")
-    line = "m0 at m0:7946 runs the app 'Carts' and n0 at n0:7946 runs Counter: all servers of a cluster run the same"
+    line = (
+        "m0 at m0:7946 runs the app 'Carts', but n0 at n0:7946 runs Counter. All servers of a cluster must run the same"
+    )
     assert f"n0:7946 refused this server: {line}" in other.notes()
     (away,) = ours.core.report.status(net.now)["turned_away"]
     assert line in away["reason"]
@@ -38,7 +40,9 @@ def test_servers_with_different_apps_start_no_cluster_together() -> None:
 
     net.run(20)
     assert {host.disk.cluster_id for host in hosts} == {""}
-    assert "c at c:7946 runs the app 'Carts', and this server runs Counter: no cluster is started" in hosts[0].notes()
+    assert (
+        "c at c:7946 runs the app 'Carts', but this server runs Counter, so no cluster is started" in hosts[0].notes()
+    )
 
     restart(hosts[2], "Counter")
     assert net.until(lambda: net.agree(hosts), 10)

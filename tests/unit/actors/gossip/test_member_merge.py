@@ -133,11 +133,11 @@ def test_a_record_beyond_a_limit_gets_its_error() -> None:
     ]
 
     assert {record_error(said) for said in broken} == {
-        "id or name has a wrong length",
-        "the address has a wrong length",
+        "the id or the name has an invalid length",
+        "the address has an invalid length",
         "the tags have more than 512 characters",
         "a counter is out of range",
-        "the accusers are too many, too long or not printable",
-        "the name, the address or a tag has characters that cannot be printed",
+        "the list of accusers is too long, or an accuser is too long or unprintable",
+        "the name, the address or a tag contains unprintable characters",
         "the age is out of range",
     }

@@ -53,11 +53,11 @@ def test_a_second_live_server_of_a_name_is_refused(seed: int) -> None:
 
     assert net.took(lambda: not twin.is_up, 5) < 2.0
     line = (
-        "the name n2 is taken by id-n2 at n2:7946, which is alive. Start twin:7946 with another --name, or stop the "
-        "other server"
+        "the name n2 is taken by id-n2 at n2:7946, which is alive. Start twin:7946 with a different --name, or stop "
+        "the other server"
     )
     assert ends(twin) == [line]
-    assert f"refused to let twin:7946 in: {line}" in hosts[0].notes()
+    assert f"refused to let twin:7946 join: {line}" in hosts[0].notes()
     assert twin.core.cluster_id == ""
     net.run(5)
     assert all(host.statuses() == {"n0": "alive", "n1": "alive", "n2": "alive"} for host in hosts)
@@ -95,7 +95,7 @@ def test_a_successor_that_comes_before_the_death_is_known(death: str, seed: int)
     net.took(lambda: twin.core.cluster_id == "c0", 30)
     assert (
         death == "kill"
-        or "taken by id-n3 at n3:7946, which is alive, and is asked whether it still lives" in twin.notes()
+        or "taken by id-n3 at n3:7946, which is alive; checking whether that server is still alive" in twin.notes()
     )
     net.run(10)
     assert twin.is_up
@@ -134,8 +134,8 @@ def test_an_old_process_whose_name_was_taken_yields(seed: int) -> None:
     old.resume()
 
     net.took(lambda: not old.is_up, 30)
-    assert "the name n3 belongs to id-twin at twin:7946, and this server yields: 0 of 3 members know" in ends(old)[0]
-    assert "it keeps its id and its data" in ends(old)[0]
+    assert "is stopping, because the name n3 belongs to id-twin at twin:7946: 0 of 3 members know" in ends(old)[0]
+    assert "it will keep its id and its data" in ends(old)[0]
     net.run(30)
     assert twin.is_up
     assert "two live servers are named n3" in hosts[0].notes()
@@ -200,9 +200,7 @@ def test_a_healed_partition_with_two_namesakes(left: int, right: int, stays: str
     assert all_see(net.up(), [hosts[0], *hosts[2:], expected])
     loser = old if expected is twin else twin
     assert f"the name n1 belongs to {expected.id}" in ends(loser)[0]
-    assert (
-        f"{loser.id} at {loser.address} should yield" in expected.notes() or "has this server's name" in loser.notes()
-    )
+    assert f"{loser.id} at {loser.address} should stop" in expected.notes() or "is also named" in loser.notes()
 
 
 @pytest.mark.slow_after(1)
@@ -274,9 +272,11 @@ def test_the_last_two_settle_it_by_their_ids() -> None:
         lone.hear(replace(record("me", address="elsewhere:1"), id=id_))
         lone.wait(3 * LAN.join_timeout_s)
 
-    assert "this server stays me" in notes(low.effects)
+    assert "this server keeps the name me" in notes(low.effects)
     (reason,) = [effect.reason for effect in high.effects if isinstance(effect, EndProcess)]
-    assert reason.startswith("the name me belongs to id-a at elsewhere:1, and this server yields: 0 of 0 members")
+    assert reason.startswith(
+        "this server is stopping, because the name me belongs to id-a at elsewhere:1: 0 of 0 members"
+    )
 
 
 def test_lost_answers_are_asked_for_again_and_decide_nothing() -> None:

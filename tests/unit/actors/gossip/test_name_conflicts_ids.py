@@ -58,11 +58,14 @@ def test_a_copy_of_a_live_server_ends(peers: tuple[str, ...], seed: int) -> None
 
     assert net.took(lambda: not twin.is_up, 10) < 2.0
     (line,) = ends(twin)
-    assert line.startswith("the server id-n2 runs at n2:7946 already, for ")
-    assert "the data directory of n2 at copy:7946 is a copy of its. Start the copy with an empty --data-dir" in line
+    assert line.startswith("the server id-n2 has already been running at n2:7946 for ")
+    assert (
+        "the data directory of n2 at copy:7946 is a copy of that server's directory. "
+        "Start the copy with an empty --data-dir" in line
+    )
     net.took(lambda: all_see(net, hosts), 5)
     net.run(5)
-    assert "copy:7946 has the same id id-n2 as n2 at n2:7946: one data directory is a copy" in hosts[2].notes()
+    assert "copy:7946 has the same id id-n2 as n2 at n2:7946, so one data directory is a copy" in hosts[2].notes()
     turned_away = hosts[2].core.report.status(net.now)["turned_away"]
     assert [(one["address"], one["name"]) for one in turned_away] == [(ELSEWHERE, "n2")]
     assert all_see(net, hosts)

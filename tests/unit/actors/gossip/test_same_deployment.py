@@ -77,7 +77,7 @@ def test_a_copied_target_alone_does_not_make_a_founder_join():
     production.records.append((freed, net.now, net.now + 10))
     net.run(15)
 
-    assert "is not followed" in host.notes()
+    assert "has invited this server, but is ignored" in host.notes()
 
 
 def test_a_replacement_joins_a_cluster_that_lacks_its_lease_after_a_while():
@@ -159,7 +159,7 @@ def test_a_callers_address_that_passes_to_a_founder_does_not_vouch_for_its_call(
     lost, caller, _ = serve(net, production)
     first = net.launch(staging, net.remove(lost))
     production.records.append((first.address, net.now, net.now + 10))
-    assert net.until(lambda: f"{caller.address} has called" in first.notes(), 30)
+    assert net.until(lambda: f"{caller.address} has invited this server" in first.notes(), 30)
     net.launch(staging, net.remove(caller))
     net.launch(staging)
 

@@ -130,13 +130,13 @@ def test_a_call_to_one_founder_holds_all_back_even_if_the_caller_is_gone() -> No
     named, others = five(net)
     remove(net, named)
     (first,) = founders(net, "a")
-    net.until(lambda: "has called" in first.notes(), 10)
+    net.until(lambda: "has invited this server" in first.notes(), 10)
     remove(net, others, "kill")
     empty = [first, *founders(net, "bc")]
     net.run(60)
 
     assert clusters(empty) == {""}
-    assert f"its cluster {others[0].disk.cluster_id} is joined" in first.core.report.status(net.now)["mustering"][0]
+    assert f"is joining its cluster {others[0].disk.cluster_id}" in first.core.report.status(net.now)["mustering"][0]
     others[0].start()
     others[1].start()
     assert_joined(net, empty, others)

@@ -103,8 +103,11 @@ def test_force_leave_left() -> None:
 @pytest.mark.parametrize(
     ("records", "why"),
     [
-        ((), "a is alive and would object: run 'leave' on it .--address a:1., or stop it first"),
-        ((record("a", liveness=SUSPECT, accusers=("b",)),), "a is suspect: try again when that is settled"),
+        ((), "a is alive, so it cannot be forced to leave: run 'leave' on it .--address a:1., or stop it first"),
+        (
+            (record("a", liveness=SUSPECT, accusers=("b",)),),
+            "a is suspect: try again in a few seconds, when its status has settled",
+        ),
     ],
 )
 def test_force_leave_alive(records: tuple[MemberRecord, ...], why: str) -> None:
@@ -189,7 +192,9 @@ def test_force_leave_of_this_server_by_another() -> None:
     assert told(effects, "me")[0].lamport > 50
 
 
-@pytest.mark.parametrize(("name", "line"), [("me", "is this server itself"), ("nobody", "no member is named nobody")])
+@pytest.mark.parametrize(
+    ("name", "line"), [("me", "is this server itself"), ("nobody", "there is no member named nobody")]
+)
 def test_remove_failed_node_ourself(name: str, line: str) -> None:
     """S34: this server leaves, it is not forced; and a name that nobody has is an error."""
     lone = Lone("a")

@@ -62,7 +62,7 @@ def test_a_change_is_whole_or_nothing() -> None:
         changed(before, {"zone": "b"}, ["role", "rol"])
     with pytest.raises(TagsError, match="it has none"):
         changed({}, {}, ["role"])
-    with pytest.raises(TagsError, match=f"513 characters together: at most {TAG_CHARS_MAX} are allowed; nothing"):
+    with pytest.raises(TagsError, match=f"513 characters in total, but at most {TAG_CHARS_MAX} are allowed; nothing"):
         changed({}, {"k": "v" * TAG_CHARS_MAX}, [])
     assert before == {"role": "web", "zone": "a"}
 

@@ -335,7 +335,7 @@ async def test_what_is_no_cursor_is_refused(http: Http, cursor: str) -> None:
     status, body = await http("GET", f"/v1/events?cursor={cursor}")
 
     assert (status, body["error"]) == (400, "bad_request")
-    assert "cursor is the `cursor` of an answer before, not " in body["message"]
+    assert "cursor must be the `cursor` of an earlier response, not " in body["message"]
     assert http.gateway.requests == []
 
 

@@ -203,8 +203,8 @@ async def test_a_file_that_breaks_changes_nothing(
     for _ in range(4):
         await tokens.look()
     assert tokens.grant(f"Bearer {first}") is not None
-    assert "stay in force" in tokens.error
-    assert caplog.text.count("stay in force") == 1
+    assert "the previous tokens remain in use" in tokens.error
+    assert caplog.text.count("the previous tokens remain in use") == 1
 
     file.write_bytes(sound)
     second = typed("tokens", "generate", str(file), "--name", "second").out.strip()
@@ -254,8 +254,8 @@ def test_what_people_write_in_a_file_of_tokens(tmp_path: Path) -> None:
     assert [grant.role for grant in read_grants(file)] == ["write"]
 
     for wrong, why in (
-        (entry.replace("Write", "admin"), r"'admin' .*: a role is read or write$"),
-        (entry.replace("[[token]]", "[token]"), r": write \[\[token\]\] above each$"),
+        (entry.replace("Write", "admin"), r"'admin' .*: the role must be read or write$"),
+        (entry.replace("[[token]]", "[token]"), r": write \[\[token\]\] above each token$"),
     ):
         file.write_text(wrong)
         with pytest.raises(TokenFileError, match=why):
@@ -304,7 +304,7 @@ def test_a_file_that_is_none_is_one_line(tmp_path: Path, text: str) -> None:
     """A field misspelt would be no bound at all."""
     file = tmp_path / "t"
     file.write_bytes(text.encode("latin-1"))
-    with pytest.raises(TokenFileError, match=r"no file of tokens|hexadecimal") as caught:
+    with pytest.raises(TokenFileError, match=r"not a valid token file|hexadecimal") as caught:
         read_grants(file)
     assert "\n" not in str(caught.value)
 

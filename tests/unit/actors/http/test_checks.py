@@ -91,7 +91,7 @@ async def test_a_number_that_is_too_large(http: Http) -> None:
     """It is one, and the limit is said."""
     status, body = await http("GET", f"/v1/kv/a?revision={10**18}")
 
-    assert (status, body["message"]) == (400, f"revision is too large: at most {10**18 - 1}, not '{10**18}'")
+    assert (status, body["message"]) == (400, f"revision is too large: it must be at most {10**18 - 1}, not '{10**18}'")
 
 
 @pytest.mark.parametrize(

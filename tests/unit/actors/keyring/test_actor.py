@@ -149,7 +149,7 @@ async def test_only_a_holder_of_the_server_key_changes_keys() -> None:
         stolen = proof_of(OLD, "a", "installed", to_text(NEW))
         for proof in ("", "0" * 64, "é" * 64, proof_of(OTHER, "b", "installed", to_text(NEW)), stolen):
             answer = await entry.step("b", "installed", OLD, proof=proof or "-")
-            assert "only a holder of the cluster key" in answer["reason"]
+            assert "you need the cluster key" in answer["reason"]
         assert play.rings == [SETTLED_OLD] * 3
 
 
@@ -161,7 +161,7 @@ async def test_what_is_no_step() -> None:
         for arguments, why in (
             ({"new": "[server]"}, "is not a key file"),
             ({"new": client_only(NEW)}, "a client's file"),
-            ({"stage": "finished"}, "no stage 'finished'"),
+            ({"stage": "finished"}, "'finished' is not a stage"),
             ({"member": "z"}, "no member has the id 'z'"),
         ):
             answer = await entry.step(**{"member": "b", "stage": "installed", "key": OLD} | arguments)  # type: ignore[arg-type]
@@ -175,7 +175,7 @@ async def test_an_offer_that_does_not_fit_is_refused() -> None:
     async with Play(a=INSTALLED, c=None) as play:
         third = encode_ring(SETTLED_OLD.at(OTHER, RingStage.INSTALLED))
         for name, ring, why in (
-            ("a", third, "finish one rotation first"),
+            ("a", third, "finish one rotation before"),
             ("b", b"\xff", "is not a keyring"),
             ("c", encode_ring(USING), "runs without a key"),
         ):
@@ -244,7 +244,7 @@ async def test_a_dead_member_that_had_the_address_of_this_server_is_not_asked() 
     async with Play(a=USING, b=USING) as play:
         play.moved["c"] = "a"
         server = play.servers["a"]
-        why = "it is gone: a:1 is this server's address now"
+        why = "the server is gone: a:1 is now this server's own address"
         answer = await server.stage.system.ref("keys").ask(KeysList(5.0), timeout_s=9.0)
         assert [row["error"] for row in answer.value] == ["", "", why]
         assert await server.step("c", "using", NEW) == {"ok": False, "reason": why}

@@ -173,7 +173,7 @@ def test_the_old_key_is_not_forgotten_while_a_member_may_need_it() -> None:
     world.off.add("c")
     done = world.run(Stage.SETTLED)
     assert done is not None
-    assert "c may have the old key only" in done.error
+    assert "c may only have the old key" in done.error
     assert world.rings["a"] == USING
 
     assert world.run(Stage.SETTLED, force=True) == Done("", ("c",))
@@ -210,7 +210,7 @@ def test_a_refusal_ends_the_rotation_at_once() -> None:
 
 def test_a_rotation_to_a_third_key_is_not_begun_beside_another() -> None:
     """The entry knows of the one under way."""
-    with pytest.raises(KeyFileError, match="finish one rotation first"):
+    with pytest.raises(KeyFileError, match="finish one rotation before"):
         INSTALLED.at(OTHER, Stage.INSTALLED)
 
 

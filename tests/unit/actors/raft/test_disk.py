@@ -42,7 +42,7 @@ def test_refused_write_comes_again_before_the_next() -> None:
     disk.write(write(1))
     disk.write(write(2))
     assert disk.on_written(RaftWritten(7, 1, "disk full")) is None
-    assert disk.on_written(RaftWritten(7, 2, "write 1 before it was refused")) is None
+    assert disk.on_written(RaftWritten(7, 2, "an earlier write (1) was refused")) is None
     disk.write(write(3))
     assert sequences(post) == [1, 2]
 

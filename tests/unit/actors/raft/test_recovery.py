@@ -134,9 +134,9 @@ def test_no_term_is_used_twice() -> None:
     ("own_id", "survivors", "words"),
     [
         ("stranger", {}, "not in the Raft configuration"),
-        ("id0", {"s1": ""}, "the directory of s0"),
+        ("id0", {"s1": ""}, "this data directory belongs to s0"),
         ("id0", {"s0": "", "s9": ""}, "no server named s9"),
-        ("id0", {"s0": "10.0.0.1:7946", "s1": ""}, "two servers with the address"),
+        ("id0", {"s0": "10.0.0.1:7946", "s1": ""}, "two servers have the address"),
     ],
 )
 def test_what_makes_no_sense_is_refused(own_id: str, survivors: dict[str, str], words: str) -> None:
@@ -163,18 +163,18 @@ def standing(name: str, **fields: Any) -> Standing:
         ([standing("b")], ""),
         ([standing("b", last_term=1, last_index=50)], ""),
         ([standing("new1", last_term=0, last_index=1), standing("new2", last_term=0, last_index=1)], ""),
-        ([standing("b", last_term=3, last_index=5)], "b has a later log"),
-        ([standing("b", last_term=None, last_index=10)], "b has a later log"),
-        ([standing("standby", last_index=10)], "standby has a later log"),
-        ([standing("b"), standing("c")], "a majority of the voters runs (a, b, c)"),
+        ([standing("b", last_term=3, last_index=5)], "b has a more recent log"),
+        ([standing("b", last_term=None, last_index=10)], "b has a more recent log"),
+        ([standing("standby", last_index=10)], "standby has a more recent log"),
+        ([standing("b"), standing("c")], "a majority of the voters is running (a, b, c)"),
         ([standing("unknown", quorum=True, leader="x")], "has a quorum, and x leads it"),
-        ([standing("b", recovering=True)], "is recovered instead"),
-        ([standing("new", cluster_id="other", quorum=True)], "If it has your data, join it"),
+        ([standing("b", recovering=True)], "was chosen for the recovery instead"),
+        ([standing("new", cluster_id="other", quorum=True)], "if it has your data, join it"),
         (
             [standing(name, cluster_id="other", quorum=True, term=1_000_002) for name in ("new", "b")],
-            "b at b:1 is recovered instead: join it",
+            "b at b:1 was chosen for the recovery instead: join it",
         ),
-        ([standing("new", cluster_id="other", quorum=True, term=1_000_002)], "which a recovery has made"),
+        ([standing("new", cluster_id="other", quorum=True, term=1_000_002)], "which was created by a recovery"),
         ([standing("new", cluster_id="other", quorum=True), standing("b", quorum=True)], "repair the network"),
     ],
 )

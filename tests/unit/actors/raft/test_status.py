@@ -35,7 +35,7 @@ def test_a_server_in_no_configuration_knows_of_no_quorum() -> None:
     [
         (["a"], True, "yes"),
         (["a"], False, "NO: writes and linearizable reads cannot be served"),
-        ([], False, "NO: this server is in no Raft configuration"),
+        ([], False, "NO: this server is not in a Raft configuration"),
     ],
 )
 def test_the_status_table_explains_the_quorum(voters: list[str], quorum: bool, words: str) -> None:

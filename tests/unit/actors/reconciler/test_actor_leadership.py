@@ -165,7 +165,7 @@ def full_cluster() -> Stage:
     return stage
 
 
-FULL = f"refused: a configuration holds at most {SERVERS_MAX} servers"
+FULL = f"refused: a configuration can have at most {SERVERS_MAX} servers"
 
 
 def test_a_change_that_raft_refuses_holds_up_no_other() -> None:
@@ -344,7 +344,10 @@ async def test_a_removal_by_hand_keeps_to_the_same_rules() -> None:
             return answer.value["ok"], answer.value["reason"]
 
         assert await remove("n-b") == (False, "refused: only 1 of the 3 voters are up")
-        assert await remove("n-a") == (False, "n-a is alive and would be added again: run leave on it instead")
+        assert await remove("n-a") == (
+            False,
+            "n-a is alive, so it would be added again: run `leave` on that server instead",
+        )
         assert await remove("n-x") == (False, "there is no server named n-x in the Raft configuration")
         world.cluster.become("alive", "c")
         assert await remove("n-b") == (True, "")

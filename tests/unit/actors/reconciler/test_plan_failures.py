@@ -25,7 +25,7 @@ def test_a_failed_server_stays_a_voter() -> None:
 
     assert stage.settle() == []
     assert stage.voting == "abc"
-    assert stage.reasons["c"] == "failed: kept for 60 s (--dead-server-timeout), it is expected back"
+    assert stage.reasons["c"] == "failed: kept for 60 s (--dead-server-timeout), because it is expected to return"
 
 
 def test_dead_servers_are_cleaned_up() -> None:
@@ -67,7 +67,7 @@ def test_a_dead_standby_is_cleaned_up() -> None:
     stage = stage_of("abc", "d", voters_max=3)
     stage.become("failed", "d")
     assert stage.settle() == []
-    assert stage.reasons["d"] == "failed: kept for 60 s (--dead-server-timeout), it is expected back"
+    assert stage.reasons["d"] == "failed: kept for 60 s (--dead-server-timeout), because it is expected to return"
     stage.wait(DEAD_S)
 
     assert stage.settle() == ["remove d"]
@@ -105,7 +105,10 @@ def test_never_fewer_than_min_voters() -> None:
     stage.wait(DEAD_S)
 
     assert stage.settle() == []
-    assert stage.reasons["c"] == "dead: kept, 3 servers vote and fewer must not (--min-voters 3)"
+    assert (
+        stage.reasons["c"]
+        == "dead: kept, because only 3 servers vote and removing it would leave too few (--min-voters 3)"
+    )
 
 
 def test_no_removal_without_a_majority_that_is_up() -> None:
@@ -125,7 +128,7 @@ def test_a_pass_removes_less_than_half() -> None:
     )
 
     assert decision.change is None
-    assert decision.reasons["b"] == "dead: kept, one of 2 voters is no minority"
+    assert decision.reasons["b"] == "dead: kept, because one of 2 voters is not a minority"
 
 
 def test_one_change_a_pass() -> None:
@@ -180,7 +183,7 @@ def test_without_room_the_lost_voter_goes_first() -> None:
         stage = stage_of(voters, standby, voters_max=voters_max)
         stage.become("failed", "b")
         stage.plan()
-        assert stage.reasons[standby] == "waiting: takes the vote of n-b if that does not come back"
+        assert stage.reasons[standby] == "waiting: will take over the vote of n-b if that server does not come back"
         stage.wait(LATER_S)
 
         assert stage.settle() == ["demote b", f"promote {standby}"]
@@ -249,7 +252,7 @@ def test_without_a_timeout_dead_servers_stay() -> None:
     stage.wait(1e7)
 
     assert stage.settle() == ["demote e"]
-    assert stage.reasons["e"] == "failed: kept, it is expected back"
+    assert stage.reasons["e"] == "failed: kept, because it is expected to return"
 
 
 def test_a_leadership_begins_without_memory() -> None:

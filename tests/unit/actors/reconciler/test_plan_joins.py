@@ -136,7 +136,7 @@ def test_an_unsafe_replacement_is_refused() -> None:
 
     assert stage.step() == ""
     assert stage.reasons["b"] == "refused: only 1 of the 2 voters are up"
-    assert stage.reasons["d"] == "waiting: n-b has to be out first, which had its address"
+    assert stage.reasons["d"] == "waiting: n-b must be removed first, because it had the same address"
 
 
 def test_a_standby_may_always_go() -> None:

@@ -66,7 +66,7 @@ def test_a_leave_that_would_cost_the_quorum_is_refused() -> None:
     stage.members["c"] = member("c", "leaving")
 
     assert stage.settle() == []
-    assert stage.reasons["c"] == "refused: only 1 of the 2 voters left would be up"
+    assert stage.reasons["c"] == "refused: only 1 of the 2 remaining voters would be up"
 
 
 def test_who_left_and_is_back_comes_as_a_newcomer() -> None:

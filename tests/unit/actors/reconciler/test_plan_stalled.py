@@ -66,7 +66,7 @@ def test_a_voter_cannot_leave_the_quorum_to_a_stalled_one() -> None:
     stage.members["b"] = member("b", "leaving")
 
     assert stage.run() == []
-    assert stage.reasons["b"] == "refused: only 1 of the 2 voters left would be up"
+    assert stage.reasons["b"] == "refused: only 1 of the 2 remaining voters would be up"
 
 
 def test_a_leave_waits_for_the_disks_that_stay() -> None:
@@ -86,7 +86,7 @@ def test_a_standby_shows_that_it_stores_before_it_votes() -> None:
     raft = view(server("a"), server("b"), idle("c", voter=False))
     decision = Planner(policy()).plan(NOW, map(member, "abcd"), raft)
 
-    assert decision.reasons["c"] == "waiting: n-c has to show that it stores entries"
+    assert decision.reasons["c"] == "waiting: n-c must first show that it can store entries"
     assert decision.change is not None
     assert decision.change.kind == "add_standby"
 

@@ -37,7 +37,7 @@ async def test_a_slow_handler_is_logged_with_its_stack(caplog: pytest.LogCapture
         await stage.settle(1)
 
         first, last = [record.message for record in caplog.records if record.name == "quorate.watch"]
-        assert first.startswith("a@1 has been handling play.note for 250 ms, it is at\n")
+        assert first.startswith("a@1 has been handling play.note for 250 ms, and is currently at\n")
         assert "in dawdle" in first
         assert last == "a@1 took 250 ms to handle play.note"
 
@@ -152,7 +152,7 @@ def test_a_handler_that_reports_itself_is_reported_only_if_it_hangs(caplog: pyte
 
     now[0] = HANGS_S
     watch.look()
-    assert "disk@1 has been handling write for 10000 ms, it is at\n" in caplog.text
+    assert "disk@1 has been handling write for 10000 ms, and is currently at\n" in caplog.text
 
 
 LOOKS_DURING_COLLECTIONS = """

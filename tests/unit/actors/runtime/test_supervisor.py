@@ -142,7 +142,7 @@ async def test_who_gave_up_between_the_two_starts_starts_nobody() -> None:
         await stage.settle()
         assert stage.escalations
 
-        with pytest.raises(GaveUp, match="the last one of a: MishapError: crash"):
+        with pytest.raises(GaveUp, match="most recently in a: MishapError: crash"):
             await supervisor.start()
         assert not any(line.startswith("c@") for line in stage.log)
 
@@ -271,7 +271,7 @@ async def test_an_on_stop_that_fails_is_only_logged(caplog: pytest.LogCaptureFix
         await stage.settle()
 
         assert stage.row("a")["state"] == "running"
-        assert "a@1 failed while it stopped: OSError: Input/output error" in caplog.text
+        assert "a@1 failed while stopping: OSError: Input/output error" in caplog.text
 
 
 @story

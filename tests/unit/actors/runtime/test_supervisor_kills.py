@@ -36,7 +36,7 @@ async def test_the_fourth_crash_in_thirty_seconds_escalates() -> None:
         await stage.settle(5)
 
         assert stage.escalations == [
-            "supervisor supervisor1 gave up: 4 crashes within 30 s, the last one of a: MishapError: crash"
+            "supervisor supervisor1 gave up: 4 crashes within 30 s, most recently in a: MishapError: crash"
         ]
         assert stage.row("a")["state"] == "failed"
         assert stage.tell("a", Note("hello?")) == [False]
@@ -80,12 +80,12 @@ async def test_a_kill_names_an_incarnation() -> None:
         await stage.play(("raft", stage.cast(Player)))
 
         stage.system.kill("raft", 1)
-        with pytest.raises(ValueError, match="raft@1 is being killed already: nothing done"):
+        with pytest.raises(ValueError, match="raft@1 is already being killed, so nothing was done"):
             stage.system.kill("raft", 1)
         await stage.settle()
-        with pytest.raises(ValueError, match=r"^raft is now incarnation 2, not 1: nothing done$"):
+        with pytest.raises(ValueError, match=r"^raft is now incarnation 2, not 1, so nothing was done$"):
             stage.system.kill("raft", 1)
-        with pytest.raises(ValueError, match="there is no actor rift, only raft"):
+        with pytest.raises(ValueError, match="there is no actor rift; the actors are raft"):
             stage.system.kill("rift", 1)
 
         assert stage.row("raft")["restarts"] == 1
@@ -99,9 +99,9 @@ async def test_an_actor_that_is_down_cannot_be_killed() -> None:
         stage.tell("a", Once("crash"))
         await stage.settle(0.1)
 
-        with pytest.raises(ValueError, match="a@1 is waiting: nothing done"):
+        with pytest.raises(ValueError, match="a@1 is waiting, so nothing was done"):
             stage.system.kill("a", 1)
-        with pytest.raises(ValueError, match="a@1 is waiting: nothing done"):
+        with pytest.raises(ValueError, match="a@1 is waiting, so nothing was done"):
             stage.system.crash("a")
 
 
@@ -146,7 +146,7 @@ async def test_restarts_that_always_fail_escalate() -> None:
         await stage.settle()
 
         assert stage.escalations == [
-            "supervisor supervisor1 gave up: 4 crashes within 30 s, the last one of a: OSError: Address already in use"
+            "supervisor supervisor1 gave up: 4 crashes within 30 s, most recently in a: OSError: Address already in use"
         ]
 
 

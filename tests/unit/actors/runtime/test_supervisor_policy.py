@@ -84,7 +84,7 @@ def test_the_intensity_is_the_supervisors() -> None:
 
     decision = restarts.crashed("persistence", 1.0, "OSError: disk full")
 
-    assert decision == Escalate("4 crashes within 30 s, the last one of persistence: OSError: disk full")
+    assert decision == Escalate("4 crashes within 30 s, most recently in persistence: OSError: disk full")
 
 
 def test_delays_grow_to_a_cap_and_start_anew_after_a_calm() -> None:

@@ -71,7 +71,7 @@ async def test_poison_is_dead_lettered(caplog: pytest.LogCaptureFixture) -> None
             "a@3 start", "a@3 2",
         ]  # fmt: skip
         assert stage.letters() == [("play.note", "a", "poison: it crashed its handler twice: MishapError: crash")]
-        assert "a@2: play.note is poison" in caplog.text
+        assert "a@2: play.note crashed its handler twice, so it is treated as poison" in caplog.text
 
 
 @story
@@ -225,5 +225,8 @@ async def test_a_crash_is_logged_with_its_traceback(caplog: pytest.LogCaptureFix
             await stage.settle()
 
         (record,) = [record for record in caplog.records if record.name == "quorate.supervisor"]
-        assert "actor a@1 crashed (1 in 30 s, 4 are too many): MishapError: crash; starting again" in record.message
+        assert (
+            "actor a@1 crashed (1 in 30 s; the supervisor gives up at 4): MishapError: crash; starting again"
+            in record.message
+        )
         assert record.exc_info is not None

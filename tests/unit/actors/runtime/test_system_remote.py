@@ -118,7 +118,7 @@ async def test_a_link_that_takes_nothing() -> None:
             here.system.attach_links(attached)
 
             assert not here.system.ref("a", THERE).tell(Note("x"))
-            with pytest.raises(MailboxFull, match=f"no link takes play.question to a@{THERE}"):
+            with pytest.raises(MailboxFull, match=f"no link can carry play.question to a@{THERE}"):
                 await here.system.ref("a", THERE).ask(Question("x"), timeout_s=1)
 
         assert ("play.note", f"a@{THERE}", "no link takes it") in here.letters()

@@ -111,7 +111,7 @@ def test_a_prefix_holds_every_command_to_its_keys(command: bytes) -> None:
         session = Request(1, "session.propose", encode_commands(SessionCommands(b"s" * 16, 1, 1, [bare])), 1_000)
         for request in (asked("propose", [kv.put("shop/c", b""), bare]), session):
             why = why_refused("write", ["shop/"], request, STORE)
-            assert why == ("" if is_allowed else "is for keys that begin with 'shop/', not for 'lamp/b'")
+            assert why == ("" if is_allowed else "only allows keys that begin with 'shop/', not 'lamp/b'")
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=lambda query: kv.decode_query(query).__class__.__name__)
@@ -159,5 +159,5 @@ def test_renewals_with_rights_are_free_of_the_rate_limit() -> None:
 def test_prefixes_mean_nothing_to_other_state_machines() -> None:
     """Their commands may look like the store's, and be about something else; nonsense is about nothing."""
     assert why_refused("write", ["shop/"], asked("propose", [kv.put("shop/a", b"")]), "Counter")
-    assert "does not say" in why_refused("write", ["shop/"], asked("propose", [b"\xff"]), STORE)
-    assert "does not say" in why_refused("write", ["shop/"], asked("propose", 7), STORE)
+    assert "cannot tell which keys" in why_refused("write", ["shop/"], asked("propose", [b"\xff"]), STORE)
+    assert "cannot tell which keys" in why_refused("write", ["shop/"], asked("propose", 7), STORE)

@@ -20,16 +20,19 @@ def raft(voters: int, standbys: int = 0) -> RaftStatus:
     )
 
 
-ADVICE = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
-ONE_IN_THREE = "1 of 3 voters can be reached and a quorum takes 2"
-TWO_IN_THREE = "2 of 3 voters can be reached, which is a quorum: an election may be under way, try again"
+ADVICE = (
+    "start the missing servers with their data directories, or, if a majority is permanently lost, "
+    "run `recover --address`"
+)
+ONE_IN_THREE = "1 of 3 voters can be reached, but a quorum needs 2"
+TWO_IN_THREE = "2 of 3 voters can be reached, which is a quorum: an election may be in progress, so try again"
 
 
 @pytest.mark.parametrize(
     ("voters", "alive", "line"),
     [
         (3, "a", f"{ONE_IN_THREE}; missing: b at b:1 (unknown), c at c:1 (unknown); {ADVICE}"),
-        (1, "", f"0 of 1 voter can be reached and a quorum takes 1; missing: a at a:1 (unknown); {ADVICE}"),
+        (1, "", f"0 of 1 voter can be reached, but a quorum needs 1; missing: a at a:1 (unknown); {ADVICE}"),
         (3, "ab", f"{TWO_IN_THREE}; missing: c at c:1 (unknown)"),
         (3, "abc", TWO_IN_THREE.replace("2 of 3", "3 of 3")),
     ],
@@ -51,11 +54,11 @@ def test_a_disk_that_takes_no_writes_is_named() -> None:
     full = replace(raft(3), storage_error="raft.db: database or disk is full")
 
     assert why_leaderless("a", full, dict.fromkeys("abc", "alive")) == (
-        "3 of 3 voters can be reached, which is a quorum; the disk of a takes no writes "
+        "3 of 3 voters can be reached, which is a quorum; the disk of a does not accept writes "
         "(raft.db: database or disk is full)"
     )
     assert why_leaderless("a", full, {"a": "alive"}).endswith(
-        f"; the disk of a takes no writes (raft.db: database or disk is full); {ADVICE}"
+        f"; the disk of a does not accept writes (raft.db: database or disk is full); {ADVICE}"
     )
 
 

@@ -435,7 +435,7 @@ def test_an_answer_that_fits_into_no_frame_is_refused_with_the_limit(reads: bool
 
     assert bench.code(1) == "ok"
     assert bench.code(2) == "failed"
-    assert "the limit is" in bench.answers[2].message
+    assert "is over the limit of" in bench.answers[2].message
 
 
 @pytest.mark.parametrize("op", [SESSION_PROPOSE, READ])

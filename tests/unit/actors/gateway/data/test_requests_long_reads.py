@@ -127,7 +127,7 @@ def test_a_client_with_unread_answers_gets_no_large_one() -> None:
     lists(bench, 2)
     assert bench.turn() == []
     assert bench.answers[1].code == "overloaded"
-    assert "ask again" in bench.answers[1].message
+    assert "read them, then try again" in bench.answers[1].message
 
     bench.read(3, GET)
     bench.read(4, GET)

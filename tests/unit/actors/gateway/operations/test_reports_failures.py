@@ -33,8 +33,8 @@ def test_health_does_not_advise_to_replace_a_server_in_a_dispute() -> None:
     """The leader may leave it behind on purpose, and it may have the only good store."""
     raft, members = cluster("---", stalled="c")
     stalled, tolerance = _failure_warnings(replace(raft, sides=[["a", "b"], ["c"]]), members)
-    assert "its store is in dispute and may be the right one" in stalled
-    assert tolerance.endswith("start c, and replace no server before the dispute is decided")
+    assert "its store is in dispute and may be the right version" in stalled
+    assert tolerance.endswith("start c, and do not replace any server until the dispute is decided")
 
 
 @pytest.mark.parametrize(
@@ -69,4 +69,4 @@ def test_health_names_a_node_with_several_votes_that_the_quorum_needs(nodes: str
 
 @pytest.mark.parametrize(("nodes", "warns"), [("xy", True), ("xx", True), ("--", False), ("x", False)])
 def test_health_warns_while_a_drain_leaves_two_pods(nodes, warns):
-    assert ("only two servers run" in str(_failure_warnings(*cluster(nodes, tag="node")))) == warns
+    assert ("only two servers are running" in str(_failure_warnings(*cluster(nodes, tag="node")))) == warns

@@ -62,7 +62,7 @@ def test_changes() -> None:
 @pytest.mark.parametrize(
     ("kind", "target", "reason"),
     [
-        ("add_standby", "s0", "in the configuration already"),
+        ("add_standby", "s0", "already in the configuration"),
         ("promote", "s9", "not in the configuration"),
         ("remove", "s9", "not in the configuration"),
         ("remove", "s0", "at least one voter"),
@@ -80,7 +80,7 @@ def test_two_servers_at_one_address() -> None:
     """Frames for one would reach the other."""
     twin = replace(server("s1"), address=server("s0").address)
 
-    with pytest.raises(ChangeRefusedError, match="two servers with the address"):
+    with pytest.raises(ChangeRefusedError, match="two servers have the address"):
         configuration(["s0"]).changed("add_standby", twin)
 
 

@@ -48,14 +48,14 @@ def test_no_op_is_the_engines() -> None:
 @pytest.mark.parametrize("data", [b"", b"\x02x", b"\x03x", b"\xff", b"\x80\x04pickle"])
 def test_foreign_kinds_are_refused(data: bytes) -> None:
     """The engine's membership and version commands among them."""
-    with pytest.raises(ForeignEntryError, match="not one of ours"):
+    with pytest.raises(ForeignEntryError, match="has the unknown kind"):
         decode_commands(data)
 
 
 @pytest.mark.parametrize("data", [b"\x00", b"\x00\xc1", b"\x00\x91", b"\x00\x91\x01"])
 def test_broken_commands_are_refused(data: bytes) -> None:
     """Ours by its first byte, and not by the rest."""
-    with pytest.raises(ForeignEntryError, match="do not decode"):
+    with pytest.raises(ForeignEntryError, match="cannot decode the commands"):
         decode_commands(data)
 
 

@@ -285,7 +285,7 @@ def test_entry_beyond_the_limit_is_refused() -> None:
     """Row 6: what the engine would frame wrongly never gets into the log."""
     stage = led_stage()
 
-    with pytest.raises(EntryTooLargeError, match="more than"):
+    with pytest.raises(EntryTooLargeError, match="is over the limit of"):
         stage["s0"].core.propose(stage.now, b"\x00" * (ENTRY_BYTES_MAX + 1))
 
     assert stage.last_index("s0") == 2

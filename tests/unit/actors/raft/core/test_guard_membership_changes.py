@@ -52,7 +52,7 @@ def test_change_of_an_old_view_is_refused() -> None:
 
     change = Configure("promote", 1, "s3", "name-s3", "10.0.0.3:7946")
 
-    assert stage["s0"].core.configure(stage.now, change) == "the configuration has changed meanwhile"
+    assert stage["s0"].core.configure(stage.now, change) == "the configuration has changed in the meantime"
 
 
 @pytest.mark.parametrize("kind", ["remove", "demote"])

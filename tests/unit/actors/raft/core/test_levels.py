@@ -108,8 +108,11 @@ def test_a_server_that_does_not_know_the_level_takes_nothing(caplog: pytest.LogC
     assert stage["s3"].values == []
     assert not stage["s3"].configuration.servers
     for said in (
-        f"leads a cluster at level {NEXT_LEVEL}, and this release knows level {LEVEL}: this server takes nothing",
-        f"name-s3 takes nothing of the log: its release knows level {LEVEL}, and the cluster is at",
+        (
+            f"leads a cluster at level {NEXT_LEVEL}, but this release only supports level {LEVEL}. "
+            "This server cannot accept log entries"
+        ),
+        f"name-s3 cannot accept log entries, because its release only supports level {LEVEL} and the cluster is at",
     ):
         assert caplog.text.count(said) == 1
 

@@ -49,7 +49,7 @@ def test_a_leader_whose_disk_is_stuck_hands_over(voters: int, caplog: pytest.Log
 
     ((successor, term),) = leaders(stage)
     assert (successor != "s0", term) == (True, 2)
-    assert "handing over the leadership: this server's disk is stuck" in caplog.text
+    assert "handing over the leadership, because this server's disk is stuck" in caplog.text
     stage.propose(successor)
     stage.pass_time(30.0)
     assert stage[successor].values == [b"v1", b"v2"]

@@ -33,7 +33,7 @@ CLI_HEAD: Final = """\
 
 <!-- made by make reference -->
 
-The commands of `quorate`. Each also describes itself with `--help`.
+This page lists the commands of `quorate`. You get the same text for a command if you run it with `--help`.
 
 | Exit code | Meaning |
 |---|---|
@@ -42,7 +42,7 @@ The commands of `quorate`. Each also describes itself with `--help`.
 | 2 | wrong usage |
 | 3 | no server could be reached |
 | 4 | no leader, no quorum, or the outcome of a write is unknown |
-| 5 | unhealthy |
+| 5 | the server or the cluster is unhealthy |
 | 6 | the store is full |
 | 70 | the server stopped on an error that it cannot recover from |
 | 74 | the cluster has stopped without its [final backup](backups.md#the-final-backup) |
@@ -58,19 +58,24 @@ CONFIG_HEAD: Final = """\
 
 <!-- made by make reference -->
 
-Every option of `start` can come from the command line, from an environment variable, or from the TOML file that
-`--config FILE` or `QUORATE_CONFIG` names. The command line wins over the environment, and that over the file. An
-unknown key is an error. An option that can be given several times is a list in the file, and tags are a table. In the
-environment, tags have spaces or commas between them, and handlers have one line each. The file may also have `grace`,
-which only `run` uses. [`QUORATE_CLIENT_ONLY`](run.md#workers-and-tasks) is a variable only.
+You can set every option of `start` on the command line, in an environment variable, or in a TOML file that you name
+with `--config FILE` or `QUORATE_CONFIG`. The command line overrides the environment, and the environment overrides the
+file. An unknown key in the file is an error.
 
-Write a server's settings above the first table. A server refuses them under `[client]`, unless a client's command has
-the same option. Under `[tag]` it refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to`, and warns of others
-except `name`, `app` and `profile`. For a tag of such a name, write `tag = ["peer=VALUE"]`.
+If an option can be repeated, write it as a list in the file. Tags are written as a table. In an environment variable,
+separate tags with spaces or commas, and put each event handler on its own line. The file may also contain `grace`,
+which only `run` uses. You can set [`QUORATE_CLIENT_ONLY`](run.md#workers-and-tasks) only as a variable.
 
-The server logs any unknown variable that begins with `QUORATE_`. If it looks like a misspelt `QUORATE_PEER` or
-`QUORATE_CONFIG`, a server without peers and data refuses to start, since it would found a second cluster.
-`--bootstrap-expect 1` overrides that. Variables that Kubernetes sets for a service named `quorate` are ignored.
+Write a server's settings above the first table, because in TOML every key below a table's heading belongs to that
+table. To catch this mistake, a server refuses to start if it finds one of its settings under `[client]`, unless client
+commands have the same option. It also refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to` under `[tag]`, and
+warns about other settings there, except for `name`, `app` and `profile`. If you really want a tag with such a name,
+write `tag = ["peer=VALUE"]`.
+
+The server logs a warning for any unknown variable that begins with `QUORATE_`. If the variable looks like a misspelt
+`QUORATE_PEER` or `QUORATE_CONFIG`, a server that has neither peers nor data refuses to start, because it would create a
+second cluster. If you do want a new cluster, add `--bootstrap-expect 1`. The variables that Kubernetes sets for a
+service named `quorate` are ignored.
 
 ```toml
 data-dir = "/var/lib/quorate"
@@ -88,9 +93,9 @@ key = "/etc/quorate/key"
 
 ## Spellings
 
-Flags, variables and the file take the same spellings. Blanks, line ends, a byte order mark and quotes around a value
-are no part of it, nor is a `# comment` after a blank. A variable with nothing else counts as not set. Quotes, commas
-and `#` within a handler or a tag are kept.
+You write a value in the same way in a flag, a variable and the file. Quorate ignores spaces, line endings, a byte order
+mark and quotes around the value, and a `# comment` that follows a space. A variable that contains nothing else counts
+as not set. Inside an event handler or a tag, quotes, commas and `#` are kept.
 
 | Value | Accepted | Refused |
 |---|---|---|
@@ -102,8 +107,9 @@ and `#` within a handler or a tag are kept.
 | choice | `info`, `INFO` | |
 | path | `~/shop`, `"shop #2"` | `shop #2` in a variable, unless it exists: `#2` may be a comment |
 
-A folder or a bucket's prefix that holds data under an odd spelling, as with a blank at its end, opens as it is typed.
-Move the data before you correct the setting. `NodeConfig` takes its values as they are, except for `backup_to`.
+There is one exception, so that you never lose sight of existing data. If a folder or a bucket's prefix already holds
+data under an odd name, such as a name that ends in a space, Quorate uses the name exactly as you typed it. Move the
+data before you correct the setting. `NodeConfig` does not clean up its values at all, except for `backup_to`.
 
 ### Values that get a warning
 
@@ -130,7 +136,8 @@ These are the top-level keys of the file."""
 CLIENT_HEAD: Final = f"""\
 ## Client settings
 
-Commands that talk to a running server read the table `[{CLIENT_TABLE}]`. Their other options can be set there too."""
+Commands that talk to a running server read these settings from the table `[{CLIENT_TABLE}]`. You can also set their
+other options there."""
 TYPES: Final = {
     "integer": "whole number",
     "integer range": "whole number",

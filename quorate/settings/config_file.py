@@ -64,7 +64,7 @@ def config_option(*, table: str = "") -> Callable[[Command], Command]:
         is_eager=True,
         expose_value=False,
         callback=take,
-        help=f"A TOML file with values for these options{f', in its table [{table}]' if table else ''}.",
+        help=f"Read values for these options from {f'the table [{table}] of ' if table else ''}this TOML file.",
     )
 
 
@@ -87,7 +87,9 @@ def defaults(command: click.Command, path: Path, table: str, root: click.Context
     options = _options(command)
     client_content = content.pop(CLIENT_TABLE, {})
     if not isinstance(client_content, dict):
-        raise ConfigFileError(f"{path}: {CLIENT_TABLE} is a table of options, write [{CLIENT_TABLE}]")
+        raise ConfigFileError(
+            f"{path}: {CLIENT_TABLE} must be a table of options. Write [{CLIENT_TABLE}] above those options"
+        )
     if table:
         if content and root is not None:
             _refuse_unknown_of_start(root, path, content, options)
@@ -121,9 +123,11 @@ def _check_tables(path: Path, top: Mapping[str, Any], client: Mapping[str, Any],
             if name in top or (table == "tag" and name in _USUAL_TAGS):
                 continue
             if table == "tag" and name in _CHOOSE_THE_STORE:
-                raise ConfigFileError(f'{where}: for the setting, {advice}; for a tag, write tag = ["{key}=VALUE"]')
+                raise ConfigFileError(
+                    f'{where}. If you mean the setting, {advice}. If you mean a tag, write tag = ["{key}=VALUE"]'
+                )
             if (table, name) != (CLIENT_TABLE, "key"):
-                doubts.append(f"{where}, so it is no setting of this server: if it should be, {advice}")
+                doubts.append(f"{where}, so the server does not use it as a setting. If you mean the setting, {advice}")
     return doubts
 
 
@@ -167,7 +171,7 @@ def _hint(key: str, options: Mapping[str, click.Parameter]) -> str:
     # Hidden options are for tests: nobody misspells one.
     known = sorted(name for name, option in options.items() if not getattr(option, "hidden", False))
     near = get_close_matches(key.lower().replace("_", "-"), known, n=1)
-    return f"did you mean {near[0]!r}?" if near else f"known are {', '.join(known)}"
+    return f"did you mean {near[0]!r}?" if near else f"the known keys are {', '.join(known)}"
 
 
 def _value(key: str, value: Any, parameter: click.Parameter) -> Any:
@@ -216,7 +220,7 @@ def _checked(key: str, value: Any, kind: _Kind) -> Any:
     if type(value) not in types:  # not isinstance: True is an int
         raise ConfigFileError(f"{key} takes {wanted}, not {_shown(value)}")
     if isinstance(value, int) and value.bit_length() > INTEGER_BITS:
-        raise ConfigFileError(f"{key} is too large a number: TOML's have {INTEGER_BITS + 1} bits")
+        raise ConfigFileError(f"{key} is too large a number, because TOML's integers have only {INTEGER_BITS + 1} bits")
     if isinstance(value, str) and "\0" in value:
         # A command line or an environment cannot hold one, so no option expects it, and a path with it fails.
         raise ConfigFileError(f"{key} has a NUL character in it: {shortened(value)}")

@@ -58,7 +58,10 @@ def of_client_only(config: NodeConfig) -> Destination:
     """The destination of a process with a replica's settings and no server.  Raises ConfigError."""
     addresses = given_addresses() or config.peers
     if not addresses:
-        raise ConfigError(f"{CLIENT_ONLY} starts no server, and none is named: set {ADDRESS} or QUORATE_PEER")
+        raise ConfigError(
+            f"no server is started because {CLIENT_ONLY} is set, and there is no address to connect to. Set {ADDRESS} "
+            "or QUORATE_PEER"
+        )
     return Destination(addresses, _anchored(config.key_file), _meant(config.cluster_name))
 
 

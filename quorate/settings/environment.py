@@ -53,7 +53,7 @@ class Setting(click.Option):
         if spelling.plain(text) or is_key_text(text) or os.path.lexists(text):
             return text
         if spelling.unquoted(text):
-            doubts_of(ctx).append(f"{self.envvar} has only a comment, and counts as not set")
+            doubts_of(ctx).append(f"{self.envvar} contains only a comment, so it counts as not set")
         return None
 
     def value_from_envvar(self, ctx: click.Context) -> Any:
@@ -104,7 +104,9 @@ class Setting(click.Option):
             return text  # A shell and TOML have taken their comments off.
         path = spelling.path(text)
         if path == expand_home(text) and text != spelling.free_text(text) and os.path.lexists(path):
-            doubts_of(ctx).append(f"{self.opts[0]} {path!r} is used as it is typed, since that exists")
+            doubts_of(ctx).append(
+                f"{self.opts[0]} {path!r} is used exactly as you typed it, because a path with that name exists"
+            )
         return path
 
     def _address(self, text: str, ctx: click.Context, opts: Mapping[str, Any]) -> str:
@@ -114,8 +116,8 @@ class Setting(click.Option):
             port = str(bind.consume_value(ctx, opts)[0]).rpartition(":")[2]
             if port.isdigit() and port != str(DEFAULT_PORT):
                 raise spelling.SpellingError(
-                    f"{shortened(text)}: the port is missing, and may be the usual {DEFAULT_PORT}, or {port} as in "
-                    "--bind: write HOST:PORT"
+                    f"{shortened(text)}: the port is missing, and you could mean either the default {DEFAULT_PORT} or "
+                    f"{port} as in --bind. Write HOST:PORT"
                 )
         return found
 

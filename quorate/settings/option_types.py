@@ -85,7 +85,7 @@ def non_empty(text: str) -> str:
     """The text.  Raises EmptyError for an empty one."""
     # It comes from a shell variable that was not set.
     if not text:
-        raise EmptyError("it is empty: give a value")
+        raise EmptyError("the value is empty. Give a value")
     return text
 
 
@@ -214,20 +214,30 @@ class NonEmptyPath(PathType):
         """The path, or the usage error."""
         path = os.fspath(value)
         if not path:
-            self.fail(f"an empty path: name one{_or_leave_out(param)}", param, ctx)
+            self.fail(f"the path is empty. Give a path{_or_leave_out(param)}", param, ctx)
         if is_key_text(path):
             own = f"{param and param.envvar}_TEXT"
             self.fail(NOT_A_NAME.replace(KEY_TEXT, own) if own in KEY_TEXTS else NOT_A_NAME, param, ctx)
         if is_quoted(path) and not os.path.lexists(path):
-            self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
+            self.fail(
+                f"{path} has quotes around it, which would become part of the name. Leave the quotes out", param, ctx
+            )
         if path.endswith("\r") and not os.path.lexists(path):
-            self.fail(f"{shortened(path)} ends with the line end of a file from Windows", param, ctx)
+            self.fail(
+                f"{shortened(path)} ends with a carriage return, probably from a file with Windows line endings",
+                param,
+                ctx,
+            )
         path = expand_home(path)
         if self.readable and os.path.exists(path) and not os.access(path, os.R_OK):
             # Often root has made it for a service.
-            advice = "chown -R the folder" if os.path.isdir(path) else "chgrp and chmod 640 the file"
+            advice = (
+                "change the folder's owner with chown -R"
+                if os.path.isdir(path)
+                else "give this user's group access with chgrp and chmod 640"
+            )
             owner = user_name(os.stat(path).st_uid)
-            whose = f"{os.path.abspath(path)} is not readable for this user, and belongs to {owner}"
+            whose = f"this user cannot read {os.path.abspath(path)}, which belongs to {owner}"
             self.fail(f"{whose}: use sudo, or {advice}", param, ctx)
         return super().convert(path, param, ctx)
 
@@ -239,7 +249,7 @@ class OutputPath(NonEmptyPath):
         """The path, or the usage error."""
         path = super().convert(value, param, ctx)
         if path == STDIO and (sys.stdout is None or sys.stdout.isatty()):
-            self.fail("binary data is not written to a terminal: name a file, or use a pipe", param, ctx)
+            self.fail("cannot write binary data to a terminal. Name a file, or use a pipe", param, ctx)
         return path
 
 

@@ -26,7 +26,7 @@ def reload_settings(running: NodeConfig, read: Callable[[], NodeConfig]) -> None
         config = read()
     except (QuorateError, click.UsageError) as error:
         why = error.format_message() if isinstance(error, click.UsageError) else str(error)
-        _log.error("the settings from before stay in force: %s", why)
+        _log.error("cannot reload the settings, so the previous settings remain in effect: %s", why)
         Change("reload", ANONYMOUS, "signal").log(REFUSED)
         return
     Change("reload", ANONYMOUS, "signal", details={"level": config.log_level}).log(OK)

@@ -66,14 +66,16 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "--name",
         type=Name(non_empty),
         metavar="NAME",
-        help=f"The server's name in the cluster.  [default: the host's name, with -PORT if that is not {DEFAULT_PORT}]",
+        help="The server's name in the cluster.  [default: the host's name, followed by -PORT unless the port is "
+        f"{DEFAULT_PORT}]",
     ),
     _option(
         "--cluster-name",
         type=NON_EMPTY,
         metavar="NAME",
-        help="The cluster's name, such as production.  Servers with different names never join, and never take each "
-        "other's --backup-to.  OLD:NEW renames a cluster.  [default: the stored name, or that of the other servers]",
+        help="The cluster's name, such as production. Servers with different cluster names never join each other, "
+        "and never take over each other's --backup-to. To rename a cluster, write OLD:NEW.  [default: the "
+        "stored name, or the name that the other servers use]",
     ),
     _option(
         "--bind",
@@ -86,8 +88,8 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "--advertise",
         type=HostPort(non_empty),
         metavar="HOST:PORT",
-        help="The address at which others reach this server.  [default: that of --bind; for 0.0.0.0, the one that "
-        "leads to the peers]",
+        help="The address at which other servers and clients reach this server.  [default: the --bind address; "
+        "with 0.0.0.0, the local address that leads to the peers]",
     ),
     _option(
         "--peer",
@@ -95,15 +97,15 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=HostPort(),
         multiple=True,
         metavar="HOST:PORT",
-        help="The address of a server to join.  Can be given several times.",
+        help="The address of a server to join. Can be repeated.",
     ),
     _option(
         "--bootstrap-expect",
         type=click.IntRange(0, BOOTSTRAP_EXPECT_MAX),
         default=0,
         metavar="N",
-        help="Start a new cluster of at least N servers: this one and all that --peer leads to.  It waits until all of "
-        "them answer.",
+        help="Start a new cluster of at least N servers. The cluster consists of this server and all servers that "
+        "it finds through --peer, and forms only when all of them answer.",
     ),
     _option(
         "--data-dir",
@@ -115,29 +117,41 @@ _OPTIONS: Final[list[click.Parameter]] = [
         ["--key", "key_file"],
         envvar=environment("--key"),
         type=FILE,
-        help="The key file of the cluster.  Without one, QUORATE_KEY_TEXT may hold the key itself.",
+        help="The key file of the cluster. Instead of using a file, you can put the key itself in QUORATE_KEY_TEXT.",
     ),
-    _option("--secure", is_flag=True, help="Refuse everybody without a key or a token, also on this machine."),
+    _option(
+        "--secure", is_flag=True, help="Require a key or a token from every client, even from clients on this machine."
+    ),
     Setting(
         ["--closed/--no-closed"],
         envvar=environment("--closed"),
         default=None,
-        help="Answer only /health and /ready without a key or a token, and tell no details there.  With a wildcard in "
-        "--bind, other machines reach these too.  [default: closed under 'run' with a key, else not]",
+        help="Require a key or a token for everything except /health and /ready, which then give no details. If "
+        "--bind is a wildcard address, other machines can reach these two paths too.  [default: closed under "
+        "'run' with a key, otherwise not closed]",
     ),
-    _option("--insecure-port", is_flag=True, help="Listen beyond this machine without a key."),
-    _option("--insecure-http", is_flag=True, help="Serve HTTP and --etcd beyond this machine without tokens."),
+    _option(
+        "--insecure-port",
+        is_flag=True,
+        help="Allow the server to accept connections from other machines even though it has no key.",
+    ),
+    _option(
+        "--insecure-http",
+        is_flag=True,
+        help="Allow the server to serve HTTP and --etcd to other machines without tokens.",
+    ),
     _option("--insecure", is_flag=True, help="The same as --insecure-port and --insecure-http together."),
     _option(
         "--http",
         type=HostPort(_http, is_of_a_server=False),
         metavar="HOST:PORT|off",
-        help="The address for HTTP.  [default: the port after that of --bind, for this machine only]",
+        help="The address on which to serve HTTP, or off to disable HTTP.  [default: the port after the --bind "
+        "port, for this machine only]",
     ),
     _option(
         "--http-tokens",
         type=FILE,
-        help="Serve HTTP and --etcd only to holders of a token in this file, which 'tokens generate' makes.",
+        help="Require a token from this file for HTTP and --etcd. You create the file with 'tokens generate'.",
     ),
     _option(
         "--http-host",
@@ -145,45 +159,50 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=NON_EMPTY,
         multiple=True,
         metavar="NAME",
-        help="A name under which browsers reach HTTP through a proxy, such as kv.example.org.  Can be given several "
-        "times.",
+        help="A host name that browsers use to reach the HTTP port through a proxy, such as kv.example.org. Can "
+        "be repeated.",
     ),
     _option(
         "--etcd",
         type=HostPort(non_empty, is_of_a_server=False),
         metavar="HOST:PORT",
-        help="Serve etcd's API at this address.  etcd's port is 2379.",
+        help="Serve etcd's API at this address. The usual port for etcd is 2379.",
     ),
     _option(
         "--etcd-url",
         type=NON_EMPTY,
         metavar="URL",
-        help="The URL that etcd's clients are told for this server.  [default: that of --etcd, with the host of "
-        "--advertise for 0.0.0.0]",
+        help="The URL that this server advertises to etcd clients.  [default: the --etcd address, where 0.0.0.0 "
+        "is replaced by the host of --advertise]",
     ),
     _option(
         "--tls-cert",
         type=FILE,
-        help="Serve HTTP and --etcd only by TLS, with this certificate and its chain (PEM).  etcd calls it "
-        "--cert-file.",
+        help="Serve HTTP and --etcd only over TLS, with the certificate and chain in this PEM file. This is like "
+        "etcd's --cert-file.",
     ),
-    _option("--tls-key", type=FILE, help="The key of --tls-cert (PEM, no password).  etcd calls it --key-file."),
+    _option(
+        "--tls-key",
+        type=FILE,
+        help="The private key for --tls-cert, as a PEM file without a password. This is like etcd's --key-file.",
+    ),
     _option(
         "--tls-client-ca",
         type=FILE,
-        help="Admit only clients with a certificate from a CA in this file (PEM).  To revoke certificates, append a "
-        "CRL of each CA.  etcd calls it --trusted-ca-file.",
+        help="Accept only clients whose certificate was issued by a CA in this PEM file. To revoke certificates, "
+        "append a CRL for each CA to the file. This is like etcd's --trusted-ca-file.",
     ),
     _option(
         "--tls-client-names",
         is_flag=True,
-        help="Give a request without a token the rights of the token that its certificate's common name (CN) names.",
+        help="Identify clients by their certificates. A request without a token gets the permissions of the token "
+        "that has the same name as the certificate's common name (CN).",
     ),
     _option(
         "--monitor-port",
         type=click.IntRange(0, 65_535),
         default=0,
-        help="Serve the console on this port and the next two; 0 for no console.",
+        help="Serve the console on this port and the next two ports. 0 disables the console.",
     ),
     _option(
         "--tag",
@@ -191,156 +210,171 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=TAGS,
         multiple=True,
         metavar="K=V",
-        help="A tag that the other servers see, such as zone=b.  Can be given several times.",
+        help="A tag that the other servers can see, such as zone=b. Can be repeated.",
     ),
     _option(
         "--profile",
         type=Choice(PROFILES),
         metavar="|".join(PROFILES),
-        help="The network for which timeouts are set.  [default: local if --bind is a loopback address, else lan]",
+        help="The kind of network that the timeouts are tuned for.  [default: local if --bind is a loopback "
+        "address, otherwise lan]",
     ),
     _option(
         "--max-voters",
         type=click.IntRange(min=1),
         show_default=True,
-        help="How many servers vote in Raft at most.  Others are standbys.",
+        help="The maximum number of servers that vote in Raft. Any further servers are standbys.",
     ),
     _option(
         "--min-voters",
         type=click.IntRange(min=1),
         show_default=True,
-        help="Take the vote of a failed server only if at least this many voters remain.",
+        help="A failed server loses its vote only if at least this many voters would remain.",
     ),
     _option(
         "--dead-server-timeout",
         type=Seconds(min=0, usual=Usual(from_s=300, meant_unit="h")),
         show_default="72 hours",
         metavar="SECONDS",
-        help="Remove a server from Raft once it has been failed for this long; 0 for never.",
+        help="Remove a failed server from Raft after it has been down for this long. With 0, failed servers are "
+        "never removed.",
     ),
     _option(
         "--leave-on-stop",
         is_flag=True,
-        help="Leave the cluster when stopped, so that an autoscaler can shrink it.  The last server stays.",
+        help="Leave the cluster when the server is stopped, so that an autoscaler can shrink the cluster. The "
+        "last server does not leave.",
     ),
     _option(
         "--erase-on-stop",
         is_flag=True,
-        help="Delete this server's copy of the data when it stops, if it has left or the final backup is stored.  It "
-        "is for disks that outlast their containers unused, and needs --leave-on-stop and --backup-to.",
+        help="Delete this server's copy of the data when it stops, provided that it has left the cluster or the "
+        "final backup has been stored. Use this if your platform keeps the disks of old containers but never "
+        "reuses them. Requires --leave-on-stop and --backup-to.",
     ),
     _option(
         "--stop-timeout",
         type=Seconds(min=0, usual=USUAL_WAIT),
         show_default=True,
         metavar="SECONDS",
-        help="End within this time after SIGTERM, with the handover and a final backup.  Keep it below the time after "
-        "which your platform kills.",
+        help="Exit within this time after SIGTERM, including the handover and the final backup. Keep it shorter "
+        "than the time that your platform waits before it kills a process.",
     ),
     _option(
         "--quota",
         type=Size(),
-        help="Refuse puts and new leases once keys and values reach this size, such as 2GiB or 500MB.  Like etcd's "
-        "--quota-backend-bytes.  It replaces --memory-guard.  [default: none]",
+        help="Refuse puts and new leases once the keys and values reach this size, such as 2GiB or 500MB. This is "
+        "like etcd's --quota-backend-bytes. If you set a quota, it is used instead of --memory-guard.  "
+        "[default: none]",
     ),
     Setting(
         ["--memory-guard/--no-memory-guard"],
         envvar=environment("--memory-guard"),
         default=True,
-        help="Refuse writes that add data before the store outgrows the memory of its servers, and refuse "
-        "to load a snapshot that does not fit.  [default: on]",
+        help="Protect the servers from running out of memory. They refuse writes that add data when the store is "
+        "about to outgrow their memory, and refuse to load a snapshot that does not fit.  [default: on]",
     ),
     _option(
         "--rate-limit",
         type=click.IntRange(min=0),
         metavar="N",
-        help="Accept at most N reads and writes a second from each client.  Watches, renewals and revocations of "
-        "leases, probes and operators' requests do not count.  [default: no limit]",
+        help="Accept at most N reads and writes per second from each client. Watches, lease renewals, lease "
+        "revocations, probes and operators' requests do not count.  [default: no limit]",
     ),
     _option(
         "--compact-after",
         type=Seconds(min=0, usual=Usual(from_s=300, meant_unit="h")),
         metavar="SECONDS",
-        help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history also "
-        "ends by --history-age and --history-size.  [default: never]",
+        help="Compact history that is older than this, such as 5min. This is like etcd's "
+        "--auto-compaction-retention, except that --history-age and --history-size also limit the history.  "
+        "[default: never]",
     ),
     _option(
         "--history-age",
         type=Seconds(min=0, usual=Usual(from_s=60, meant_unit="h")),
         metavar="SECONDS",
-        help="Keep changes this long for watches and reads at a revision, also over restarts, unless they are "
-        f"compacted or exceed --history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
+        help="How long to keep past changes for watches and for reads at an earlier revision. The history "
+        "survives restarts. Changes are discarded sooner if you compact them or if they exceed "
+        f"--history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
     ),
     _option(
         "--history-size",
         type=Size(),
-        help="The most memory for past changes, which are also in each snapshot.  It allows one change for each 2 "
-        f"KiB.  [default: {HISTORY_SIZE_DEFAULT >> 20}MiB, or 1/{MEMORY_PER_HISTORY} of the memory limit if that is "
-        "less]",
+        help="The maximum memory for past changes, which are also stored in each snapshot. The history holds at "
+        f"most one change per 2 KiB of this size.  [default: {HISTORY_SIZE_DEFAULT >> 20}MiB, or "
+        f"1/{MEMORY_PER_HISTORY} of the memory limit if that is less]",
     ),
     _option(
         "--snapshot-count",
         type=click.IntRange(min=0),
         metavar="N",
-        help="Write a snapshot and shorten the log after N entries, or 64 MiB, once they have half the size of the "
-        f"last snapshot.  [default: {RaftTiming().snapshot_entries}]",
+        help="Write a snapshot and shorten the log after N entries or 64 MiB of entries. The server also waits "
+        "until those entries are half as large as the last snapshot, so that a large store is not rewritten "
+        f"too often.  [default: {RaftTiming().snapshot_entries}]",
     ),
     _option(
         "--backup-to",
         type=LOCATION,
         metavar="DIR|URL",
-        help="Back up to this folder, which all servers share, to s3://BUCKET/PREFIX or to gs://BUCKET/PREFIX.  A "
-        "bucket needs the extra s3, and takes its credentials from QUORATE_BUCKET_*, or else AWS_* or GOOGLE_*.",
+        help="Where to store backups: a folder that all servers share, s3://BUCKET/PREFIX or gs://BUCKET/PREFIX. "
+        "For a bucket, you need to install the extra s3. The credentials are read from QUORATE_BUCKET_*, or "
+        "otherwise from AWS_* or GOOGLE_*.",
     ),
     _option(
         "--ship-every",
         type=Seconds(min=0, usual=Usual(ms_step=50)),
         show_default="1s",
         metavar="SECONDS",
-        help="Send the latest changes to --backup-to at this interval.  The loss of all disks costs about so much.",
+        help="Send the latest changes to --backup-to at this interval. If you lose all disks, you lose the writes "
+        "of about one interval.",
     ),
     _option(
         "--backup-every",
         type=Seconds(min=0, usual=USUAL_BACKUP_INTERVAL),
         show_default="5min",
         metavar="SECONDS",
-        help="Back up at this interval, if the store has changed.",
+        help="Write a full backup at this interval, if the store has changed.",
     ),
     _option(
         "--backup-keep",
         type=click.IntRange(min=1),
         metavar="N",
-        help=f"Keep the N latest backups at --backup-to, whatever their age.  [default: {DEFAULTS.backup_keep}]",
+        help=f"Keep the N latest backups at --backup-to, however old they are.  [default: {DEFAULTS.backup_keep}]",
     ),
     _option(
         "--backup-retain",
         type=Seconds(min=0, usual=_USUAL_RETENTION),
         metavar="SECONDS",
-        help="Keep the changes of this time at --backup-to, and a backup of each day.  With 0, keep only what "
-        "--backup-keep reaches.  [default: 7d, or 0 if --backup-keep is given]",
+        help="How long to keep all changes and one backup per day at --backup-to. With 0, you can restore only as "
+        "far back as the backups of --backup-keep.  [default: 7d, or 0 if --backup-keep is given]",
     ),
     KeySetting(
         ["--backup-key"],
         envvar=environment("--backup-key"),
         type=FILE,
-        help="Encrypt all data at --backup-to with this key from `keys generate`, once every server has it.  Without "
-        "a file, QUORATE_BACKUP_KEY_TEXT may hold the key itself.  It needs the extra s3.",
+        help="Encrypt all data at --backup-to with this key file from `keys generate`. Encryption begins once "
+        "every server has the key. Instead of using a file, you can put the key itself in "
+        "QUORATE_BACKUP_KEY_TEXT. You need to install the extra s3.",
     ),
     KeySetting(
         ["--old-backup-key"],
         envvar=environment("--old-backup-key"),
         type=FILE,
-        help="The key that --backup-key replaces, until every server has the new one.  Or QUORATE_OLD_BACKUP_KEY_TEXT.",
+        help="The previous backup key. When you change --backup-key, give the old key here until every server has "
+        "the new key. You can also put the key itself in QUORATE_OLD_BACKUP_KEY_TEXT.",
     ),
     _option(
-        "--restore-plain", is_flag=True, help="Let founders with --backup-key restore files that are not encrypted."
+        "--restore-plain",
+        is_flag=True,
+        help="Allow the servers of a new cluster to restore unencrypted files even though they have a --backup-key.",
     ),
     _option(
         "--auto-recover",
         is_flag=True,
-        help="Restore the cluster from --backup-to when its majority is lost and --bootstrap-expect servers run.  The "
-        "risk is a majority that still runs, but reaches neither the target nor these servers: it serves beside the "
-        "restored cluster until it reaches one of them.",
+        help="Restore the cluster from --backup-to automatically when its majority is lost and at least "
+        "--bootstrap-expect servers are running. This has a risk: the old majority may still be running, cut "
+        "off from both the backup target and these servers. Both clusters then serve clients until the old "
+        "majority reaches the target or these servers again.",
     ),
     _option(
         "--event-handler",
@@ -348,16 +382,21 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=Line(),
         multiple=True,
         metavar="[FILTER=]COMMAND",
-        help="Run COMMAND on events, such as member-failed=/bin/alert or user:deploy='sh deploy.sh'; without FILTER, "
-        "on all events.  Can be given several times (in the environment: one per line).",
+        help="Run COMMAND for each event that matches FILTER, as in member-failed=/bin/alert or user:deploy='sh "
+        "deploy.sh'. Without FILTER, the command runs for all events. Can be repeated. In the environment "
+        "variable, write one handler per line.",
     ),
-    _option("--replay", is_flag=True, help="When joining, also receive the latest user events from before."),
+    _option(
+        "--replay",
+        is_flag=True,
+        help="When the server joins, also receive the recent user events that were sent before it joined.",
+    ),
     _option(
         "--app",
         type=NON_EMPTY,
         metavar="MODULE:CLASS",
-        help="Run this state machine instead of the key-value store: a class with the methods of "
-        "quorate.StateMachine.  It must be the same on every server.",
+        help="Run this state machine instead of the key-value store. The class needs the methods of "
+        "quorate.StateMachine, and must be the same on every server.",
     ),
     _option(
         "--log-level",
@@ -365,7 +404,12 @@ _OPTIONS: Final[list[click.Parameter]] = [
         show_default=True,
         help="Log messages of this level and above.",
     ),
-    _option("--log-format", type=Choice(FORMATS), show_default=True, help="json: one object per line."),
+    _option(
+        "--log-format",
+        type=Choice(FORMATS),
+        show_default=True,
+        help="The format of the log. With json, each message is one object on its own line.",
+    ),
     _option("--fault-hooks", is_flag=True, hidden=True),
 ]
 
@@ -437,8 +481,8 @@ def environment_warnings(config: NodeConfig, context: click.Context | None = Non
     for variable, near in unknown.items():
         if is_alone and near in (environment("--peer"), environment("--config")):
             raise ConfigError(
-                f"{variable} is not a setting: did you mean {near}? Without a peer this server would start a new "
-                "cluster; if it should, give --bootstrap-expect 1"
+                f"{variable} is not a setting: did you mean {near}? Without a peer, this server would start a new "
+                "cluster. If that is what you want, add --bootstrap-expect 1"
             )
     context = context or click.get_current_context(silent=True)
     return [

@@ -39,7 +39,10 @@ def _configure(at_end: ExitStack) -> None:
         return
     # The exporter's HTTP client would quote such a header, with its secret.
     if any(re.search(r"[^\t -~\xa0-\xff]", unquote(one).strip()) for one in (_otlp("HEADERS") or "").split(",")):
-        _log.warning("no traces: OTEL_EXPORTER_OTLP_HEADERS has a character that no header can have, as a line end")
+        _log.warning(
+            "no traces: OTEL_EXPORTER_OTLP_HEADERS contains a character that is not allowed in a header, such as a "
+            "line break"
+        )
         return
     protocol = _otlp("PROTOCOL") or "http/protobuf"
     try:
@@ -51,10 +54,12 @@ def _configure(at_end: ExitStack) -> None:
             "(pip install opentelemetry-exporter-otlp-proto-http opentelemetry-sdk)"
         )
     except KeyError as error:
-        _log.warning("no traces: the exporter %s is not installed; the extra otel has OTLP by http/protobuf", error)
+        _log.warning(
+            "no traces: the exporter %s is not installed. The extra otel provides only OTLP over http/protobuf", error
+        )
     except Exception as error:
         _log.warning(
-            "no traces: OpenTelemetry refuses its settings; check the variables OTEL_*: %s", describe_error(error)
+            "no traces: OpenTelemetry rejected its settings. Check the OTEL_* variables: %s", describe_error(error)
         )
     else:
         _log.info("traces are exported: %s", wanted)
@@ -87,4 +92,4 @@ def _flush(shut_down: Callable[[], object]) -> None:
     thread.start()
     thread.join(FLUSH_S)
     if thread.is_alive():
-        _log.warning("the collector has not answered within %g s: the last spans are lost", FLUSH_S)
+        _log.warning("the collector did not answer within %g s, so the last spans are lost", FLUSH_S)

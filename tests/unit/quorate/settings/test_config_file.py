@@ -56,7 +56,7 @@ def refused(play: Play, file: Path, content: str, *command: str) -> str:
         ("dead-server-timeout = true", "dead-server-timeout takes seconds, or text such as '5min', not true"),
         ("tag.voter = true", "tag.voter takes text or a whole number, not true"),
         ("tag.version = 1.10", "tag.version takes text or a whole number, not 1.1"),
-        ("client = 3", "client is a table of options, write [client]"),
+        ("client = 3", "client must be a table of options. Write [client] above those options"),
     ],
 )
 def test_a_value_of_the_wrong_type_is_refused(play: Play, tmp_path: Path, content: str, line: str) -> None:
@@ -82,7 +82,10 @@ def test_a_wrong_type_under_client_is_refused_with_its_table(
 @pytest.mark.parametrize(
     ("content", "line"),
     [
-        (f"dead-server-timeout = 1{'0' * 400}", "dead-server-timeout is too large a number: TOML's have 64 bits"),
+        (
+            f"dead-server-timeout = 1{'0' * 400}",
+            "dead-server-timeout is too large a number, because TOML's integers have only 64 bits",
+        ),
         (f"name = 0x1{'0' * 9_000}", "name takes text, not a number"),
         ('key = "a\\u0000b"', r"key has a NUL character in it: 'a\x00b'"),
     ],
@@ -96,7 +99,7 @@ def test_hidden_options_are_not_offered(play: Play, tmp_path: Path) -> None:
     """A key that is like no other is answered with what `--help` shows; one that tests set goes on being known."""
     known = refused(play, tmp_path / "q.toml", "zzz = 1", "start")
 
-    assert known.startswith("unknown key 'zzz': known are advertise, app, ")
+    assert known.startswith("unknown key 'zzz': the known keys are advertise, app, ")
     assert "fault-hooks" not in known
     assert "fault-hooks" not in refused(play, tmp_path / "q.toml", "zzz = 1", "status")
     assert "fault-hooks" not in refused(play, tmp_path / "q.toml", "fault-hook = 1", "start")

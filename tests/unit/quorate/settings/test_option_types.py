@@ -188,7 +188,7 @@ def test_a_client_warns_of_a_misspelt_variable(play: Play) -> None:
     )
 
     assert result.exit_code == 0
-    assert result.stderr == "QUORATE_ADRESS is not used: did you mean QUORATE_ADDRESS?\n"
+    assert result.stderr == "QUORATE_ADRESS is not a setting, and is ignored. Did you mean QUORATE_ADDRESS?\n"
 
 
 def test_a_client_takes_no_variable_of_backups_for_a_misspelt_one(play: Play) -> None:
@@ -206,7 +206,9 @@ def test_a_folder_with_quotes_in_its_name_is_used_and_reported(
     with caplog.at_level(logging.WARNING, "quorate"):
         assert play.run("start", env={"QUORATE_DATA_DIR": '"shop"', "QUORATE_NAME": "'one'"}).exit_code == 0
     assert (started[0].data_dir, started[0].name) == (Path('"shop"'), "one")
-    assert caplog.messages == ["""--data-dir '"shop"' is used as it is typed, since that exists"""]
+    assert caplog.messages == [
+        """--data-dir '"shop"' is used exactly as you typed it, because a path with that name exists"""
+    ]
 
 
 def test_a_wrong_value_is_named_with_its_origin(play: Play, started: list[NodeConfig]) -> None:

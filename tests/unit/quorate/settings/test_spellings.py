@@ -124,7 +124,7 @@ def test_a_folder_with_data_opens_under_its_odd_name(way, key):
 @pytest.mark.parametrize(
     ("variables", "line"),
     [
-        ({"QUORATE_PEER": "a", "QUORATE_BIND": ADDRESS}, r"usual 7946, or 7001 .*QUORATE_PEER"),
+        ({"QUORATE_PEER": "a", "QUORATE_BIND": ADDRESS}, r"default 7946 or 7001 .*QUORATE_PEER"),
         ({"QUORATE_PEER": "a 7946"}, "--peer 7946"),
         ({"QUORATE_PEER": "none"}, "--peer none"),
         ({"QUORATE_PEER": ","}, "--peer"),

@@ -21,7 +21,7 @@ def incarnation(text: str) -> str:
 
 @click.group(cls=Group, no_args_is_help=True)
 def actors() -> None:
-    """Show the actors of a server, and restart one."""
+    """Inspect or restart the actors of a server."""
 
 
 @actors.command("list")
@@ -42,7 +42,10 @@ def tree(remote: Remote) -> None:
 @click.argument("target", type=Text(incarnation), metavar="NAME@INCARNATION")
 @remote_command()
 def kill(remote: Remote, target: str) -> None:
-    """Kill an actor.  Its supervisor starts the next incarnation."""
+    """Kill an actor, so that its supervisor restarts it.
+
+    Give the name and the incarnation as 'actors list' shows them, such as raft@1.
+    """
     remote.show(remote.ask("actors.kill", {"target": target}), lambda value: str(value["result"]))
 
 

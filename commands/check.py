@@ -53,20 +53,23 @@ class CannotCheckError(QuorateError):
 
 @click.command()
 @click.argument("path", metavar="DIR|FILE|URL", type=InputLocation(exists=True, allow_dash=True))
-@click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
+@click.option(
+    "--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="The output format. Use json for scripts."
+)
 @backup_key_option
 def check(path: str | Bucket, form: str, backup_key: BackupKey | None) -> None:
-    """Check a stopped server's data directory, a backup or a target for damage.
+    """Check a data directory, a backup or a backup target for damage.
 
-    It checks all checksums, the order of the log, and whether the files belong together, and prints one line per error.
-    The exit code is 0 if there is none, 1 if there are some, and 2 if DIR cannot be checked, because it is not a data
-    directory or a running server uses it.
+    For the data directory of a stopped server, the command checks all checksums, the order of the log, and whether
+    the files belong together. It prints one line per error.
 
-    A backup FILE (- for stdin) is read to its end, without a server.  The exit code is 0 if it is whole, 1 if it is
-    damaged, and 2 if it cannot be read or is no backup.
+    For a backup file (- for stdin), the command reads the whole file. You do not need a server for this.
 
-    Of a target, the folder or s3://BUCKET/PREFIX of --backup-to, it reads every backup and the log, and shows which
-    times can be restored.  The exit code is 1 if a part is damaged or missing, and 2 if the target cannot be read.
+    For a backup target, which is the folder or the s3://BUCKET/PREFIX of --backup-to, the command reads every
+    backup and the log of changes. It shows which times you can restore.
+
+    The exit code is 0 if everything is intact, and 1 if something is damaged or missing. It is 2 if the check was
+    not possible: the path cannot be read, it is not a data directory or a backup, or a running server is using it.
     """
     try:
         if isinstance(path, Bucket):
@@ -103,7 +106,7 @@ def _check_target(target: Target, form: str) -> None:
     result = asyncio.run(inspect(target, scratch_file, lease.shipped if lease else 0))
     result.findings += [gone] if gone else []
     if not (result.backups or result.segments or result.findings):
-        raise CannotCheckError(f"{target} has no backup: check the name")
+        raise CannotCheckError(f"there is no backup in {target}. Check the name")
     if form == "json":
         say_json({"target": str(target), **to_builtins(result)}, indent=2)
     else:
@@ -111,7 +114,10 @@ def _check_target(target: Target, form: str) -> None:
         for line in (*(result.findings or [sound]), *map(_span_text, result.spans), *result.notes):
             say(escaped(line))
     if result.findings:
-        raise QuorateError(f"{target} is damaged. Put good copies there, or restore one of the times that are shown")
+        raise QuorateError(
+            f"{target} is damaged. Replace the affected files with good copies, or restore one of the times that are "
+            "shown"
+        )
 
 
 def _span_text(span: Span) -> str:
@@ -125,7 +131,7 @@ def _check_backup(
     from commands.backups.backup import report_of, summary, warn_of_marks
 
     if path == STDIO and sys.stdin is None:
-        raise CannotCheckError("stdin is closed: name the file of the backup")
+        raise CannotCheckError("stdin is closed. Give the path of the backup file instead")
     name = "stdin" if path == STDIO else path
     try:
         with opened() as file:
@@ -155,8 +161,8 @@ def _check_directory(directory: Path, form: str) -> None:
         say_lines(_text(directory, result))
     if result.findings:
         raise QuorateError(
-            f"{directory} is damaged. Move it away, and start the server again with --peer HOST:PORT of a running "
-            "server: it gets all data from the others"
+            f"{directory} is damaged. Move the directory away, and start the server again with --peer HOST:PORT of a "
+            "running server. It will then get all data from the other servers"
         )
 
 

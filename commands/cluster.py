@@ -45,7 +45,7 @@ folder_option = click.option(
     type=FOLDER,
     default=LOCAL_CLUSTER,
     show_default=True,
-    help="The folder of the cluster, with the data and the logs of its servers.",
+    help="The folder that holds the data and the logs of the cluster's servers.",
 )
 
 
@@ -53,8 +53,9 @@ folder_option = click.option(
 def cluster() -> None:
     """Run a cluster on this machine, one process per server.
 
-    Server N, counted from 0, uses port P + 10·N, where P is --base-port.  HTTP uses the next port, the console the
-    three after that, and etcd's API the one after those.
+    The servers are numbered from 0. Server 0 uses --base-port, and each further server uses a port that is 10
+    higher. If a server uses port 7946, its HTTP port is 7947, its console uses 7948 to 7950, and etcd's API uses
+    7951.
     """
 
 
@@ -64,9 +65,18 @@ def cluster() -> None:
 @click.option("--base-port", type=click.IntRange(1), help=f"The port of server 0.  [default: {DEFAULT_PORT}]")
 @click.option("--monitor/--no-monitor", default=None, help="Give each server an aiomonitor console.")
 @click.option("--etcd/--no-etcd", default=None, help="Let each server serve etcd's API.")
-@click.option("--max-voters", type=click.IntRange(1), help=f"As for 'start'.  [default: {VOTERS_MAX_DEFAULT}]")
+@click.option(
+    "--max-voters",
+    type=click.IntRange(1),
+    help=f"The maximum number of servers that vote in Raft.  [default: {VOTERS_MAX_DEFAULT}]",
+)
 @click.option("--key", cls=KeySetting, type=FILE, envvar=environment("--key"), help="The key file of the cluster.")
-@click.option("--app", type=NON_EMPTY, metavar="MODULE:CLASS", help="The state machine, as for 'start'.")
+@click.option(
+    "--app",
+    type=NON_EMPTY,
+    metavar="MODULE:CLASS",
+    help="Run this state machine instead of the key-value store, as with 'start'.",
+)
 @click.option("--log-level", type=Choice(LEVELS), help="The log level of the servers.  [default: info]")
 @click.option(
     "--timeout",
@@ -98,7 +108,7 @@ def up(count: int | None, folder: Path, timeout: float, form: str, key: Path | N
 @cluster.command()
 @folder_option
 def down(folder: Path) -> None:
-    """Stop all servers of the cluster.  Their data stays, and 'up' starts them again."""
+    """Stop all servers of the cluster. Their data is kept, so you can start them again with 'cluster up'."""
     with LocalCluster(folder).locked() as local:
         stopped = local.down()
     say(f"stopped {_names(stopped)}" if stopped else "no server was running", err=True)
@@ -125,7 +135,7 @@ def kill(server: str, folder: Path) -> None:
 @click.argument("server")
 @folder_option
 def pause(server: str, folder: Path) -> None:
-    """Pause a server with SIGSTOP.  'resume' lets it go on."""
+    """Pause a server with SIGSTOP. Use 'cluster resume' to let it continue."""
     _signal(folder, server, signal.SIGSTOP, "paused")
 
 
@@ -133,18 +143,19 @@ def pause(server: str, folder: Path) -> None:
 @click.argument("server")
 @folder_option
 def resume(server: str, folder: Path) -> None:
-    """Let a paused server go on."""
+    """Let a paused server continue."""
     _signal(folder, server, signal.SIGCONT, "resumed")
 
 
 @cluster.command()
 @click.argument("servers", metavar="A,B")
-@click.option("--one-way", is_flag=True, help="Lose only what A sends to B.")
+@click.option("--one-way", is_flag=True, help="Drop only the messages that A sends to B.")
 @folder_option
 def partition(servers: str, one_way: bool, folder: Path) -> None:
     """Cut the link between the servers A and B.
 
-    Each side can be several servers, joined by '+': 0,1+2.
+    To put several servers on one side, join them with '+'. For example, 0,1+2 cuts server 0 off from servers 1 and
+    2.
     """
     local = LocalCluster(folder).read()
     sides = [[_server(local, name) for name in side.split("+")] for side in servers.split(",")]
@@ -170,7 +181,11 @@ def heal(folder: Path) -> None:
     say(f"healed {_names(running)}", err=True)
     paused = [server for server in local.servers if server.state == "paused"]
     if paused:
-        say(f"not healed, because paused: {_names(paused)}; heal again after 'cluster resume'", err=True)
+        say(
+            f"cannot heal the links of paused servers: {_names(paused)}. Run 'cluster resume', and then 'cluster "
+            "heal' again",
+            err=True,
+        )
 
 
 def _signal(folder: Path, server: str, number: signal.Signals, done: str) -> None:
@@ -201,7 +216,7 @@ def _server(local: LocalCluster, text: str) -> LocalServer:
 
 def _set_fault(local: LocalCluster, server: LocalServer, op: str, arguments: Mapping[str, Any]) -> None:
     if server.state != "running":
-        raise LocalClusterError(f"{server.name} is {server.state}: only a running server can cut its links")
+        raise LocalClusterError(f"{server.name} is {server.state}, and only a running server can cut its links")
     with OneServerClient(server.address, key=_key_of(local), timeout_s=2.0) as client:
         client.call(op, arguments)
 
@@ -294,8 +309,8 @@ def wait_until_ready(local: LocalCluster, reader: StatusReader, voters: int, tim
             if time.monotonic() > deadline:
                 error = next((f" ({name}: {error})" for name, error in reader.errors.items()), "")
                 raise LocalClusterError(
-                    f"the cluster is not ready after {timeout_s:g} s: {reason}{error}; its servers go on trying, "
-                    f"and their logs are in {local.folder}"
+                    f"the cluster is not ready after {timeout_s:g} s: {reason}{error}. The servers keep trying, and "
+                    f"their logs are in {local.folder}"
                 )
             if reason != shown:
                 overwrite(f"waiting: {reason}")
@@ -310,7 +325,7 @@ def _status(local: LocalCluster, reader: StatusReader, server: LocalServer) -> M
     """The answer of a server.  Raises for a problem that does not go away by waiting."""
     if server.state == "stopped":
         log = last_lines(local.log(server), server.log_from)
-        raise LocalClusterError(f"{server.name} ended; its log says:\n{log}")
+        raise LocalClusterError(f"{server.name} exited; its log says:\n{log}")
     status = reader.read(server)
     error = reader.errors.get(server.name)
     if isinstance(error, TurnedAway):
@@ -337,7 +352,7 @@ def why_not_ready(statuses: Sequence[Mapping[str, Any] | None], voters: int) -> 
     if any(not leader for leader, _ in leaders):
         return "no leader yet"
     if len(leaders) > 1:
-        return "the servers do not name the same leader yet"
+        return "the servers do not agree on a leader yet"
     alive = min(status["members"].get("alive", 0) for status in answers)
     if alive < count:
         return f"{alive} of {counted(count, 'member')} alive"
@@ -356,6 +371,7 @@ def _why_apart(clusters: Mapping[str, str]) -> str:
         return "the servers have not joined one cluster yet"
     named = " and ".join(f"{name} is in cluster {cluster}" for name, cluster in several[:2])
     return (
-        f"{named}, and clusters never merge. If the folder of server 0 was emptied, it has started a new cluster: stop "
-        "it with 'cluster kill 0', empty its folder again, and run 'start' on it once, with --peer of another server"
+        f"{named}, and clusters never merge. If you emptied the folder of server 0, that server has started a new "
+        "cluster. Stop it with 'cluster kill 0', empty its folder again, and run 'start' on that folder once with "
+        "--peer set to another server"
     )

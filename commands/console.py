@@ -22,7 +22,7 @@ CONSOLE_HOST: Final = "127.0.0.1"
     cls=Setting,
     type=click.IntRange(1, 65_533),
     envvar=environment("--monitor-port"),
-    help="The first of the console's three ports.  If it is left out, the server at --address is asked for it.",
+    help="The first of the console's three ports. By default, the command asks the server at --address for the port.",
 )
 @remote_command()
 def console(remote: Remote, monitor_port: int | None) -> None:
@@ -42,11 +42,14 @@ def console(remote: Remote, monitor_port: int | None) -> None:
         socket.create_connection((CONSOLE_HOST, port + 1), timeout=2.0).close()
     except OSError as error:
         raise UnreachableError(
-            f"no console at {CONSOLE_HOST}:{port} ({error.strerror or error}): start the server with --monitor-port"
+            f"cannot reach a console at {CONSOLE_HOST}:{port} ({error.strerror or error}). Start the server with "
+            "--monitor-port"
         ) from None
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         # aiomonitor's client would wait for ever for the size of the terminal.
-        raise QuorateError("the console needs a terminal; scripts can use 'actors', 'members' and 'raft'")
+        raise QuorateError(
+            "the console needs a terminal. In a script, use the commands 'actors', 'members' and 'raft' instead"
+        )
     from aiomonitor.cli import monitor_client
 
     monitor_client(CONSOLE_HOST, port)

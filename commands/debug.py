@@ -59,10 +59,10 @@ def debug() -> None:
 @click.argument("file", type=OUTPUT_PATH, metavar="FILE.tar.gz")
 @remote_command()
 def bundle(remote: Remote, file: str) -> None:
-    """Collect the reports and last log lines of all servers in FILE.tar.gz (- for stdout).
+    """Collect the reports and recent logs of all servers in an archive.
 
-    If a server does not answer, the archive says why.  It holds no keys, values, tokens or key files of the cluster.
-    An existing file is replaced.
+    The archive is written to FILE.tar.gz (- for stdout), and replaces an existing file. It contains none of the
+    cluster's keys, values, tokens or key files. If a server does not answer, the archive records why.
     """
     answers: dict[str, dict[str, Any]] = {}
     with remote.client():
@@ -128,7 +128,7 @@ def _log(client: Any) -> Iterator[dict[str, Any]]:
 def _others(reached: dict[str, Any], own_id: str) -> list[dict[str, Any]]:
     members = [row for row in reached.get("members.json") or () if row["id"] != own_id and row["status"] != "left"]
     if len(members) >= SERVERS_MAX:
-        say(f"{len(members)} other servers: the first {SERVERS_MAX - 1} are asked", err=True)
+        say(f"there are {len(members)} other servers, so only the first {SERVERS_MAX - 1} are included", err=True)
     return members[: SERVERS_MAX - 1]
 
 

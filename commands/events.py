@@ -24,10 +24,10 @@ PING: Final = "_quorate_ping"
 """A query that every member acknowledges, and that runs no event handler."""
 
 TIPS: Final = (
-    "A member that is missing here but alive in 'members' is busy, paused, or cut off from this server alone:",
-    "  run this again with --address of another server, to see whether that one reaches the member;",
-    "  run 'members --why NAME' to see what others know of it, and 'rtt NAME' to see how slow its network is;",
-    "  soon 'members' shows it as suspect, and then as failed, unless it answers again.",
+    "If a member is missing here but alive in 'members', it is busy, paused, or cut off from only this server.",
+    "  Run this command with the --address of another server, to see whether that server reaches the member.",
+    "  Run 'members --why NAME' to see what others know about the member, and 'rtt NAME' to see its network delay.",
+    "  Unless the member answers again, 'members' will soon show it as suspect, and then as failed.",
 )
 
 
@@ -43,11 +43,11 @@ def event() -> None:
     "--coalesce/--no-coalesce",
     default=True,
     show_default=True,
-    help="Whether an event handler may skip events that a newer one of the same name follows at once.",
+    help="Allow event handlers to skip this event if a newer event with the same name follows immediately.",
 )
 @remote_command()
 def send(remote: Remote, name: str, payload: str, coalesce: bool) -> None:
-    """Send a user event to all members.  NAME and PAYLOAD may have 512 bytes together."""
+    """Send a user event to all members. NAME and PAYLOAD together can be up to 512 bytes long."""
     answer = remote.ask("event.send", {"name": name, "payload": payload.encode(), "coalesce": coalesce})
     remote.show(answer, lambda value: f"event {name!r} sent (Lamport time {value['ltime']})")
 
@@ -59,15 +59,16 @@ def send(remote: Remote, name: str, payload: str, coalesce: bool) -> None:
     type=NON_EMPTY,
     multiple=True,
     metavar="NAME",
-    help="Show only events of this name or kind, such as member-failed, user or query.  Can be given several times.",
+    help="Show only events with this name or of this kind, such as member-failed, user or query. Can be repeated.",
 )
-@click.option("--recent", is_flag=True, help="Begin with the latest events that the server has kept.")
+@click.option("--recent", is_flag=True, help="First show the recent events that the server still has.")
 @remote_command()
 def watch(remote: Remote, names: tuple[str, ...], recent: bool) -> None:
-    """Show events as they happen, until interrupted.
+    """Show events as they happen.
 
-    Events are members that join, change, fail and leave, user events, and queries.  With json and jsonl, each line is
-    an object.  The command also ends when the server does.
+    You see user events, queries, and an event whenever a member joins, changes, fails or leaves. With --format json
+    or jsonl, each event is printed as one object per line. The command runs until you interrupt it or the server
+    stops.
     """
     for row in follow(remote, "event.watch", {"recent": recent}, "events"):
         if row["event"] == RESTART:
@@ -85,7 +86,7 @@ def watch(remote: Remote, names: tuple[str, ...], recent: bool) -> None:
     type=TEXT,
     multiple=True,
     metavar="NAME",
-    help="Ask only this member, by its name or id.  Can be given several times.",
+    help="Ask only the member with this name or id. Can be repeated.",
 )
 @click.option(
     "--tag",
@@ -95,13 +96,13 @@ def watch(remote: Remote, names: tuple[str, ...], recent: bool) -> None:
     metavar="K=RE",
     help="Ask only members whose tag K matches the regular expression RE.",
 )
-@click.option("--no-ack", is_flag=True, help="Ask for no acknowledgements, and show only responses.")
+@click.option("--no-ack", is_flag=True, help="Do not ask for acknowledgements, and show only responses.")
 @click.option(
     "--relay-factor",
     type=click.IntRange(0, 8),
     default=0,
     show_default=True,
-    help="Send each reply through this many other members as well.",
+    help="Also relay each reply through this many other members.",
 )
 @remote_command()
 def query(
@@ -115,8 +116,8 @@ def query(
 ) -> None:
     """Send a query to all or some members, and show their replies.
 
-    The command ends when all have replied, or after --timeout.  Without --timeout it waits for as long as gossip needs
-    to reach all members: 0.8 s to 10 s, depending on the profile and the size of the cluster.
+    The command exits when all members have replied, or after --timeout. By default, it waits as long as gossip
+    needs to reach all members. That takes 0.8 s to 10 s, depending on the profile and the size of the cluster.
     """
     wanted = {
         "name": name,
@@ -140,10 +141,10 @@ def query(
 
 
 @click.command()
-@click.option("--verbose", is_flag=True, help="Show each acknowledgement, and the times.")
+@click.option("--verbose", is_flag=True, help="Show each acknowledgement, and how long the query took.")
 @remote_command()
 def reachability(remote: Remote, verbose: bool) -> None:
-    """Test whether all live members can be reached.  The exit code is 1 if one cannot."""
+    """Test whether all live members can be reached. The exit code is 1 if a member cannot be reached."""
     members = _patient(remote).ask("members")
     live = [member for member in members if member["status"] not in ("failed", "left")]
     began = time.monotonic()

@@ -33,17 +33,33 @@ HOME: Final = "/var/lib/quorate"
 
 
 @click.command("install-service")
-@click.option("--bind", type=HOST_PORT, metavar="HOST:PORT", help="As for 'start'.")
-@click.option("--advertise", type=HOST_PORT, metavar="HOST:PORT", help="As for 'start'.")
-@click.option("--peer", "peers", type=HOST_PORT, multiple=True, metavar="HOST:PORT", help="As for 'start'.")
-@click.option("--bootstrap-expect", type=int, metavar="N", help="As for 'start'.")
+@click.option("--bind", type=HOST_PORT, metavar="HOST:PORT", help="The address to listen on, as for 'start'.")
+@click.option(
+    "--advertise",
+    type=HOST_PORT,
+    metavar="HOST:PORT",
+    help="The address at which others reach this server, as for 'start'.",
+)
+@click.option(
+    "--peer",
+    "peers",
+    type=HOST_PORT,
+    multiple=True,
+    metavar="HOST:PORT",
+    help="The address of a server to join. Can be repeated.",
+)
+@click.option(
+    "--bootstrap-expect", type=int, metavar="N", help="Start a new cluster of at least N servers, as for 'start'."
+)
 @click.option("--key", "key_file", type=FILE, help=f"The key file of the cluster.  It is copied to {KEY}.")
 def install_service(**options: Any) -> None:
-    """Set up a systemd service.  Run it as root.
+    """Set up a systemd service.
 
-    It makes the user quorate, the units quorate.service and quorate-backup.service, and /etc/quorate/quorate.toml with
-    these options and comments on others.  It starts nothing.  Run again, it renews the units and keeps the
-    configuration.
+    Run this command as root. It creates the user quorate, the units quorate.service and quorate-backup.service, and
+    the file /etc/quorate/quorate.toml. That file contains the options that you give here, and comments on other
+    settings.
+
+    The command does not start the service. If you run it again, it rewrites the units and keeps your configuration.
     """
     given = {name: value for name, value in options.items() if value}
     config = NodeConfig(data_dir=HOME, **given)
@@ -56,12 +72,15 @@ def install_service(**options: Any) -> None:
     try:
         for path, text in files.items():
             if path.exists() and path.read_bytes() != text.encode():
-                raise ConfigError(f"{path} exists with other content: edit it, or remove it and run this again")
+                raise ConfigError(
+                    f"{path} already exists with different content. Edit the file, or remove it and run this command "
+                    "again"
+                )
         _install(files)
     except OSError as error:
         raise QuorateError(f"cannot install the service: {error.filename}: {error.strerror}") from None
     if CONFIG in files and not config.peers:
-        say(f"{CONFIG} has no peer: this server will found a cluster of its own", err=True)
+        say(f"{CONFIG} names no peer, so this server will start a new cluster of its own", err=True)
     say("start it with: systemctl enable --now --no-block quorate")
 
 
@@ -88,7 +107,9 @@ def _install(files: dict[Path, str]) -> None:
     advice = "install Quorate and its Python where all users can read them, such as /opt/quorate"
     for path in (TOP, sys.executable, os.path.realpath(sys.executable)):
         if str(path).startswith(("/home/", "/root/", "/tmp/", "/var/tmp/")):
-            raise QuorateError(f"the unit hides {path} from the service: {advice}")
+            raise QuorateError(
+                f"the service could not read {path}, because its systemd unit hides that folder: {advice}"
+            )
     _run("is systemd installed?", "systemd-sysusers", "--inline", f"u {USER} - Quorate {HOME}")
     _run(advice, *program, "version", user=USER, group=USER, extra_groups=[])
     CONFIG.parent.mkdir(exist_ok=True)

@@ -18,8 +18,8 @@ from transport.errors import QuorateError
 def join(remote: Remote, peers: tuple[str, ...]) -> None:
     """Join a running server to a cluster.
 
-    HOST:PORT is the address of any server there.  If all servers have moved and cannot find each other, give one of
-    them the new addresses of all the others.
+    HOST:PORT is the address of any server in that cluster. If all servers have changed their addresses and cannot
+    find each other, run this command against one server and give it the new addresses of all the others.
     """
     answer = remote.ask("join", {"peers": list(peers)})
     remote.show(answer, _join_view)
@@ -30,30 +30,32 @@ def join(remote: Remote, peers: tuple[str, ...]) -> None:
 @click.command()
 @remote_command(timeout_s=30.0)
 def leave(remote: Remote) -> None:
-    """Remove a server from its cluster for good.
+    """Remove a server from its cluster permanently.
 
-    Its process ends.  Started again, it joins as a new member would.  If the server will be back, stop it with Ctrl-C
-    or SIGTERM instead.
+    The server at --address leaves the cluster, and its process exits. If you start the server again, it joins like
+    a new member. To stop a server only for a while, use Ctrl-C or SIGTERM instead.
     """
     remote.show(remote.ask("leave"), lambda _: f"the server at {remote.address} has left the cluster")
 
 
 @click.command("force-leave")
 @click.argument("name", type=NON_EMPTY)
-@click.option("--prune", is_flag=True, help="Forget the member at once, instead of showing it as left.")
+@click.option(
+    "--prune", is_flag=True, help="Remove the member from the list immediately, instead of showing it as left."
+)
 @remote_command()
 def force_leave(remote: Remote, name: str, prune: bool) -> None:
     """Remove a failed member that will not come back.
 
-    It is shown as left, and a leader takes its vote away.  A member that is alive is refused: run 'leave' on it, or
-    stop it first.
+    The member is then shown as left, and the leader takes away its vote. You cannot remove a live member in this
+    way: run 'leave' on that member, or stop it first.
     """
     answer = remote.ask("force_leave", {"name": name, "prune": prune})
     remote.show(answer, lambda value: f"{value['name']} is {'forgotten' if prune else value['status']}")
     if answer.get("keeps_vote"):
         say(
-            f"{answer['name']} keeps its vote in Raft: only a leader can take it away, and {remote.address} knows of "
-            "none. Start more servers again, or see 'recover --help' if a majority is lost for good",
+            f"{answer['name']} keeps its vote in Raft, because only a leader can remove a vote and {remote.address} "
+            "knows of no leader. Restart more servers, or see 'recover --help' if a majority is permanently lost",
             err=True,
         )
 

@@ -39,7 +39,7 @@ _DOES = {
 
 @click.group(cls=Group, no_args_is_help=True)
 def keys() -> None:
-    """Make cluster keys, and replace the key of a running cluster."""
+    """Generate keys, and replace the key of a running cluster."""
 
 
 @keys.command()
@@ -48,36 +48,43 @@ def keys() -> None:
     "--client-of",
     type=FILE,
     metavar="KEY",
-    help="Make a client's key file for the cluster with this key file.  Its holder cannot run a server.",
+    help="Generate a key file for a client of the cluster whose key file is KEY. A client's key file cannot be "
+    "used to run a server.",
 )
 @click.option(
     "--role",
     type=Choice(["read", "write", "operate"]),
-    help="With --client-of: what the client may do.  write includes read, and operate includes both.  [default: all]",
+    help="With --client-of, set what the client may do. The role write includes read, and operate includes both.  "
+    "[default: all]",
 )
 @click.option(
     "--prefix",
     "prefixes",
     type=NON_EMPTY,
     multiple=True,
-    help="With --role: the client may use only keys with this prefix.  Can be given several times.  "
-    "[default: all keys]",
+    help="With --role, limit the client to keys with this prefix. Can be repeated.  [default: all keys]",
 )
 @click.option("--text", "as_line", is_flag=True, help=f"Write the key as one line, for the variable {KEY_TEXT}.")
 def generate(
     file: Path | None, client_of: Path | None, role: Role | None, prefixes: tuple[str, ...], as_line: bool
 ) -> None:
-    """Make a cluster key or a backup key, and write it to FILE, or to stdout.
+    """Generate a cluster key or a backup key.
 
-    Only you can read FILE.  Copy it to every server, and start each with --key FILE or --backup-key FILE.
+    The key is written to FILE, which only you can read, or to stdout if you give no FILE. Copy the file to every
+    server, and start each server with --key FILE or --backup-key FILE.
     """
     if role is not None and client_of is None:
-        raise click.UsageError("--role is for a client's key file: name the cluster's key file with --client-of KEY")
+        raise click.UsageError(
+            "--role applies only to a client's key file. Add --client-of KEY, where KEY is the cluster's key file"
+        )
     if prefixes and role not in ("read", "write"):
-        raise click.UsageError("--prefix says which keys may be read or written: add --role read or --role write")
+        raise click.UsageError(
+            "--prefix limits which keys a client may read or write, so it needs --role read or --role write"
+        )
     if sum(len(prefix.encode()) + 2 for prefix in prefixes) > key_files.PREFIXES_BYTES_MAX:
         raise click.UsageError(
-            f"the prefixes have more than {key_files.PREFIXES_BYTES_MAX} bytes together: choose shorter ones"
+            f"the prefixes are longer than {key_files.PREFIXES_BYTES_MAX} bytes in total. Choose fewer or shorter "
+            "prefixes"
         )
     if client_of is None:
         text = key_files.generate()
@@ -100,10 +107,10 @@ def generate(
 @keys.command("list")
 @remote_command()
 def list_keys(remote: Remote) -> None:
-    """Show which keys the members accept, and which one they use.
+    """Show which keys the members accept, and which key they use.
 
-    Keys are shown by their fingerprints.  The exit code is 1 if a member does not answer, or has other keys than the
-    rest.
+    Keys are shown by their fingerprints. The exit code is 1 if a member does not answer, or if the members do not
+    all have the same keys.
     """
     rows = remote.ask("keys.list")
     remote.show(rows, keys_view)
@@ -114,46 +121,55 @@ def list_keys(remote: Remote) -> None:
 
 @keys.command()
 @click.argument("new_key_file", required=False, type=FILE)
-@click.option("--finish", is_flag=True, help="Refuse the old key from now on, and accept only that of --key.")
 @click.option(
-    "--force", is_flag=True, help="With --finish: do not wait for members that are down, which locks them out."
+    "--finish", is_flag=True, help="Complete the rotation, so that the servers accept only the key given with --key."
+)
+@click.option(
+    "--force", is_flag=True, help="With --finish, do not wait for members that are down. Those members are locked out."
 )
 @remote_command()
 def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool) -> None:
-    """Replace the key of a running cluster by that in NEW_KEY_FILE.
+    """Replace the key of a running cluster.
 
-    First run 'keys rotate NEW_KEY_FILE --key OLD_KEY_FILE': every server then accepts both keys, and uses the new one.
-    Then copy the new file to all servers and clients.  Finally run 'keys rotate --finish --key NEW_KEY_FILE': the
-    servers then refuse the old key.
+    First run 'keys rotate NEW_KEY_FILE --key OLD_KEY_FILE'. Every server then accepts both keys, and uses the new
+    key. Next, copy the new file to all servers and clients. Finally, run 'keys rotate --finish --key NEW_KEY_FILE',
+    after which the servers refuse the old key.
 
-    env:NAME in the place of a file names a variable with the key's text.  If a command is interrupted, run it again.
+    If a key is in an environment variable, write env:NAME instead of a file name. If a step is interrupted, run it
+    again.
     """
     if (new_key_file is None) is not finish or (force and not finish):
-        raise click.UsageError("give NEW_KEY_FILE, or --finish [--force] without one")
+        raise click.UsageError(
+            "give either NEW_KEY_FILE to begin a rotation, or --finish to complete it. --force works only with --finish"
+        )
     if remote.key_file is None:
-        raise click.UsageError("--key FILE is missing: a rotation needs the present key of the cluster")
+        raise click.UsageError("--key FILE is missing: a rotation needs the current key of the cluster")
     held = _whole_key(key_files.load(remote.key_file), remote.key_file)
     new = held if new_key_file is None else _whole_key(key_files.load(new_key_file), new_key_file)
     rotation = Rotation(new.fingerprint, Stage.SETTLED if finish else Stage.USING, time.monotonic(), force=force)
     off = _drive(remote, held, new, rotation)
     rows = remote.ask("keys.list")
     remote.show(rows, keys_view)
-    advice = "start it with --key NEW_KEY_FILE" if finish else "it gets the key when it comes back, with either file"
+    advice = (
+        "start it with --key NEW_KEY_FILE"
+        if finish
+        else "it will get the new key when you start it again, with either key file"
+    )
     for name in off:
-        say(f"{name} is off: {advice}", err=True)
+        say(f"{name} is down: {advice}", err=True)
     if not finish and all(len(row["holds"]) <= 1 for row in rows):
-        say(f"the cluster uses only {new.fingerprint} already: nothing was changed", err=True)
+        say(f"the cluster already uses only {new.fingerprint}, so nothing was changed", err=True)
     elif not finish:
         say(
-            f"both keys are accepted, and {new.fingerprint} is used. When every server and client has the new file, "
-            "run: keys rotate --finish --key NEW_KEY_FILE",
+            f"the servers now accept both keys, and use {new.fingerprint}. When every server and client has the new "
+            "file, run: keys rotate --finish --key NEW_KEY_FILE",
             err=True,
         )
 
 
 def _whole_key(key: ClusterKey, file: Path) -> ClusterKey:
     if not key.can_serve:
-        raise KeyFileError(f"{file} is a client's key file: a rotation needs that of the cluster")
+        raise KeyFileError(f"{file} is a client's key file, but a rotation needs the cluster's key file")
     return key
 
 
@@ -205,7 +221,7 @@ def keys_view(rows: Sequence[dict[str, Any]]) -> str:
 
 def differences(rows: Sequence[dict[str, Any]]) -> str:
     """How the members' keys differ, in one line; "" if they are the same."""
-    silent = [f"{row['name']} does not say ({row['error']})" for row in rows if row["error"]]
+    silent = [f"{row['name']} did not report its keys ({row['error']})" for row in rows if row["error"]]
     said = Counter((row["stage"], *row["holds"]) for row in rows if not row["error"])
     ((most, _),) = said.most_common(1) or [((), 0)]
     odd = [

@@ -74,14 +74,15 @@ revision_option = click.option(
     type=REVISION,
     default=0,
     metavar="N",
-    help="Read the store as it was at revision N; 0 is the present.",
+    help="Read the store as it was at revision N. 0 means the current revision.",
 )
 consistency_option = click.option(
     "--consistency",
     type=Choice([LINEARIZABLE, STALE]),
     default=LINEARIZABLE,
     show_default=True,
-    help="linearizable: what the cluster has now.  stale: what this server has, with its age; that needs no leader.",
+    help="With linearizable, you read the current state of the cluster. With stale, you read this server's own "
+    "copy and are told its age, which also works without a leader.",
 )
 
 
@@ -93,13 +94,18 @@ def kv() -> None:
 @kv.command()
 @click.argument("key", type=KEY)
 @click.argument("value")
-@click.option("--lease", type=LEASE, metavar="ID", help="Remove KEY when this lease ends: see 'lease grant'.")
+@click.option(
+    "--lease",
+    type=LEASE,
+    metavar="ID",
+    help="Remove KEY when this lease expires or is revoked. You get a lease from 'lease grant'.",
+)
 @remote_command()
 def put(remote: Remote, key: str, value: str, lease: int | None) -> None:
-    """Set KEY to VALUE.  If VALUE is -, it is read from stdin.
+    """Set KEY to VALUE. If VALUE is -, the value is read from stdin.
 
-    KEY can name a row of a table, as in replicated/CLASS/default/TABLE/7.  If the class cannot read the new value, the
-    value is written with a warning.
+    KEY can name a row of a table, as in replicated/CLASS/default/TABLE/7. If the class cannot read the new value,
+    you get a warning, but the value is still written.
     """
     new, rows = _new_value(value), _rows_of(remote, [key])
     key = _meant_key(remote, rows, key)
@@ -115,7 +121,7 @@ def put(remote: Remote, key: str, value: str, lease: int | None) -> None:
 def get_key(remote: Remote, key: str, revision: int, consistency: str) -> None:
     """Print the value of KEY.
 
-    A pipe or a file gets exactly its bytes.  On a terminal control characters are escaped.
+    A pipe or a file receives the exact bytes of the value. On a terminal, control characters are escaped.
 
     KEY can name a row of a table, as in replicated/CLASS/default/TABLE/7.
     """
@@ -136,16 +142,18 @@ def get_key(remote: Remote, key: str, revision: int, consistency: str) -> None:
 @kv.command("delete")
 @click.argument("key", type=PREFIX)
 @click.option("--prefix", "is_prefix", is_flag=True, help="Remove all keys that begin with KEY, if there are any.")
-@click.option("--all", "is_all", is_flag=True, help="Allow the empty prefix, which removes every key, locks too.")
+@click.option("--all", "is_all", is_flag=True, help="Allow the empty prefix, which removes every key, including locks.")
 @remote_command()
 def delete_key(remote: Remote, key: str, is_prefix: bool, is_all: bool) -> None:
     """Remove KEY.  The exit code is 1 if it does not exist."""
     if is_all and (key or not is_prefix):
-        raise click.UsageError("--all goes only with the empty prefix: leave it out, or write --prefix '' --all")
+        raise click.UsageError(
+            "--all works only with the empty prefix. Leave --all out, or write --prefix '' --all to remove every key"
+        )
     if not key and not is_prefix:
         raise click.BadParameter("a key must not be empty", param_hint="'KEY'")
     if not key and not is_all:
-        raise click.UsageError("the empty prefix would remove every key: name a prefix, or add --all")
+        raise click.UsageError("the empty prefix would remove every key. Give a prefix, or add --all if you mean that")
     if is_prefix:
         remote.show(_delete_prefix(remote, key), "deleted {deleted}; revision {revision}".format_map)
         return
@@ -175,14 +183,22 @@ def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
             except ClientError as error:
                 if not deleted:
                     raise
-                raise OutcomeUnknown("the delete has begun, but its end was not confirmed: run it again") from error
+                raise OutcomeUnknown(
+                    "the delete has begun, but the cluster did not confirm that it finished. Run the command again"
+                ) from error
             start, deleted = step.next, deleted + step.response.deleted
     return {"prefix": prefix, "deleted": deleted, "revision": step.response.header.revision}
 
 
 @kv.command("list")
 @click.argument("prefix", type=PREFIX, default="")
-@click.option("--start", type=TEXT, default="", metavar="KEY", help="Begin at KEY: the 'next' of the page before.")
+@click.option(
+    "--start",
+    type=TEXT,
+    default="",
+    metavar="KEY",
+    help="Begin the list at KEY. To get the next page, give the 'next' key of the previous page.",
+)
 @click.option(
     "--limit",
     type=click.IntRange(1, store.LIST_LIMIT_MAX),
@@ -208,16 +224,16 @@ def list_keys(
         remote.show(for_format(remote, report), _page_view)
     if page.next:
         order = "--reverse " if reverse else ""
-        say(f"there are more: {order}--start {shell_quoted(page.next)} shows them", err=True)
+        say(f"there are more keys. To see them, use {order}--start {shell_quoted(page.next)}", err=True)
 
 
 @kv.command("cas")
 @click.argument("key", type=KEY)
 @click.argument("values", nargs=-1, required=True, metavar="OLD NEW")
-@click.option("--absent", is_flag=True, help="Set KEY only if it does not exist.  Leave OLD out.")
+@click.option("--absent", is_flag=True, help="Set KEY only if it does not exist. Do not give OLD with this option.")
 @remote_command()
 def compare_and_set(remote: Remote, key: str, values: tuple[str, ...], absent: bool) -> None:
-    """Set KEY to NEW if its value is OLD.  The exit code is 1 if it is not."""
+    """Set KEY to NEW if its value is OLD. Otherwise nothing is changed, and the exit code is 1."""
     if len(values) != (1 if absent else 2):
         raise click.UsageError("write KEY OLD NEW, or --absent KEY NEW for a key that must not exist")
     old = None if absent else _bytes(values[0])
@@ -231,19 +247,22 @@ def compare_and_set(remote: Remote, key: str, values: tuple[str, ...], absent: b
 @click.argument("file", type=OPEN_INPUT)
 @remote_command()
 def transact(remote: Remote, file: BinaryIO) -> None:
-    """Run the transaction in FILE (- for stdin).  The exit code is 1 if its comparisons do not hold.
+    """Run the transaction in FILE (- for stdin).
 
-    FILE is JSON.  If every comparison in "when" holds, the operations in "then" are done, else those in "otherwise":
+    FILE contains JSON. If every comparison in "when" holds, the operations in "then" are run. If not, the
+    operations in "otherwise" are run, and the exit code is 1. This example creates the key k, or reads it if it
+    already exists:
 
     {"when": [{"key": "k", "test": "==", "revision": 0}], "then": [{"op": "put", "key": "k", "value": "v"}],
     "otherwise": [{"op": "get", "key": "k"}]}
 
-    A put can have a "lease": its key is removed when the lease of this id ends.
+    A put can also have a "lease" with the id of a lease. The key is then removed when that lease expires or is
+    revoked.
     """
     text = file.read(TXN_TEXT_BYTES_MAX + 1)
     if len(text) > TXN_TEXT_BYTES_MAX:
         raise click.UsageError(
-            f"{file.name} is larger than {TXN_TEXT_BYTES_MAX} bytes, the limit: split it into several transactions"
+            f"{file.name} is larger than the limit of {TXN_TEXT_BYTES_MAX} bytes. Split it into several transactions"
         )
     try:
         command = parse_txn(text)
@@ -265,14 +284,17 @@ def transact(remote: Remote, file: BinaryIO) -> None:
 
 @kv.command("watch")
 @click.argument("prefix", type=PREFIX)
-@click.option("--exact", is_flag=True, help="Watch only the key PREFIX itself.")
-@click.option("--after", type=REVISION, metavar="N", help="Begin after revision N, not now.")
+@click.option("--exact", is_flag=True, help="Treat PREFIX as a whole key, and watch only that key.")
+@click.option(
+    "--after", type=REVISION, metavar="N", help="Show all changes after revision N, instead of only new changes."
+)
 @remote_command()
 def watch_keys(remote: Remote, prefix: str, exact: bool, after: int | None) -> None:
-    """Show each change to the keys that begin with PREFIX, until interrupted.
+    """Show each change to the keys that begin with PREFIX.
 
-    When the server dies, the watch goes on at another one, and no change is missing.  With json and jsonl, each line is
-    an object with all changes of one command.
+    The command runs until you interrupt it. If the server dies, the watch continues on another server without
+    missing a change. With --format json or jsonl, each line is an object that contains all changes made by one
+    command.
     """
     from asyncio import run
 
@@ -289,9 +311,10 @@ async def _watch(remote: Remote, prefix: str, *, exact: bool, after: int | None)
 @click.argument("revision", type=click.IntRange(1, store.NUMBER_MAX), required=False)
 @remote_command()
 def compact(remote: Remote, revision: int | None) -> None:
-    """Drop the history before REVISION, or all of it, on every server.
+    """Discard the history before REVISION on every server.
 
-    Keys stay as they are.  Earlier revisions cannot be read any more, and watches that are far behind end.
+    Without REVISION, the whole history is discarded. The current keys and values are not affected. You can no
+    longer read earlier revisions, and watches that still need those revisions are cancelled.
     """
     from actors.etcd.store_client import etcd_result
     from storage.kv.messages.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
@@ -394,7 +417,8 @@ def _new_value(text: str) -> bytes:
     # Its length is not named: no more than this was read from stdin.
     if len(value) > store.VALUE_BYTES_MAX:
         raise click.UsageError(
-            f"the value is larger than {store.VALUE_BYTES_MAX} bytes, the limit; store a reference to it"
+            f"the value is larger than the limit of {store.VALUE_BYTES_MAX} bytes. Store the data elsewhere, and put "
+            "a reference to it here"
         )
     return value
 

@@ -146,7 +146,8 @@ class LocalCluster:
                 lock_file(lock.fileno())
             except BlockingIOError:
                 raise LocalClusterError(
-                    f"another command is changing the cluster in {self.folder}: try again when it has ended"
+                    f"another command is changing the cluster in {self.folder}. Try again when that command has "
+                    "finished"
                 ) from None
             if (self.folder / _RECORD).is_file():
                 self._load()
@@ -232,21 +233,23 @@ class LocalCluster:
         ports = [settings.base_port + PORT_STEP * index for index in range(count)]
         if ports[-1] + 1 + CONSOLE_PORTS + settings.etcd > PORT_MAX:
             raise LocalClusterError(
-                f"{counted(count, 'server')} from port {ports[0]} on would go past {PORT_MAX}: use a lower --base-port"
+                f"the ports of {counted(count, 'server')}, starting at {ports[0]}, would exceed {PORT_MAX}. Use a "
+                "lower --base-port"
             )
         if settings != self.settings and any(server.state != "stopped" for server in self.servers):
             raise LocalClusterError(
-                f"the cluster in {self.folder} runs with other options: 'cluster down' first, or leave them out"
+                f"the cluster in {self.folder} is running with different options. Run 'cluster down' first, or leave "
+                "the options out"
             )
         if self.servers and settings.base_port != self.settings.base_port:
             raise LocalClusterError(
-                f"the cluster in {self.folder} is at port {self.settings.base_port}: leave --base-port out, "
-                "or use another --data-dir"
+                f"the cluster in {self.folder} was created with base port {self.settings.base_port}, which cannot be "
+                "changed. Leave --base-port out, or use another --data-dir"
             )
         if count < len(self.servers):
             raise LocalClusterError(
-                f"the cluster in {self.folder} has {counted(len(self.servers), 'server')}: ask for at least as many, "
-                "or use another --data-dir"
+                f"the cluster in {self.folder} already has {counted(len(self.servers), 'server')}, and 'cluster up' "
+                "cannot remove servers. Ask for at least that many, or use another --data-dir"
             )
         return self.servers + [LocalServer(index, ports[index]) for index in range(len(self.servers), count)]
 
@@ -269,7 +272,7 @@ class LocalCluster:
             record = msgspec.json.decode(recorded, type=_ClusterRecord)
         except UNDECODABLE as error:
             raise LocalClusterError(
-                f"{path} cannot be read ({error}): stop its servers by hand and remove the file"
+                f"{path} cannot be read ({error}). Stop the cluster's servers by hand, and then remove the file"
             ) from None
         self.settings, self.servers = record.settings, record.servers
 
@@ -287,7 +290,7 @@ class LocalCluster:
             yield
         except OSError as error:
             raise LocalClusterError(
-                f"cannot use the folder {self.folder}: {error.strerror}; name another with --data-dir"
+                f"cannot use the folder {self.folder}: {error.strerror}. Choose another folder with --data-dir"
             ) from None
 
 

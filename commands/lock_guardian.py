@@ -113,7 +113,9 @@ class Guardian:
                 _send(process, signal.SIGKILL)
             self._wait(boot_time() + _LOOK_AGAIN_S)
         for process in self._processes():
-            print(f"warning: process {process} cannot be ended, and goes on without the lock", file=sys.stderr)
+            print(
+                f"warning: process {process} cannot be stopped, and continues to run without the lock", file=sys.stderr
+            )
 
     def _wait(self, until: float) -> None:
         """Wait until all processes have ended, the time is over, or AT_ONCE arrives."""

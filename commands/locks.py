@@ -55,9 +55,13 @@ ttl_option = click.option(
     help="If this process dies, the lock is released after this time.",
 )
 wait_option = click.option(
-    "--wait", "wait_s", type=WAIT, metavar="SECONDS", help="Give up if the lock is still taken after this time."
+    "--wait",
+    "wait_s",
+    type=WAIT,
+    metavar="SECONDS",
+    help="Give up if someone else still holds the lock after this time.",
 )
-no_wait_option = click.option("--no-wait", is_flag=True, help="Give up at once if the lock is taken.")
+no_wait_option = click.option("--no-wait", is_flag=True, help="Give up immediately if someone else holds the lock.")
 
 
 # --- lock and elect ---------------------------------------------------------------------------------------------------
@@ -92,17 +96,18 @@ class CommandUnderLock(click.Command):
 def lock(remote: Remote, name: str, command: Sequence[str], wait_s: float | None, no_wait: bool, ttl_s: float) -> None:
     """Run COMMAND while holding lock NAME.
 
-    Write: lock NAME -- COMMAND ARGUMENTS.  Without COMMAND, the lock is held until interrupted.
+    Put -- before the command, as in: lock NAME -- COMMAND ARGUMENTS. Without COMMAND, the lock is held until you
+    interrupt 'lock'.
 
     COMMAND finds the fencing token in QUORATE_LOCK_TOKEN, and the lock's name and key in QUORATE_LOCK_NAME and
-    QUORATE_LOCK_KEY.  Its exit code is also that of 'lock'.
+    QUORATE_LOCK_KEY. When COMMAND exits, 'lock' exits with the same code.
 
-    With --wait or --no-wait, the exit code is 122 if the lock is taken.  A message is printed only on a terminal, so
-    cron sends no mail from the machines that gave up.
+    If --wait or --no-wait gives up because someone else holds the lock, the exit code is 122. The message about
+    this is printed only on a terminal, so that cron sends no mail from the machines that gave up.
 
-    If the lock is lost, COMMAND gets SIGTERM, and the exit code is 1.  If 'lock' gets SIGINT, SIGTERM or SIGHUP, it
-    ends COMMAND and releases the lock.  All processes that COMMAND has started end with it, also when a signal has
-    killed it.  But when COMMAND ends by itself, those that it leaves in the background go on.
+    If the lock is lost, COMMAND gets SIGTERM, and the exit code is 1. If 'lock' gets SIGINT, SIGTERM or SIGHUP, it
+    stops COMMAND and releases the lock. In these cases, and when a signal kills COMMAND, all processes that COMMAND
+    started are stopped too. But if COMMAND exits by itself, its background processes continue to run.
     """
     value = f"process {os.getpid()} on {socket.gethostname()}"
     _run(_hold(remote, name, command, ttl_s, value, _time_for_others(wait_s, no_wait=no_wait)))
@@ -111,7 +116,12 @@ def lock(remote: Remote, name: str, command: Sequence[str], wait_s: float | None
 @click.command(cls=CommandUnderLock, context_settings={"ignore_unknown_options": True})
 @click.argument("name", type=NON_EMPTY)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--value", type=TEXT, default="", help="What others see of the winner.  [default: the host's name]")
+@click.option(
+    "--value",
+    type=TEXT,
+    default="",
+    help="The value that others see while this process is the winner.  [default: the host's name]",
+)
 @wait_option
 @no_wait_option
 @ttl_option
@@ -127,7 +137,8 @@ def elect(
 ) -> None:
     """Run COMMAND once this process is elected as NAME.
 
-    It works as 'lock' does, but others see the --value of the winner: 'kv list lock/NAME/' shows it.
+    This works like 'lock', except that the winner publishes its --value. You can see that value with 'kv list
+    lock/NAME/'.
     """
     value = value or socket.gethostname()
     _run(_hold(remote, name, command, ttl_s, value, _time_for_others(wait_s, no_wait=no_wait)))
@@ -135,7 +146,7 @@ def elect(
 
 def _time_for_others(wait_s: float | None, *, no_wait: bool) -> float | None:
     if no_wait and wait_s is not None:
-        raise click.UsageError("--wait and --no-wait exclude each other: give one of them")
+        raise click.UsageError("--wait and --no-wait cannot be used together")
     return 0 if no_wait else wait_s
 
 
@@ -175,7 +186,7 @@ async def _hold(
         require_posix("a command under a lock")
         from commands.guarded_command import run_guarded
     outcome = f"lock {name} was not acquired"
-    ended = f", and {command[0]} was ended" if command else ""
+    ended = f", and {command[0]} was stopped" if command else ""
     try:
         async with remote.cluster_client() as client:
             waiting = asyncio.create_task(_say_who_holds(client, name))
@@ -222,9 +233,9 @@ async def _held_by(client: Client, name: str) -> str:
 
 @click.group(cls=Group, no_args_is_help=True)
 def lease() -> None:
-    """Grant, keep and revoke leases.
+    """Grant, renew and revoke leases.
 
-    A key that was put with a lease is removed when the lease ends.
+    If you put a key with a lease, the key is removed when the lease expires or is revoked.
     """
 
 
@@ -232,7 +243,7 @@ def lease() -> None:
 @click.argument("ttl_s", type=TTL, metavar="SECONDS")
 @remote_command()
 def grant_lease(remote: Remote, ttl_s: float) -> None:
-    """Grant a lease of SECONDS, and print its id.  It ends after that time, unless 'lease keep' renews it."""
+    """Grant a lease, and print its id. The lease expires after SECONDS, unless you renew it with 'lease keep'."""
     leased = propose(remote, grant(round(ttl_s * 1000)), Leased)
     remote.show(lease_report(leased), lambda report: str(report["lease"]))
 
@@ -241,7 +252,7 @@ def grant_lease(remote: Remote, ttl_s: float) -> None:
 @click.argument("lease_id", type=LEASE, metavar="ID")
 @remote_command()
 def keep_lease(remote: Remote, lease_id: int) -> None:
-    """Renew lease ID, once."""
+    """Renew lease ID once."""
     remote.show(lease_report(propose(remote, renew(lease_id), Leased)), _view)
 
 
@@ -249,7 +260,7 @@ def keep_lease(remote: Remote, lease_id: int) -> None:
 @click.argument("lease_id", type=LEASE, metavar="ID")
 @remote_command()
 def revoke_lease(remote: Remote, lease_id: int) -> None:
-    """End lease ID now, and remove its keys."""
+    """Revoke lease ID, and remove its keys."""
     changed = propose(remote, revoke(lease_id), Changed)
     remote.show({"lease": lease_id, "revision": changed.revision}, lambda report: f"lease {report['lease']} has ended")
 
@@ -258,7 +269,7 @@ def revoke_lease(remote: Remote, lease_id: int) -> None:
 @click.argument("lease_id", type=LEASE, metavar="ID")
 @remote_command()
 def show_lease(remote: Remote, lease_id: int) -> None:
-    """Show when lease ID ends, and how many keys it has."""
+    """Show when lease ID expires, and how many keys it has."""
     with remote.client() as client:
         leased = result_of(client.read(lease_of(lease_id)), Leased)
     remote.show(lease_report(leased), _view)

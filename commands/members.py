@@ -60,7 +60,7 @@ class TagPatterns(Tags):
     type=Text(regex),
     multiple=True,
     metavar="REGEX",
-    help="Show only members whose name matches.",
+    help="Show only members whose name matches REGEX.",
 )
 @click.option(
     "--status",
@@ -76,14 +76,19 @@ class TagPatterns(Tags):
     type=TagPatterns(),
     multiple=True,
     metavar="K=REGEX",
-    help="Show only members whose tag K matches.",
+    help="Show only members whose tag K matches REGEX.",
 )
 @click.option(
     "--detailed",
     is_flag=True,
-    help="Show also whole ids, incarnations, round-trip times, and how long ago a member was last alive.",
+    help="Also show full ids, incarnations, round-trip times, and how long ago each member was last alive.",
 )
-@click.option("--watch", "is_watch", is_flag=True, help="Keep the table up to date.  A pipe gets one line per change.")
+@click.option(
+    "--watch",
+    "is_watch",
+    is_flag=True,
+    help="Keep the table up to date. If the output is a pipe, print one line per change.",
+)
 @click.option(
     "--why", type=NON_EMPTY, metavar="NAME", help="Show how this member got its status: who saw what, and when."
 )
@@ -99,10 +104,11 @@ def members(
 ) -> None:
     """List the members of the cluster and their status.
 
-    A REGEX has to match the whole text: 'web.*' finds the names that begin with web.  Of several --name or --status one
-    has to match, of several --tag all.
+    A REGEX must match the whole text, so write 'web.*' to find the names that begin with web. If you repeat --name
+    or --status, a member must match one of the patterns. If you repeat --tag, a member must match all of them.
 
-    With --watch, a JSON object has the member and its `change`: present, joined, status, updated or gone.
+    With --watch and JSON output, each object describes a member and has a field `change`, which is present, joined,
+    status, updated or gone.
     """
 
     patterns = [pattern for given in tags for pattern in given.items()]
@@ -119,7 +125,10 @@ def members(
     view = members_detailed_view if detailed else members_view
     if why is not None:
         if names or statuses or tags or detailed or is_watch:
-            raise click.UsageError("--why shows one member: leave the other options out")
+            raise click.UsageError(
+                "--why shows a single member, so it cannot be combined with --name, --status, --tag, --detailed or "
+                "--watch"
+            )
         remote.show(remote.ask("members", {"why": why}), why_view)
     elif is_watch:
         watch(remote, choose, view)

@@ -53,7 +53,10 @@ class Follower:
                     break
             self._open.close()
             self._client = self._open.enter_context(self._remote.client())
-        raise Unreachable(f"the server at {self._remote.address} went away: it has ended, or the network is down")
+        raise Unreachable(
+            f"lost the connection to the server at {self._remote.address}: the server has stopped, or the network is "
+            "down"
+        )
 
 
 def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> Iterator[Any]:
@@ -66,7 +69,10 @@ def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> 
         while True:
             page = follower.ask(op, {**arguments, "cursor": cursor, "wait_s": WAIT_S}, wait_s=WAIT_S)
             if page["dropped"]:
-                say(f"{page['dropped']} {noun} dropped: they came faster than this command could read them", err=True)
+                say(
+                    f"{page['dropped']} {noun} dropped, because they arrived faster than this command could read them",
+                    err=True,
+                )
             yield from page["entries"]
             cursor = page["cursor"]
 
@@ -77,13 +83,14 @@ def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> 
     type=Choice(["debug", "info", "warning", "error"]),
     default="info",
     show_default=True,
-    help="Show messages of this level and above, also those that the server itself does not log.",
+    help="Show messages of this level and above, even if the server's own log level is higher.",
 )
 @remote_command()
 def monitor(remote: Remote, log_level: str) -> None:
     """Follow a server's log, beginning with its last lines.
 
-    The command ends when it is interrupted, or when the server ends.  With json and jsonl, each line is an object.
+    The command runs until you interrupt it or the server stops. With --format json or jsonl, each message is
+    printed as one object per line.
     """
     for entry in follow(remote, "monitor", {"level": log_level}, "lines"):
         if remote.form == "table":

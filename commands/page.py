@@ -28,17 +28,24 @@ LASTS_S: Final = 3600.0
     type=HOST_PORT,
     default="127.0.0.1:0",
     metavar="HOST:PORT",
-    help="Where to serve the page.  [default: a free port, for this machine only]",
+    help="The address at which to serve the page.  [default: a free port that only this machine can reach]",
 )
 @click.option(
-    "--for", "lasts_s", type=TIMEOUT, default=LASTS_S, metavar="SECONDS", help="End after this time.  [default: 1h]"
+    "--for",
+    "lasts_s",
+    type=TIMEOUT,
+    default=LASTS_S,
+    metavar="SECONDS",
+    help="Stop serving the page after this time.  [default: 1h]",
 )
 @remote_command()
 def page(remote: Remote, listen: str, lasts_s: float) -> None:
-    """Print a link to a server's status page, and serve it until Ctrl-C.
+    """Serve a server's status page, and print a link to it.
 
-    It needs only the key and the port of --address, so it works for a closed server, and through a forwarded port.  The
-    page shows what the key file may read, and changes nothing.  The link has a secret, which ends with this command.
+    The command needs only the key and the port of --address, so it also works for a closed server and through a
+    forwarded port. The page shows only what your key file may read, and cannot change anything.
+
+    The link contains a secret, and works until you press Ctrl-C or the time of --for has passed.
     """
     name = remote.ask("status")["node"]
     asyncio.run(_serve(remote, name, parse_address(listen), lasts_s))
@@ -54,8 +61,12 @@ async def _serve(remote: Remote, name: str, address: Address, lasts_s: float) ->
     key = load(remote.key_file) if remote.key_file else None
     async with relayed_page(parse_address(remote.address), key, address) as link:
         if not address.is_loopback:
-            say(f"the page crosses the network unencrypted from {address.host}: prefer a forwarded port", err=True)
-        say(f"the status page of {name}, until Ctrl-C or the end of --for:", err=True)
+            say(
+                f"the page is served unencrypted on {address.host}, so others on the network could read it. A "
+                "forwarded port is safer",
+                err=True,
+            )
+        say(f"serving the status page of {name} until you press Ctrl-C or the time of --for has passed:", err=True)
         remote.show_row({"node": name, "url": link}, lambda row: row["url"])
         with suppress(TimeoutError):
             await asyncio.wait_for(stopped.wait(), lasts_s)

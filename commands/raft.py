@@ -22,7 +22,7 @@ def raft() -> None:
 def peers(remote: Remote) -> None:
     """List the servers in the Raft configuration.
 
-    The table has each server's vote, how far its log is behind, and why it votes or not.
+    For each server, the table shows whether it votes and why, and how far its log is behind.
     """
     remote.show(remote.ask("raft.peers"), peers_view)
 
@@ -31,7 +31,7 @@ def peers(remote: Remote) -> None:
 @click.argument("name", type=NON_EMPTY, required=False)
 @remote_command()
 def transfer(remote: Remote, name: str | None) -> None:
-    """Make another server the leader: NAME, or the one that is most up to date."""
+    """Make another server the leader. Without NAME, the server that is most up to date is chosen."""
     answer = remote.ask("raft.transfer", {"name": name or ""})
     remote.show(answer, lambda _: f"leadership handed over{f' to {name}' if name else ''}")
 
@@ -40,7 +40,7 @@ def transfer(remote: Remote, name: str | None) -> None:
 @click.argument("name", type=NON_EMPTY)
 @remote_command()
 def remove(remote: Remote, name: str) -> None:
-    """Remove a server from the Raft configuration.  It keeps its data."""
+    """Remove a server from the Raft configuration. The server keeps its data."""
     answer = remote.ask("raft.remove", {"name": name})
     remote.show(answer, lambda value: f"{name} removed{_because(value)}")
 
@@ -48,9 +48,10 @@ def remove(remote: Remote, name: str) -> None:
 @raft.command()
 @remote_command(timeout_s=60.0)
 def snapshot(remote: Remote) -> None:
-    """Write a snapshot now, and drop the log before it.
+    """Write a snapshot now, and discard the log before it.
 
-    It covers all writes that the cluster has acknowledged.  A server without a leader saves what it has, and says so.
+    The snapshot includes all writes that the cluster has acknowledged. If the server has no leader, it saves the
+    data that it has, and the command tells you so.
     """
     remote.show(remote.ask("raft.snapshot"), lambda value: value.get("reason") or "snapshot written")
 

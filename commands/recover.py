@@ -77,14 +77,15 @@ RESTART_S: Final = 300.0
     type=TEXT,
     multiple=True,
     metavar="NAME[=HOST:PORT]",
-    help="A server of the new cluster, with its address if that has changed.  Can be given several times.  "
-    "[default: this server alone]",
+    help="A server to keep in the new cluster. Add its address if the address has changed. Can be repeated.  "
+    "[default: only this server]",
 )
 @click.option(
     "--address",
     type=TEXT,
     metavar="HOST:PORT",
-    help="Recover the running server at this address, without stopping its process.  It takes the role operate.",
+    help="Recover the running server at this address, without stopping its process. You need the role operate for "
+    "this.",
 )
 @click.option(
     "--key",
@@ -93,7 +94,7 @@ RESTART_S: Final = 300.0
     type=FILE,
     envvar=environment("--key"),
     show_envvar=True,
-    help="With --address: the key file of the cluster, or a client's key file.",
+    help="With --address, the key file of the cluster or a client's key file.",
 )
 @click.option(
     "--timeout",
@@ -101,7 +102,8 @@ RESTART_S: Final = 300.0
     default=ASK_TIMEOUT_S,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait for each answer of the server at --address, or for the first of the backup target.",
+    help="How long to wait for each answer from the server at --address, or for the first answer from the backup "
+    "target.",
 )
 @click.option(
     "--backup-to",
@@ -110,11 +112,14 @@ RESTART_S: Final = 300.0
     metavar="DIR|URL",
     envvar=environment("--backup-to"),
     show_envvar=True,
-    help="The stopped server's backup target, which is checked for later writes.  A running server asks its own.",
+    help="The backup target of the stopped server, which is checked for more recent writes. A running server "
+    "checks its own target.",
 )
 @backup_key_option
-@click.option("--force", is_flag=True, help="Recover although the backup target has later writes, and give those up.")
-@click.option("--undo", is_flag=True, help="Undo the last recovery: put back the data from before it.")
+@click.option(
+    "--force", is_flag=True, help="Recover even if the backup target has more recent writes, and discard those writes."
+)
+@click.option("--undo", is_flag=True, help="Undo the last recovery, and put the old data back.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def recover(
     data_dir: Path,
@@ -128,29 +133,35 @@ def recover(
     undo: bool,
     yes: bool,
 ) -> None:
-    """Make a new cluster when a majority is lost for good.
+    """Form a new cluster when a majority is permanently lost.
 
-    If the lost servers can be started again, start them instead.  Otherwise this command makes a new cluster with all
-    data of one server.  Data that only the lost servers had is lost, and entries that were not committed yet are
-    committed.
+    If you can start the lost servers again, do that instead. This command forms a new cluster from the data of one
+    surviving server. Any data that only the lost servers had is gone, and log entries that were not yet committed
+    become committed.
 
-    With --address that server keeps running.  It refuses if it finds a quorum or a server with a later log, and empty
-    servers that wait for it then join it.  With --data-dir it has to be stopped, and --server can keep several servers.
-    Both ways refuse if the backup target has later writes, and warn if it cannot be read.
+    With --address, you recover a server while it keeps running. The server refuses if it finds a quorum, or another
+    server with a more recent log. Empty servers that are waiting for the recovered server join it afterwards.
 
-    A copy of the old data stays in the directory, and --undo puts it back.
+    With --data-dir, you recover a stopped server. In that case you can use --server to keep several servers.
+
+    In both cases, the command refuses if the backup target has more recent writes than the server, and warns if it
+    cannot read the target. A copy of the old data is kept in the data directory, and --undo puts it back.
     """
     if address is not None:
         # Variables of the environment choose neither way: those of the server are usually set.
         source_of = click.get_current_context().get_parameter_source
         if source_of("backup_to") is ParameterSource.COMMANDLINE:
-            raise click.UsageError("a running server asks its own backup target: leave --backup-to out")
+            raise click.UsageError(
+                "--backup-to cannot be used with --address, because a running server checks its own backup target"
+            )
         if source_of("data_dir") is ParameterSource.COMMANDLINE or servers or undo:
-            raise click.UsageError("--data-dir, --server and --undo are for a stopped server: leave --address out")
+            raise click.UsageError(
+                "--data-dir, --server and --undo are for a stopped server, so they cannot be used with --address"
+            )
         _recover_running(Remote(address, key_file, timeout, "table"), force=force, yes=yes)
         return
     if undo and servers:
-        raise click.UsageError("--undo takes no --server")
+        raise click.UsageError("--undo cannot be used with --server")
     survivors = read_survivors(servers)
     details = {"user": login_name(), "servers": ",".join(servers)} | ({"force": "true"} if force else {})
     change = Change("recover.undo" if undo else "recover", f"uid:{os.getuid()}", "command", details=details)
@@ -166,7 +177,10 @@ def recover(
         outcome = REFUSED
         if undo:
             raise
-        raise InUseError(f"{error}. If its disk would end with it, leave it running and give its --address") from None
+        raise InUseError(
+            f"{error}. If stopping the server would also delete its disk, leave it running and recover it with "
+            "--address"
+        ) from None
     except (DataDirError, RecoveryError, UnsoundError):
         outcome = REFUSED
         raise
@@ -218,9 +232,12 @@ def _check_target(stopped: Stopped, target: Target, timeout_s: float, *, force: 
     if not is_outrun:
         return ""
     if not is_alone:
-        return f"{OUTRUN}. If every server of --server says so, the recovery gives them up: --undo takes it back"
+        return (
+            f"{OUTRUN}. If you see this on every server of --server, the recovery discards those writes. You can "
+            "reverse it with --undo"
+        )
     if not force:
-        raise RecoveryError(f"{stopped.serf.name} is not recovered: {OUTRUN}. {WAYS_ON}")
+        raise RecoveryError(f"{stopped.serf.name} was not recovered, because {OUTRUN}. {WAYS_ON}")
     return GIVEN_UP
 
 
@@ -241,8 +258,8 @@ def _undo(data_dir: Path, yes: bool) -> None:
         _confirm("Undo the recovery?", yes)
         kept = recovered.undo()
     say_lines(
-        f"done; the data of the recovered cluster is in {kept}\n"
-        "Undo the recovery on every other server of that cluster, before any of them is started."
+        f"done; the data of the recovered cluster is in {kept}\nUndo the recovery on every other server of that "
+        "cluster before you start any of them."
     )
 
 
@@ -253,7 +270,7 @@ def _undo_plan(recovered: Recovered) -> str:
             f"put back     {recovered.copy}",
             f"its log      {_end(recovered.before)}",
             f"its cluster  {recovered.before.cluster_id}",
-            "Writes since the recovery are not in it.",
+            "The old data does not contain the writes that were made since the recovery.",
         ]
     )
 
@@ -278,7 +295,9 @@ def read_survivors(servers: tuple[str, ...]) -> dict[str, str]:
     for text in servers:
         name, equals, address = text.partition("=")
         if not name or (equals and not address) or name in survivors:
-            raise click.BadParameter(f"{text!r}: write NAME or NAME=HOST:PORT, each server once", param_hint="--server")
+            raise click.BadParameter(
+                f"{text!r}: write NAME or NAME=HOST:PORT, and name each server only once", param_hint="--server"
+            )
         if address:
             try:
                 parse_address(address)
@@ -300,16 +319,19 @@ def _plan(stopped: Stopped, recovery: Recovery, target: Target | None) -> str:
             f"given up     {names(recovery.lost)}",
             f"backups      {target or 'not checked for later writes: if the cluster has a target, give --backup-to'}",
             f"revisions    {_revisions(recovery.configuration.level)}",
-            "Entries that are not committed yet will be committed.  If several servers are left, recover the one whose",
-            "log ends last: with the highest term, then the highest entry.  Never do this while a majority of the old",
-            "cluster can still be started.",
+            "Entries that are not committed yet will be committed. If several servers are left, recover the server",
+            "with the most recent log: compare the terms first, and then the last entries. Never recover while a",
+            "majority of the old cluster can still be started.",
         ]
     )
 
 
 def _revisions(level: int) -> str:
     if level >= EPOCHS_FROM_LEVEL:
-        return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
+        return (
+            "continue from the leader's clock, which must be correct; this machine's time is "
+            f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
+        )
     return (
         f"and lease ids may repeat at level {level}: stop the cluster's clients, and see "
         f"{MANUAL}/reference/levels.md#clusters-below-level-3"
@@ -318,7 +340,9 @@ def _revisions(level: int) -> str:
 
 def _confirm(question: str, yes: bool) -> None:
     if not yes and not sys.stdin.isatty():
-        raise RecoveryError("nothing was changed: without a terminal, confirm with --yes")
+        raise RecoveryError(
+            "nothing was changed, because there is no terminal to ask for confirmation. Add --yes to confirm"
+        )
     if not yes and not click.confirm(question, err=True):
         raise RecoveryError("nothing was changed")
 
@@ -330,9 +354,11 @@ def _outlook(stopped: Stopped, recovery: Recovery, copy: Path) -> str:
     lines = [f"done; the old data is in {copy}"]
     if others:
         again = " ".join(f"--server {server.name}={server.address}" for server in recovery.configuration.servers)
-        lines.append(f"Before any of them is started, run this on {names(others)}: recover {again}")
+        lines.append(f"Before you start any of the servers, run this on {names(others)}: recover {again}")
     lines.append("Start this server with its usual command line.")
-    lines.append(f"New servers, and those given up, join with an empty --data-dir and --peer {address}.")
+    lines.append(
+        f"To add a new server or a server that was given up, start it with an empty --data-dir and --peer {address}."
+    )
     return "\n".join(lines)
 
 
@@ -346,12 +372,12 @@ def _recover_running(remote: Remote, *, force: bool, yes: bool) -> None:
     except BadRequest:
         if force:
             raise RecoveryError(
-                f"the server at {remote.address} is of a release before 0.6, and takes no --force: leave that out, or "
-                "stop the server and give its --data-dir"
+                f"the server at {remote.address} runs a release before 0.6, which does not support --force. Leave "
+                "--force out, or stop the server and give its --data-dir"
             ) from None
         raise RecoveryError(
-            f"the server at {remote.address} is of a release before 0.4, and cannot be recovered while it runs: save "
-            "its data with `backup --consistency stale`, or stop it and give its --data-dir"
+            f"the server at {remote.address} runs a release before 0.4, and cannot be recovered while it is running. "
+            "Save its data with `backup --consistency stale`, or stop the server and give its --data-dir"
         ) from None
     own = convert(plan["own"], Standing)
     say_lines(_running_plan(own, plan))
@@ -364,8 +390,11 @@ def _recover_running(remote: Remote, *, force: bool, yes: bool) -> None:
     copy = status.get("recovery_copy") or f"{status['data_dir']}/{BACKUP_PREFIX}TIME"
     lines = [f"done; {own.node} leads cluster {status['cluster_id']}, and keeps its old data in {copy}"]
     if plan["empty"]:
-        lines.append(f"The empty servers join it by themselves: {', '.join(plan['empty'])}.")
-    lines.append(f"New servers, and those given up, join with an empty --data-dir and --peer {own.address}.")
+        lines.append(f"These empty servers will join automatically: {', '.join(plan['empty'])}.")
+    lines.append(
+        "To add a new server or a server that was given up, start it with an empty --data-dir and --peer "
+        f"{own.address}."
+    )
     say_lines("\n".join(lines))
 
 
@@ -373,15 +402,19 @@ def _running_plan(own: Standing, plan: dict[str, Any]) -> str:
     behind = ", ".join(plan["left_behind"])
     return "\n".join(
         [
-            f"server       {own.node} ({own.id[:8]}) at {own.address}, which goes on as the only voter",
+            f"server       {own.node} ({own.id[:8]}) at {own.address}, which continues as the only voter",
             f"its log      {_log_line(own.last_index, own.last_term or 0, own.commit_index)}",
             *([f"in doubt     {own.doubt}"] if own.doubt else []),
             f"old cluster  {own.cluster_id}",
             f"given up     {names(convert(plan['lost'], list[Peer]))}",
-            *([f"still run    {behind}, with no later log: they will need an empty --data-dir"] if behind else []),
+            *(
+                [f"still run    {behind}, whose logs are not more recent; they will need an empty --data-dir"]
+                if behind
+                else []
+            ),
             f"revisions    {_revisions(own.level)}",
-            "Entries that are not committed yet will be committed.  No quorum answers this server, but one may live",
-            "behind a broken network.  Never do this while a majority of the old cluster runs or can still be started.",
+            "Entries that are not committed yet will be committed. This server cannot reach a quorum, but the network",
+            "may be at fault. Never recover while a majority of the old cluster is running or can still be started.",
         ]
     )
 
@@ -400,4 +433,4 @@ def _await_recovery(remote: Remote, own: Standing) -> Any:
             raise QuorateError(f"{own.node} was not recovered: {status.get('recovery_fault') or 'see its log'}")
         if status["quorum"] and status["caught_up"]:
             return status
-    raise OutcomeUnknown(f"{own.node} does not lead after {RESTART_S:g} s: see its log, and `status`")
+    raise OutcomeUnknown(f"{own.node} has not become the leader after {RESTART_S:g} s. Check its log, and run `status`")

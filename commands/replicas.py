@@ -43,23 +43,29 @@ Held = dict[str, store.Found | None]
 
 @click.group(cls=Group, no_args_is_help=True)
 def replicas() -> None:
-    """Examine stores that differ, and choose one."""
+    """Compare the servers' stores, and choose which to keep."""
 
 
 @replicas.command()
 @click.argument("prefix", type=PREFIX, default="")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The most keys to show.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number of keys to show."
+)
 @remote_command()
 def diff(remote: Remote, prefix: str, limit: int) -> None:
-    """Show the keys that differ between the servers, among those that begin with PREFIX.
+    """Show the keys that differ between the servers.
 
-    It reads each server's own copy at that server's address, with the rights of --key.  The exit code is 5 if keys
-    differ, and 1 if none does but a server is missing or could not be read.
+    If you give PREFIX, only the keys that begin with it are compared. The command connects to each server and reads
+    that server's own copy, with the permissions of --key.
+
+    The exit code is 5 if keys differ. It is 1 if no key differs, but a server is missing or could not be read.
     """
     grant = _grant(remote)
     if not prefix and grant and EVERY_KEY not in grant.prefixes:
         known = ", ".join(map(shortened, grant.prefixes))
-        raise QuorateError(f"this key file is for keys that begin with {known}, not for all keys: give one as PREFIX")
+        raise QuorateError(
+            f"this key file is limited to keys that begin with {known}. Give one of these prefixes as PREFIX"
+        )
     with ExitStack() as stack:
         clients, unread = _connect(remote, prefix, stack)
         behind = [name for name, client in clients.items() if not client.call("status")["caught_up"]]
@@ -68,23 +74,28 @@ def diff(remote: Remote, prefix: str, limit: int) -> None:
     report = {"keys": keys, "has_more": len(found) > limit, "compared": [*clients], "behind": behind, "unread": unread}
     remote.show(for_format(remote, report), _diff_view)
     for name in behind:
-        say(f"{name} is behind: later writes are left out, but it may have keys that were deleted since", err=True)
+        say(
+            f"{name} is behind the other servers. Newer writes are left out of the comparison, but {name} may still "
+            "have keys that have since been deleted",
+            err=True,
+        )
     for name, why in unread.items():
         say(f"{name} could not be read: {why}", err=True)
     if found:
-        more = "; there are more, which a higher --limit shows" if len(found) > limit else ""
+        more = "; raise --limit to see more of them" if len(found) > limit else ""
         raise UnhealthyError(f"the servers differ in these keys{more}")
     if unread:
-        raise QuorateError(f"the stores are not known to be equal, since {', '.join(unread)} could not be read")
+        raise QuorateError(f"cannot tell whether the stores are equal, because {', '.join(unread)} could not be read")
 
 
 @replicas.command()
 @click.argument("name", type=NON_EMPTY)
 @remote_command(timeout_s=120.0)
 def keep(remote: Remote, name: str) -> None:
-    """Decide that the store of the server NAME is right, when the servers cannot.
+    """Keep the store of server NAME, and resync the servers that differ.
 
-    NAME becomes the leader.  Every server with another store keeps its files as evidence, and is resynced from NAME.
+    Use this command when the stores differ and the servers cannot decide which store is right. NAME becomes the
+    leader. Every server with a different store keeps its files as evidence, and is then resynced from NAME.
     """
     grant = _grant(remote)
     # A key that may not decide goes straight to the server's refusal, which is audited.
@@ -105,12 +116,16 @@ def _prepare(remote: Remote, name: str) -> None:
     peers = remote.ask("raft.peers")
     chosen = next((peer for peer in peers if peer["name"] == name), None)
     if chosen is None:
-        raise QuorateError(f"there is no server named {name}: `raft peers` lists them")
+        raise QuorateError(f"there is no server named {name}. `raft peers` lists the servers")
     status = replace(remote, address=chosen["address"]).ask("status")
     if "sides" not in status:
-        raise QuorateError(f"nothing is decided, since {name} runs release {status['version']}: upgrade it first")
+        raise QuorateError(
+            f"no store was chosen, because {name} runs release {status['version']}. Upgrade that server first"
+        )
     if not status["sides"]:
-        raise QuorateError(f"nothing is decided, since {name} knows of no stores in dispute: see `verify`")
+        raise QuorateError(
+            f"no store was chosen, because {name} does not know of any stores that differ. Run `verify` to compare them"
+        )
     if chosen["role"] != "leader":
         _make_leader(remote, name)
 
@@ -122,8 +137,8 @@ def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, O
     peers = [peer for peer in remote.ask("raft.peers") if peer["role"] != "none"]
     if not peers:
         raise QuorateError(
-            f"nothing is compared, since the server at {remote.address} has no data yet and knows no voters: give the "
-            "--address of a server that has data"
+            f"nothing was compared, because the server at {remote.address} has no data yet and knows no voters. Give "
+            "the --address of a server that has data"
         )
     for peer in sorted(peers, key=lambda peer: peer["name"]):
         try:
@@ -197,9 +212,9 @@ def _make_leader(remote: Remote, name: str) -> None:
         remote.ask("raft.transfer", {"name": name})
     except ClientError as error:
         raise QuorateError(
-            f"nothing is decided, since {name} has not become the leader: {error}. A standby gets a vote for its side "
-            "once it is stable: see `raft peers`, and try again. If it cannot catch up or gets none, save its store "
-            "with `backup --consistency stale`, keep another server, and then put the values right that "
+            f"no store was chosen, because {name} has not become the leader: {error}. If {name} is a standby, it gets "
+            "a vote once it is stable, so check `raft peers` and try again. If it cannot catch up or gets no vote, "
+            "save its store with `backup --consistency stale`, keep another server, and then correct the values that "
             "`replicas diff` shows"
         ) from None
     deadline = time.monotonic() + remote.timeout_s

@@ -245,19 +245,19 @@ root = CommandTree(
             is_eager=True,
             expose_value=False,
             callback=_print_version,
-            help="Print the version; 'version' also has those of the main libraries.",
+            help="Print the version. The command 'version' also prints the versions of the main libraries.",
         )
     ],
-    help="""Quorate makes your own Python server highly available.  Write its state as a class, and run the program on
-    three machines: they keep every acknowledged change when one dies.
+    help="""Quorate keeps the state of your Python application highly available. You write the state as a class and
+    run the program on three machines, and every acknowledged change survives when one machine dies.
 
-    'run' starts a server with your application, and 'start' a server alone.  'health' checks the cluster.  Every
-    command has its own --help.
+    Use 'run' to start a server with your application, 'start' to start a server alone, and 'health' to check the
+    cluster. Every command has its own --help.
 
-    Commands that talk to a server take --address, --key, --timeout and --format.  You can also set QUORATE_ADDRESS,
-    QUORATE_KEY and so on, or give --config FILE with a table [client].
+    Commands that talk to a server take --address, --key, --timeout and --format. You can also set these options with
+    QUORATE_ADDRESS, QUORATE_KEY and so on, or in the table [client] of a file that you give with --config.
 
-    Times are seconds, or have a unit: 500ms, 5min, 72h.
+    You can write a duration in seconds or with a unit, as in 500ms, 5min or 72h.
     """,
 )
 

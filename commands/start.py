@@ -85,11 +85,11 @@ def _logged(error: QuorateError | click.UsageError | KeyboardInterrupt) -> click
 def start(**options: Any) -> None:
     """Run a server until it is stopped.
 
-    With an empty data directory it joins the cluster of --peer, or starts a new cluster if there is no --peer.  Later
-    it returns to its cluster, so the same command line is right for every start.
+    If its data directory is empty, the server joins the cluster of --peer, or starts a new cluster if you give no
+    --peer. On later starts the server returns to its cluster, so you can use the same command line every time.
 
-    SIGTERM, SIGINT and SIGHUP stop it cleanly.  SIGUSR1 reloads tokens, certificates and the log level of --config;
-    under systemd SIGHUP does that too, and does not stop it.
+    SIGTERM, SIGINT and SIGHUP stop the server cleanly. SIGUSR1 reloads the tokens, the certificates and the log
+    level in the --config file. Under systemd, SIGHUP also reloads them instead of stopping the server.
     """
     config = config_of(**options)
     doubts = environment_warnings(config)

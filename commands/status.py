@@ -21,7 +21,8 @@ class UnhealthyError(QuorateError):
 def status(remote: Remote) -> None:
     """Show a server's role, its leader, the term and the quorum.
 
-    It also shows each server's release, and which features stay off until the last old server is upgraded.
+    The command also shows which release each server runs, and which features are disabled until you have upgraded
+    the last old server.
     """
     with remote.client() as client:
         report = client.call("status")
@@ -33,7 +34,8 @@ def status(remote: Remote) -> None:
 @click.option(
     "--ready",
     is_flag=True,
-    help="Also fail unless the server has started, joined and caught up, as /ready does.  It does not wait.",
+    help="Also fail unless the server has started, joined the cluster and caught up. This is the same test as "
+    "/ready, and it does not wait for the server to become ready.",
 )
 @remote_command()
 def health(remote: Remote, ready: bool) -> None:
@@ -54,7 +56,7 @@ def health(remote: Remote, ready: bool) -> None:
 def info(remote: Remote) -> None:
     """Show a server in detail.
 
-    The report has its process, gossip and Raft, with their queues, clocks and counters.
+    The report covers the server's process, gossip and Raft, with their queues, clocks and counters.
     """
     remote.show(remote.ask("info"), info_view)
 
@@ -66,6 +68,6 @@ def info(remote: Remote) -> None:
 def rtt(remote: Remote, start: str, to: str | None) -> None:
     """Estimate the round-trip time between two members.
 
-    With one NAME, it is that from the server at --address.
+    If you give only one NAME, the time is estimated between that member and the server at --address.
     """
     remote.show(remote.ask("rtt", {"start": start, "to": to or ""}), rtt_view)

@@ -12,10 +12,11 @@ from quorate.settings.option_types import TAGS, TEXT, joined
 
 @click.group(cls=Group, no_args_is_help=True)
 def tags() -> None:
-    """Change the tags of a running server, which all others see.
+    """Change the tags of a running server.
 
-    The server at --address changes its own tags, and keeps them after a restart.  A --tag of 'start' replaces them only
-    if it has changed since the last start.
+    These commands change the tags of the server at --address. All other servers see the tags, and the server keeps
+    them after a restart. The --tag options of 'start' replace them only if you have changed those options since the
+    last start.
     """
 
 
@@ -23,7 +24,7 @@ def tags() -> None:
 @click.argument("given", type=TAGS, nargs=-1, required=True, metavar="KEY=VALUE...")
 @remote_command()
 def set_(remote: Remote, given: tuple[dict[str, str], ...]) -> None:
-    """Set tags, all or none of them."""
+    """Set one or more tags. If any tag is refused, none is set."""
     remote.show(remote.ask("tags", {"put": joined(given)}), tags_view)
 
 
@@ -31,5 +32,5 @@ def set_(remote: Remote, given: tuple[dict[str, str], ...]) -> None:
 @click.argument("keys", type=TEXT, nargs=-1, required=True, metavar="KEY...")
 @remote_command()
 def unset(remote: Remote, keys: tuple[str, ...]) -> None:
-    """Remove tags, all or none of them."""
+    """Remove one or more tags. Either all of them are removed, or none is."""
     remote.show(remote.ask("tags", {"remove": list(dict.fromkeys(keys))}), tags_view)

@@ -21,41 +21,43 @@ from transport.util.text import FILE_BYTES_MAX, encoding_of
 
 @click.group(cls=Group, no_args_is_help=True)
 def tokens() -> None:
-    """Make bearer tokens for HTTP."""
+    """Generate bearer tokens for HTTP."""
 
 
 @tokens.command()
 @click.argument("file", type=FILE)
-@click.option("--name", type=NON_EMPTY, required=True, help="A name for the token.  Error messages show it.")
+@click.option("--name", type=NON_EMPTY, required=True, help="A name for the token, which appears in error messages.")
 @click.option(
     "--role",
     type=Choice(["read", "write"]),
     default="read",
     show_default=True,
-    help="What the holder may do.  write includes read.",
+    help="What the holder of the token may do. The role write includes read.",
 )
 @click.option(
     "--prefix",
     "prefixes",
     type=NON_EMPTY,
     multiple=True,
-    help="The holder may use only keys with this prefix.  Can be given several times.  [default: all keys]",
+    help="Limit the token to keys with this prefix. Can be repeated.  [default: all keys]",
 )
 def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> None:
-    """Make a token, print it, and add its hash to FILE.
+    """Generate a token, print it, and add its hash to FILE.
 
-    The token cannot be shown again.  Start each server with --http-tokens FILE.  Running servers notice when it
-    changes.
+    Save the token now, because FILE contains only its hash and the token cannot be shown again. Start each server
+    with --http-tokens FILE. Running servers notice when the file changes.
     """
     from actors.gateway.admission.tokens import TOKENS_MAX, read_grants
 
     if not name.isprintable():
-        raise click.BadParameter("a name must have only printable characters", param_hint="--name")
+        raise click.BadParameter("the name must contain only printable characters", param_hint="--name")
     known, gap = (read_grants(file), _missing_newline(file)) if file.exists() else ([], "")
     if any(grant.name == name for grant in known):
-        raise QuorateError(f"{file} has a token {name} already: choose another name, or remove its entry")
+        raise QuorateError(
+            f"{file} already has a token named {name}. Choose another name, or remove that token from the file"
+        )
     if len(known) >= TOKENS_MAX:
-        raise QuorateError(f"{file} has {len(known)} tokens, the limit: remove one")
+        raise QuorateError(f"{file} has reached the limit of {len(known)} tokens. Remove a token first")
     token = secrets.token_urlsafe(32)
     entry = [
         "[[token]]",
@@ -66,7 +68,7 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
     ]
     text = gap + "\n".join([*entry, "", ""])
     if file.exists() and file.stat().st_size + len(text.encode()) > FILE_BYTES_MAX:
-        raise QuorateError(f"{file} would be larger than {FILE_BYTES_MAX} bytes, the limit: remove a token")
+        raise QuorateError(f"{file} would exceed the limit of {FILE_BYTES_MAX} bytes. Remove a token first")
     try:
         append(file, text)
     except OSError as error:

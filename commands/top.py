@@ -48,9 +48,9 @@ class ServerSample:
 @click.command()
 @remote_command()
 def top(remote: Remote) -> None:
-    """Show members, roles, lag and throughput, kept up to date.
+    """Show a live view of members, roles, lag and throughput.
 
-    The key q quits.  In a pipe they are printed once, as text.
+    Press q to quit. If the output is a pipe, the view is printed once as plain text.
     """
     is_table = remote.form == "table"
     with Follower(remote) as follower:

@@ -23,6 +23,6 @@ def verify(remote: Remote) -> None:
         raise UnhealthyError("; ".join(report["differences"]))
     if unknown := [server["name"] for server in report["servers"] if server["result"] == "unknown"]:
         raise QuorateError(
-            f"{', '.join(unknown)} could not be compared: see `raft peers` and `health`, and try again; "
-            "remove a server that is gone for good with `force-leave NAME`"
+            f"{', '.join(unknown)} could not be compared. Check `raft peers` and `health`, and try again. If a server "
+            "is permanently gone, remove it with `force-leave NAME`"
         )

@@ -22,10 +22,13 @@ from transport.util.program_name import complete_variable
     help="The name under which you run this program.",
 )
 def completion(shell: str, name: str) -> None:
-    """Print a script that completes commands and options in SHELL.
+    """Print a script that lets your shell complete commands.
 
-    In ~/.bashrc write: eval "$(quorate completion bash)".  In ~/.zshrc the same with zsh.  For fish: quorate completion
-    fish | source.
+    For bash, add this line to ~/.bashrc: eval "$(quorate completion bash)"
+
+    For zsh, add this line to ~/.zshrc: eval "$(quorate completion zsh)"
+
+    For fish, run: quorate completion fish | source
     """
     made = get_completion_class(shell)
     assert made is not None, "click has these three"
@@ -34,7 +37,9 @@ def completion(shell: str, name: str) -> None:
 
 
 @click.command()
-@click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
+@click.option(
+    "--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="The output format. Use json for scripts."
+)
 def version(form: str) -> None:
     """Print the versions of Quorate, Python and the main libraries."""
     from actors.gateway.operations.reports import version_report

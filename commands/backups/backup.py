@@ -48,28 +48,29 @@ _DRAFT: Final = ".quorate-backup"
 @click.option(
     "--every",
     type=Seconds(1, 366 * 86_400, usual=USUAL_BACKUP_INTERVAL),
-    help="Write into DIR or URL at this interval, such as 1h, until stopped.  A restart keeps the schedule, and a "
-    f"failed backup is tried again within {RETRY_S:g} s.",
+    help="Write a backup into DIR or URL at this interval, such as 1h, until you stop the command. If you restart "
+    f"the command, it keeps the schedule. A failed backup is retried within {RETRY_S:g} s.",
 )
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="After a good backup into DIR or URL, remove all but the N newest that this command has made of this "
-    "cluster.  [default: keep all]",
+    help="After a successful backup into DIR or URL, delete all but the N newest backups. Only backups that this "
+    "command made of this cluster are deleted.  [default: keep all]",
 )
 @click.option(
     "--state",
     is_flag=True,
-    help="For a subclass of KeyValueStore: write its whole snapshot, not only its keys.",
+    help="If the cluster runs a subclass of KeyValueStore, back up its whole snapshot instead of only its keys.",
 )
 @click.option(
     "--consistency",
     type=Choice((LINEARIZABLE, STALE)),
     default=LINEARIZABLE,
     show_default=True,
-    help="linearizable: with every acknowledged write.  stale: the copy of the server at --address, which needs no "
-    "quorum.  The command says what that may lack, and marks the file.",
+    help="With linearizable, the backup contains every acknowledged write. With stale, you get the copy of the "
+    "server at --address, even without a quorum. The command then marks the file as stale, and tells you "
+    "which writes may be missing.",
 )
 @backup_key_option
 @remote_command()
@@ -82,17 +83,20 @@ def backup(
     consistency: str,
     backup_key: BackupKey | None,
 ) -> None:
-    """Write all keys and their values to FILE (- for stdout).
+    """Write a backup of all keys and their values.
 
-    They are as they were at one revision.  The file gets its name once it is on disk, and was read back and checked.
-    In a folder, or at s3://BUCKET/PREFIX, it is quorate-TIME-CLUSTER.backup, with the time in UTC.  A URL that ends in
-    .backup names the file.  --address can name several servers, with commas between, in case one is down.
+    The backup shows the store at a single revision. You can give a file, - for stdout, a folder or
+    s3://BUCKET/PREFIX. In a folder or a bucket, the backup is named quorate-TIME-CLUSTER.backup, with the time in
+    UTC. A URL that ends in .backup names the file itself.
 
-    For a program's own state machine, it writes the snapshot at one index of the log.
+    The file gets its final name only after it has been written to disk, read back and checked. In case a server is
+    down, you can give --address several servers, separated by commas.
+
+    If the cluster runs your own state machine, the backup contains its snapshot at one index of the log.
     """
     is_file = bool(split(file)[1]) if isinstance(file, Bucket) else file == STDIO or os.path.isfile(file)
     if (every or keep) and is_file:
-        raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
+        raise click.UsageError(f"--every and --keep need a folder, but {file} is not a folder")
     source, stopped = BackupSource(remote, of_state=state or None, is_stale=consistency == STALE), Event()
 
     def stop(number: int, _frame: object) -> None:
@@ -141,9 +145,12 @@ def _write(source: BackupSource, name: str, key: BackupKey | None = None) -> Bac
 def _warn(source: BackupSource, written: BackupWriter) -> None:
     warn_of_marks(written.head)
     if not source.knows_leases:
-        say("the servers did not say which keys have a lease: a restore makes such keys permanent", err=True)
+        say(
+            "the servers did not say which keys have a lease, so restoring this backup will make those keys permanent",
+            err=True,
+        )
     if source.left_out:
-        say(f"the backup has only the keys of {source.left_out}: --state saves its whole snapshot", err=True)
+        say(f"the backup contains only the keys of {source.left_out}. Add --state to save its whole snapshot", err=True)
 
 
 def _add(source: BackupSource, location: str | Bucket, keep: int | None, key: BackupKey | None) -> dict[str, Any]:
@@ -217,7 +224,7 @@ def _rounds(
         newest = max((one.entry.modified_at for one in made), default=0.0)
     age_s = time.time() - newest
     if 0 <= age_s < every_s:
-        say(f"the newest backup is {age_s:.0f} s old: the next follows in {every_s - age_s:.0f} s", err=True)
+        say(f"the newest backup is {age_s:.0f} s old, so the next backup is due in {every_s - age_s:.0f} s", err=True)
         yield every_s - age_s
     while True:
         due = time.monotonic() + every_s
@@ -228,7 +235,7 @@ def _rounds(
                 remote.show_row(added, _line)
             except QuorateError as error:
                 due = min(due, time.monotonic() + RETRY_S)
-                say(f"error: {error}; the backup is tried again", err=True)
+                say(f"error: {error}; the backup will be retried", err=True)
         yield max(0.0, due - time.monotonic())
 
 
@@ -246,7 +253,10 @@ def _locked(folder: Path) -> Iterator[None]:
             except OSError as error:
                 if error.errno not in (EINVAL, ENOLCK, ENOSYS, ENOTSUP):
                     raise
-                say(f"{folder} has no file locks: let only one `backup` write to it", err=True)
+                say(
+                    f"{folder} does not support file locks, so make sure that only one `backup` command writes to it",
+                    err=True,
+                )
             yield
     except OSError as error:
         raise BackupError(f"cannot keep backups in {folder}: {error.strerror or error}") from None
@@ -266,20 +276,25 @@ def warn_of_marks(head: Head) -> None:
     if head.stale:
         say(_what_it_may_lack(head.stale), err=True)
     if head.doubt:
-        say(f"the backup is in doubt, and may have wrong values. Its server said: {escaped(head.doubt)}", err=True)
+        say(
+            f"the backup is in doubt, and may contain wrong values. Its server reported: {escaped(head.doubt)}",
+            err=True,
+        )
 
 
 def _what_it_may_lack(stale: Staleness) -> str:
     server = escaped(stale.server)
     if stale.age_s is None:
-        lacks = f"any write that {server} has missed, as it has not caught up with a leader since its start"
+        lacks = f"any write that {server} did not receive, because it has not caught up with a leader since it started"
         lacks += ", or its cluster is sealed"
     else:
-        lacks = f"writes of the last {stale.age_s:.1f} s before it was made"
+        lacks = f"the writes of the last {stale.age_s:.1f} s before it was made"
     if stale.unapplied:
         entries = "1 entry" if stale.unapplied == 1 else f"{stale.unapplied} entries"
-        lacks += f", and {entries} of its log that it had not applied, which `recover` would keep"
-    return f"the backup is stale: it is the copy of {server} alone, and may lack {lacks}"
+        lacks += (
+            f". It also leaves out {entries} of the log that the server had not yet applied, which `recover` would keep"
+        )
+    return f"the backup is stale: it was read from {server} alone, and may be missing {lacks}"
 
 
 def summary(report: dict[str, Any]) -> str:

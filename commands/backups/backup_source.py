@@ -108,7 +108,9 @@ class BackupSource:
                     no_leader = error  # rather than what the last server says, which may be dead or empty
                 if failures >= len(self._addresses) and time.monotonic() >= deadline:
                     if no_leader and not self.is_stale:
-                        raise NoLeader(f"{no_leader}; `backup --consistency stale` needs no quorum") from None
+                        raise NoLeader(
+                            f"{no_leader}; you can back up without a quorum by using `backup --consistency stale`"
+                        ) from None
                     raise
             time.sleep(0.2)
 
@@ -142,9 +144,13 @@ class BackupSource:
         status, view = self._discover_servers(client), secrets.randbits(63)
         cluster_id, app = status["cluster_id"], status.get("app", STORE)
         if self._writer is not None and self._writer.head.app:
-            raise BackupError("the server failed in the midst of the backup: run it again, or back up to a file")
+            raise BackupError(
+                "the server failed in the middle of the backup. Run the command again, or back up to a file"
+            )
         if self._of_state and app == STORE:
-            raise BackupError("--state needs a program's own state machine, on a server of release 0.3 or later")
+            raise BackupError(
+                "--state works only if the cluster runs your own state machine, on a server of release 0.3 or later"
+            )
         stale = _staleness(client, status) if self.is_stale else None
         # A server of 0.3.0 tells only of differences that no resync will end.
         doubt = status.get("doubt", "; ".join(status.get("differences", ())))
@@ -162,12 +168,12 @@ class BackupSource:
             head = Head(page.revision, cluster_id, time.time(), __version__, stale=stale, doubt=doubt)
             self._writer = BackupWriter(file, head)
         elif cluster_id != self._writer.head.cluster_id:
-            raise NotFound("a server of another cluster has taken the address of this one's")
+            raise NotFound("the address now belongs to a server of another cluster")
         else:
             self.knows_leases = False
             page = self._listed(client, self._next, self._writer.head.revision)
         if self._is_amid_delete and not self.knows_leases:  # a list has the keys that the delete has yet to remove
-            raise BackupError("the server failed during a large delete: run it again, or back up to a file")
+            raise BackupError("the server failed during a large delete. Run the command again, or back up to a file")
         writer = self._writer
         while True:
             writer.add(page.pairs, page.ttls_ms, page.heads, None if page.heads else self._deadlines(client, page))
@@ -189,7 +195,7 @@ class BackupSource:
             self.knows_leases = False
             return self._listed(client, "", 0)
         if page.revision < acknowledged:
-            raise NotFound("the server is behind its cluster: back up from another one")
+            raise NotFound("the server is behind its cluster. Back up from another server")
         return page
 
     def _has_large_delete(self, client: OneServerClient, revision: int) -> bool:
@@ -216,7 +222,9 @@ class BackupSource:
                 raise _dropped(page.revision) from None
             return {}
         if found.has_overdue:  # a list lacks the delayed items that are about to become ready
-            raise BackupError("the server failed while many keys expired: run it again, or back up to a file")
+            raise BackupError(
+                "the server failed while many keys were expiring. Run the command again, or back up to a file"
+            )
         return {key: deadline for key, deadline in zip(keys, found.deadlines, strict=True) if deadline}
 
     def _read(self, client: OneServerClient, query: bytes) -> bytes:
@@ -225,15 +233,18 @@ class BackupSource:
 
 def _dropped(revision: int) -> BackupError:
     return BackupError(
-        f"revision {revision} is so many changes ago that the servers have dropped it: "
-        "back up to a file, from a server of this release"
+        f"the servers no longer have revision {revision}, because too many changes have been made since. Back up to a "
+        "file, from a server of this release"
     )
 
 
 def _staleness(client: OneServerClient, status: dict[str, Any]) -> Staleness:
     """What a server's copy may lack.  It is asked before the copy is read, which can only be newer."""
     if status["applied_index"] <= 1:  # the index of an empty log
-        raise NotFound(f"{status['node']} has no data yet: give the --address of a server that has, as `status` shows")
+        raise NotFound(
+            f"{status['node']} has no data yet. Give the --address of a server that has data, which you can check "
+            "with `status`"
+        )
     _, applied, age_ms = client.call("read", [[], STALE])
     return Staleness(status["node"], age_s(age_ms), max(0, status["last_index"] - applied))
 
@@ -246,7 +257,7 @@ def state_page(
     acknowledged = 0 if start or is_stale else client.call("read", [[], "linearizable"])[1]
     page = convert(client.call("backup", {"view": view, "start": start, "of": of}), StatePage)
     if page.index < acknowledged:
-        raise NotFound("the server is behind its cluster: ask another one")
+        raise NotFound("the server is behind its cluster. Back up from another server")
     return page
 
 

@@ -41,7 +41,8 @@ backup_key_option = click.option(
     envvar=environment("--backup-key"),
     type=FILE,
     callback=_load,
-    help="The key that encrypts the backups.  Or set QUORATE_BACKUP_KEY, or its text in QUORATE_BACKUP_KEY_TEXT.",
+    help="The file with the key that encrypts the backups. You can also name the file in QUORATE_BACKUP_KEY, or "
+    "put the key itself in QUORATE_BACKUP_KEY_TEXT.",
 )
 
 
@@ -93,4 +94,4 @@ def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | 
 
 
 def _warn_of_plain(place: str) -> None:
-    say(f"warning: {escaped(place)} is not encrypted, so the backup key does not vouch for it", err=True)
+    say(f"warning: {escaped(place)} is not encrypted, so the backup key cannot prove that it is authentic", err=True)

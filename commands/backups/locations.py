@@ -88,7 +88,10 @@ def scratch_file() -> Iterator[BinaryIO]:
             yield file
     except OSError as error:
         where = tempfile.gettempdir()
-        raise BackupError(f"cannot hold the backup in {where}: {error.strerror or error}; set TMPDIR") from None
+        raise BackupError(
+            f"cannot store a temporary copy of the backup in {where}: {error.strerror or error}. Set TMPDIR to "
+            "another folder"
+        ) from None
 
 
 def upload(target: Target, name: str, file: BinaryIO) -> None:
@@ -106,7 +109,10 @@ def lease_at(target: Target) -> OwnershipLease | None:
     try:
         return decode(stored.data, str(target)) if stored else None
     except LeaseRefusedError:
-        say(f"warning: {LEASE_NAME} is damaged, so a missing end of the log would not be noticed", err=True)
+        say(
+            f"warning: {LEASE_NAME} is damaged, so this command cannot tell whether the end of the log is missing",
+            err=True,
+        )
         return None
 
 
@@ -153,9 +159,9 @@ def _check_shipped(saved: Saved | None, found: Found, at: float | None, moment: 
         return
     if at is None or (at >= saved.lacks_from and at > moment + SAME_MOMENT_S):
         raise BackupError(
-            f"nothing was restored, since writes after {moment_text(moment)} would be lost: the cluster cannot ship "
-            f"them ({escaped(saved.why_not)}). Fix that and try again. To give them up, use --at "
-            f"{moment_text(moment)}; `quorate backup FILE` saves a copy first"
+            f"nothing was restored, because the cluster cannot ship its writes after {moment_text(moment)}, and they "
+            f"would be lost ({escaped(saved.why_not)}). Fix that and try again. To discard those writes instead, save "
+            f"a copy with `quorate backup FILE` and then use --at {moment_text(moment)}"
         )
 
 
@@ -164,8 +170,8 @@ def _warn_of_silence(entries: Sequence[Entry], found: Found, at: float) -> None:
     heard_at = max([found.head.made_at, *(one.modified_at for one in entries if one.name == LEASE_NAME)])
     if min(at, time.time()) > heard_at + SILENCE_S:
         say(
-            f"warning: no server has written to the target since {moment_text(heard_at)}, so this state lacks any "
-            "writes after that",
+            f"warning: no server has written to the backup target since {moment_text(heard_at)}, so any later writes "
+            "are missing from this state",
             err=True,
         )
 
@@ -180,15 +186,20 @@ def _replayed(target: Target, backups: list[Backup], at: float | None, reaches: 
                 raise _nothing(target, backups, found.next_at)
             yield found
         except DamagedBaseError as error:
-            raise BackupError(f"{error}; move this one away, and the one before is taken with the log") from None
+            raise BackupError(
+                f"{error}. Move this backup away and try again, so that the previous backup and the log are used "
+                "instead"
+            ) from None
         except BrokenLogError as error:
             if error.is_spare:
-                raise BackupError(f"{error}: move it away, since other files there have the same changes") from None
+                raise BackupError(
+                    f"{error}. Move this file away, because other files there contain the same changes"
+                ) from None
             if not error.moment:
                 raise (_nothing(target, backups, None) if backups else error) from None
             raise BackupError(
-                f"{error}: put a good copy there, or restore the last moment before with --at "
-                f"{moment_text(error.moment)}; `quorate check` shows all that can be restored"
+                f"{error}. Replace the file with a good copy, or restore the last state before it with "
+                f"--at {moment_text(error.moment)} (`quorate check` shows all times that you can restore)"
             ) from None
         finally:
             runner.run(files.aclose())
@@ -198,8 +209,8 @@ def _nothing(target: Target, backups: list[Backup], first_at: float | None) -> B
     # A name has only the whole seconds of its time.
     first_at = min((one.made_at + 1 for one in backups if one.is_good), default=first_at)
     if first_at is None:
-        return TargetError(f"{target} has no backup: check the name, or name a file")
-    return BackupError(f"{target} does not reach back so far: try --at {moment_text(first_at)} or later")
+        return TargetError(f"there is no backup in {target}. Check the name, or give the path of a backup file")
+    return BackupError(f"the backups in {target} do not go back that far. Try --at {moment_text(first_at)} or later")
 
 
 def _announce_moment(target: Target, found: Found) -> None:
@@ -237,15 +248,17 @@ def _check_good(target: Target, latest: Backup, backups: list[Backup]) -> None:
     if not latest.is_good:
         good = [one.name for one in backups if one.is_good]
         raise BackupError(
-            f"the latest backup, {target}/{latest.name}, is {'in doubt' if latest.is_in_doubt else 'stale'}: name it "
-            "to restore it all the same"
-            + (f", or name the latest good one, {good[-1]}, or a time with --at" if good else "")
+            (
+                f"the latest backup, {target}/{latest.name}, is {'in doubt' if latest.is_in_doubt else 'stale'}. To "
+                "restore it anyway, give its full name"
+            )
+            + (f". You can also name the latest good backup, {good[-1]}, or choose a time with --at" if good else "")
         )
 
 
 def _announced(target: Target, backup: Backup) -> str:
     when = time.strftime("%F %T UTC", time.gmtime(backup.made_at))
-    say(f"the latest backup at {escaped(str(target))} is {backup.name}, of {when}", err=True)
+    say(f"the latest backup at {escaped(str(target))} is {backup.name}, made at {when}", err=True)
     return backup.name
 
 

@@ -65,11 +65,13 @@ def moment_of(text: str, now: float) -> float:
         try:
             at = now - seconds_of(f"1 {ago[2]}" if ago[1] else ago[2])
         except click.BadParameter:
-            raise ValueError("has no known unit: use s, min, h or d") from None
+            raise ValueError("does not have a known unit: use s, min, h or d") from None
     else:
         at = (_with_month_name(text) or _with_zone(text, now)).timestamp()
     if at > now + CLOCK_SKEW_S:
-        raise ValueError(f"is in the future, since it is {moment_text(now)} here: check the date and the zone")
+        raise ValueError(
+            f"is in the future, because it is now {moment_text(now)} on this machine. Check the date and the time zone"
+        )
     if at < 0:
         raise ValueError("is before 1970")
     return at
@@ -83,7 +85,7 @@ def _with_month_name(text: str) -> datetime | None:
         except ValueError:
             continue
         if text[0].isalpha() and text[:3].lower() != f"{found:%a}".lower():
-            raise ValueError(f"has the wrong weekday, since {found:%Y-%m-%d} is a {found:%A}: check the date")
+            raise ValueError(f"has the wrong weekday, because {found:%Y-%m-%d} is a {found:%A}. Check the date")
         return found
     return None
 
@@ -101,18 +103,25 @@ def _with_zone(text: str, now: float) -> datetime:
         try:
             text, named_zone = text[: named.start()], ZoneInfo(named[1]) if named[1] else UTC
         except (ZoneInfoNotFoundError, OSError):
-            raise ValueError("names a zone that this machine does not know: write its offset, as +01:00") from None
+            raise ValueError(
+                "names a time zone that this machine does not know. Write an offset instead, such as +01:00"
+            ) from None
     text = re.sub(r" (?=[+-]\d)", "", text)
     day = _DAY.fullmatch(text)
     found = _from_iso(f"2000-01-01 {day[2]:0>2}{day[3]}" if day else text)
     if (zone := found.tzinfo or named_zone) is None:
-        raise ValueError(f"has no zone: add UTC, an offset such as this machine's {time.strftime('%z')}, or a name")
+        raise ValueError(
+            f"has no time zone. Add UTC, an offset such as this machine's {time.strftime('%z')}, or the name of a zone"
+        )
     if day:
         date = datetime.fromtimestamp(now, zone) - timedelta(days=text.lower().startswith("yesterday"))
         found = datetime.combine(date, found.time())
     found = found.replace(tzinfo=zone)
     if named_zone and all(found.replace(tzinfo=named_zone, fold=n).utcoffset() != found.utcoffset() for n in (0, 1)):
-        raise ValueError("has an offset and a zone that disagree: write only one of them")
+        raise ValueError("has an offset and a time zone that disagree. Write only one of them")
     if found.utcoffset() != found.replace(fold=1).utcoffset():
-        raise ValueError("is in the hour in which the clocks there were changed: write its offset, as +01:00")
+        raise ValueError(
+            "is ambiguous, because the clocks in that zone were changed during that hour. Write an offset instead, "
+            "such as +01:00"
+        )
     return found

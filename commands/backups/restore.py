@@ -38,35 +38,41 @@ from transport.system.disk import temporary_file
 @click.option(
     "--force",
     is_flag=True,
-    help="Restore into a store that has keys.  Those in FILE are overwritten, and the others stay.",
+    help="Restore into a store that already has keys. Keys that are in the backup are overwritten, and all other "
+    "keys are kept.",
 )
 @click.option(
     "--replace",
     is_flag=True,
-    help="Take a store back to FILE: also delete the keys that are not in it.  Keys with a lease, such as locks, "
-    "stay.  It needs --force if FILE is of another cluster.",
+    help="Reset the store to the backup, which also deletes the keys that are not in the backup. Keys with a "
+    "lease, such as locks, are kept. If the backup is from another cluster, you also need --force.",
 )
 @click.option(
     "--at",
     type=Moment(),
-    help="Restore the last state of DIR or URL up to this time, such as '10min ago' or '2026-03-01 14:05 UTC'.",
+    help="Restore the state that DIR or URL has for this time, such as '10min ago' or '2026-03-01 14:05 UTC'.",
 )
 @backup_key_option
 @remote_command()
 def restore(
     remote: Remote, location: str | Bucket, force: bool, replace: bool, at: float | None, backup_key: BackupKey | None
 ) -> None:
-    """Write the keys of a backup FILE into a store that is empty, or holds only locks.
+    """Restore a backup into a running cluster.
 
-    Of a folder, or of s3://BUCKET/PREFIX, it takes the latest backup and the changes that were shipped since.  A URL
-    that ends in .backup names the file.  If the cluster ships its changes, it says how to undo the restore.
-    It has the cluster ship them first, and refuses a time whose writes cannot be shipped.
+    The store must be empty or hold only locks, unless you add --replace or --force. If the cluster runs your own
+    state machine and its state is not empty, you need --replace.
 
-    FILE can be - for stdin.  It is checked first, and then restored all at once or not at all.  With a key file for
-    some prefixes, or into a subclass of the store, the keys arrive in batches: if that is interrupted, run it again
-    and add --force.
+    You can give a file, - for stdin, a folder or s3://BUCKET/PREFIX. From a folder or a bucket, the command
+    restores the latest backup and the changes that were shipped after it. A URL that ends in .backup names a single
+    file.
 
-    The backup of a program's own state machine takes --replace if that state is not empty.
+    If the cluster ships its changes to a backup target, the command first has it ship the latest writes, and tells
+    you how to undo the restore. If the writes up to the time that you asked for cannot be shipped, nothing is
+    restored.
+
+    The backup is checked first, and is then restored completely or not at all. There are two exceptions: the keys
+    arrive in batches if your key file is limited to some prefixes, or if the cluster runs a subclass of the store.
+    If such a restore is interrupted, run it again with --force.
     """
     saved = _ship_to(location, remote) if force or replace else None
     with backup_at(location, at, backup_key, saved) as (file, wanted):
@@ -116,9 +122,9 @@ def _owner_of(location: str | Bucket) -> str:
 def _say_if_final(head: Head, *, is_of_series: bool) -> None:
     """Only servers make final backups, so it is no news that the command's own are not."""
     if head.final:
-        say("the backup is final: its cluster took no more writes when it was made", err=True)
+        say("the backup is final: its cluster had stopped accepting writes when it was made", err=True)
     elif is_of_series:
-        say("the backup is not final: it lacks any write that its cluster took later", err=True)
+        say("the backup is not final: any writes that its cluster accepted later are missing", err=True)
 
 
 @contextmanager
@@ -134,7 +140,7 @@ def backup_at(
             is_plain_file = isinstance(location, str) and not key
             yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))
         elif at is not None:
-            raise click.UsageError("--at needs the folder or the URL that the servers back up to, not one file")
+            raise click.UsageError("--at needs the folder or the URL that the servers back up to, not a single file")
         elif isinstance(location, Bucket):
             home, name = split(location)
             file = decrypted(opened.enter_context(downloaded(home, name)), f"{home}/{name}", key, home)

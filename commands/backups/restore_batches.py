@@ -67,8 +67,8 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
     cluster_id = survey.head.cluster_id
     if survey.large_key and remote.ask("status").get("level", 1) < STAGING_LEVEL:
         raise BackupError(
-            f"the value of {shown(survey.large_key)} is over {OLD_VALUE_BYTES_MAX >> 10:,} KiB, which needs a cluster "
-            "at level 3: upgrade every server; nothing was restored"
+            f"the value of {shown(survey.large_key)} is larger than {OLD_VALUE_BYTES_MAX >> 10:,} KiB, which needs a "
+            "cluster at level 3. Upgrade every server and try again; nothing was restored"
         )
     if survey.has_deadlines:
         check_level(survey, remote.ask("status").get("level", 1))
@@ -77,7 +77,8 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
             return asyncio.run(_restore(remote, file, survey, present, force=force))
     except StoreFull:
         raise StoreFull(
-            "the store is full before all keys are restored: raise --quota or the memory limit, and add --force"
+            "the store became full before all keys were restored. Raise --quota or the servers' memory limit, then "
+            "run the command again with --force"
         ) from None
 
 
@@ -89,7 +90,10 @@ def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) 
         if not force:
             check_cluster(cluster_id, store.head.cluster_id, store.keys, owner)
         if not source.knows_leases:
-            raise BackupError("--replace cannot tell locks from other keys at a server of an earlier release")
+            raise BackupError(
+                "--replace cannot tell locks from other keys, because the server runs an earlier release. Upgrade "
+                "the servers first"
+            )
         yield copy
 
 
@@ -274,7 +278,9 @@ async def _way_to_put(client: Client, survey: Survey) -> _PutBatch:
     asked_at = boot_time()
     await client.propose(ForStore(encode(TimedCommit())))
     if not (wall_ms := (await _deadlines(client)).wall_ms):
-        raise BackupError("the store does not tell its time, which keys that expire need; nothing was restored")
+        raise BackupError(
+            "the store does not report its time, which is needed to restore keys that expire; nothing was restored"
+        )
     return partial(_commit, client, lambda: wall_ms + round((boot_time() - asked_at) * 1000))
 
 
@@ -320,8 +326,8 @@ async def _put(client: Client, batch: list[_RestoredRow], *, force: bool) -> Non
 
 def _written_meanwhile(batch: list[_RestoredRow]) -> BackupError:
     return BackupError(
-        f"another client writes to this store: a key from {batch[0].key!r} to {batch[-1].key!r} exists already. "
-        "The keys restored so far stay; --force overwrites them"
+        f"another client is writing to this store: a key between {batch[0].key!r} and {batch[-1].key!r} already "
+        "exists. The keys restored so far are kept. Run the command again with --force to overwrite existing keys"
     )
 
 

@@ -33,7 +33,10 @@ from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
 
 CLOCK_SKEW_S: Final = 300
-HAS_KEYS: Final = "the store has keys: take it back to the backup with --replace, or add it with --force"
+HAS_KEYS: Final = (
+    "the store already has keys. Use --replace to reset the store to the backup, or --force to add the backup's keys "
+    "to it"
+)
 
 _APPENDS_LAST_LEVEL: Final = 4
 _LOCKS_AT_ONCE: Final = 32
@@ -57,11 +60,15 @@ def restore_keys(
         except EtcdError:  # etcd's API has no revision 0
             alive = LeaseLeasesResponse(ResponseHeader())
         except Refused:  # by a key file for some prefixes
-            say("with a key file for some prefixes, keys arrive in batches and get new revisions", err=True)
+            say(
+                "your key file is limited to some prefixes, so the keys are restored in batches and get new revisions",
+                err=True,
+            )
             if survey.has_queues and status["level"] < _APPENDS_LAST_LEVEL:
                 say(
-                    "warning: below level 4, appends can replace the restored items of a queue: upgrade every server "
-                    "before programs append, or restore with a key file for all keys",
+                    "warning: the cluster is below level 4, so appending to a queue can overwrite its restored "
+                    "items. Upgrade every server before your programs append, or restore with a key file that covers "
+                    "all keys",
                     err=True,
                 )
             return None
@@ -120,8 +127,8 @@ def check_level(survey: Survey, level: int) -> None:
     """Raise BackupError if a cluster at this level would make the backup's expiring keys permanent."""
     if survey.has_deadlines and level < DEADLINES_LEVEL:
         raise BackupError(
-            f"the backup has rows that expire, or delayed or claimed items, which need a cluster at level "
-            f"{DEADLINES_LEVEL}: upgrade every server; nothing was restored"
+            "the backup contains rows that expire, or delayed or claimed items, which need a cluster at level "
+            f"{DEADLINES_LEVEL}. Upgrade every server and try again; nothing was restored"
         )
 
 
@@ -132,8 +139,8 @@ def check_cluster(of_backup: str, of_store: str, keys: int, owner: str) -> None:
     """
     if keys and of_store not in (of_backup, owner):
         raise BackupError(
-            f"the backup is of cluster {of_backup[:8]}, and this is cluster {of_store[:8]}: check "
-            f"--address, or add --force to replace its {counted(keys, 'key')}"
+            f"the backup is from cluster {of_backup[:8]}, but this is cluster {of_store[:8]}. Check --address, or add "
+            f"--force to replace this cluster's {counted(keys, 'key')}"
         )
 
 
@@ -147,4 +154,8 @@ def new_epoch(head: Head, revision: int) -> tuple[int, int]:
 def warn_of_clock(head: Head) -> None:
     """Say so if the backup is from the future.  That is no refusal: the wrong clock may be the backup's."""
     if head.made_at > time.time() + CLOCK_SKEW_S:
-        say("the backup is dated after this machine's clock: if that is slow, set it and restore again", err=True)
+        say(
+            "the backup is dated in the future according to this machine's clock. If the clock is behind, correct it "
+            "and restore again",
+            err=True,
+        )

@@ -24,12 +24,14 @@ def restore_state(
         status = cluster.ask(lambda client: client.call("status"), 0)
         if "app" in status and status["app"] != head.app:
             raise BackupError(
-                f"the backup is of the app {shortened(head.app)}, and the cluster runs {status['app']}: check --address"
+                f"the backup is from the app {shortened(head.app)}, but the cluster runs {status['app']}. Check "
+                "--address"
             )
         cluster.find_others()
         if cluster.ask(current_status).get("level", 1) < STAGING_LEVEL:
             raise BackupError(
-                f"a program's state is restored from level {STAGING_LEVEL} on: upgrade all servers, and see `status`"
+                f"restoring a program's own state needs a cluster at level {STAGING_LEVEL} or higher. Upgrade all "
+                "servers, and check the level with `status`"
             )
         may_replace = replace and (force or status["cluster_id"] in (head.cluster_id, owner))
         if not may_replace:  # also here, so that a mistaken command does not end another restore
@@ -49,7 +51,7 @@ def _check_empty(cluster: ClusterConnection, head: Head, cluster_id: str, *, rep
         return
     if replace:
         raise BackupError(
-            f"the backup is of cluster {head.cluster_id[:8]}, and this is cluster {cluster_id[:8]}: check --address, "
-            "or add --force to replace its state"
+            f"the backup is from cluster {head.cluster_id[:8]}, but this is cluster {cluster_id[:8]}. Check "
+            "--address, or add --force to replace this cluster's state"
         )
-    raise BackupError(f"the state of {head.app} is not empty: take it back to the backup with --replace")
+    raise BackupError(f"the state of {head.app} is not empty. Use --replace to reset it to the backup")

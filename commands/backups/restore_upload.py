@@ -149,8 +149,8 @@ class ClusterConnection:
         except ClientError as error:
             option = "--force" if begin.plan and begin.plan.mode != "replace" else "--replace"
             raise OutcomeUnknown(
-                "the cluster did not confirm the restore, and has either its old state or all of the backup: run it "
-                f"again with {option}"
+                "the cluster did not confirm the restore, so it has either its old state or the whole backup. Run "
+                f"the command again with {option}"
             ) from error
 
     @contextmanager
@@ -159,7 +159,11 @@ class ClusterConnection:
         before = self.ship() if self.ask(lambda client: client.call("status")).get("backups") else None
         if before is not None and before.why_not:
             why = escaped(before.why_not)
-            say(f"warning: the latest writes are not at the target, so an undo may lack them: {why}", err=True)
+            say(
+                "warning: the latest writes have not reached the backup target, so they may be missing if you undo "
+                f"the restore: {why}",
+                err=True,
+            )
         yield
         if before is None:
             return
@@ -170,7 +174,11 @@ class ClusterConnection:
             after = self.ship()
         if after and after.why_not:
             why = escaped(after.why_not)
-            say(f"warning: the result is not at the target yet, so the loss of all disks undoes it: {why}", err=True)
+            say(
+                "warning: the restored state has not reached the backup target yet, so losing all disks now would "
+                f"undo the restore: {why}",
+                err=True,
+            )
 
     def _say_undo(self, before: Saved, after: Saved, *, is_atomic: bool) -> None:
         # Programs have written on until the commit, which breaks the log.
@@ -207,7 +215,9 @@ class ClusterConnection:
         try:
             return self._send(step)
         except OutcomeUnknown:
-            raise NoLeader("the cluster has stopped answering; nothing was restored: run it again") from None
+            raise NoLeader(
+                "the cluster has stopped answering, and nothing was restored. Run the command again"
+            ) from None
 
     def _send(self, step: Step, patience_s: float = FAILOVER_S) -> Any:
         return self.ask(lambda client: client.call(RESTORE_STEP, step), patience_s)

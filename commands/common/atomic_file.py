@@ -53,6 +53,6 @@ def sync_name(file: str | Path) -> None:
             sync(Path(file).parent)
     except OSError as error:
         raise QuorateError(
-            f"{file} is written, but a power failure may lose it: its directory cannot be synced "
-            f"({error.strerror or error}); check the disk"
+            f"{file} was written, but a power failure could lose it, because its directory cannot be synced "
+            f"({error.strerror or error}). Check the disk"
         ) from None

@@ -61,6 +61,6 @@ class Group(click.Group):
         if args and args[0] not in known and not args[0].startswith("-"):
             same = (words for words in _OTHER_WORDS.get(args[0].lower(), ()) if words.split()[0] in known)
             near = next(same, None) or next(iter(get_close_matches(args[0].lower(), known, n=1)), None)
-            hint = f"did you mean {near!r}?" if near else f"'{ctx.command_path} --help' lists them."
+            hint = f"did you mean {near!r}?" if near else f"'{ctx.command_path} --help' lists the commands."
             ctx.fail(f"no such command {args[0]!r}: {hint}")
         return super().resolve_command(ctx, args)

@@ -87,7 +87,7 @@ class Remote(Struct, frozen=True):
             self.ask(op, {"stage": stage, **details})
         except ClientError as error:
             if stage == "done":
-                say(f"it is done, but has no audit line: {error}", err=True)
+                say(f"the operation succeeded, but could not be recorded in the audit log: {error}", err=True)
 
     @contextmanager
     def audited(self, op: str, **details: object) -> Iterator[None]:
@@ -130,7 +130,7 @@ format_option = click.option(
     default=FORMATS[0],
     envvar=environment("--format"),
     show_default=True,
-    help="table is for people; json and jsonl (one object per line) are for scripts.",
+    help="The output format. Use table for reading, and json or jsonl (one object per line) for scripts.",
 )
 
 
@@ -140,7 +140,7 @@ def _warn_of_misspelt_variables() -> None:
     like_a_key = "--backup-key", "--old-backup-key", "--backup-keep", "--backup-every"
     for variable, near in unknown_variables([*CLIENT_OPTIONS, *like_a_key], likeness=0.8).items():
         if near:
-            say(f"{variable} is not used: did you mean {near}?", err=True)
+            say(f"{variable} is not a setting, and is ignored. Did you mean {near}?", err=True)
 
 
 def _among_peers(remote: Remote, context: click.Context) -> Remote:
@@ -151,7 +151,10 @@ def _among_peers(remote: Remote, context: click.Context) -> Remote:
     from quorate.settings.server_options import read_settings
 
     if any(context.command_path.endswith(f" {name}") for name in _CHANGE_THEIR_SERVER):
-        raise click.UsageError(f"this command changes one server, and with {CLIENT_ONLY} none is here: give --address")
+        raise click.UsageError(
+            f"this command changes one particular server, but no server runs here because {CLIENT_ONLY} is set. Name "
+            "the server with --address"
+        )
     peers = of_client_only(read_settings(context.meta.get(CONFIG_FILE), warns=False, checks=False))
     peers = peers._replace(key_file=remote.key_file or peers.key_file)
     address = asyncio.run(find_server(peers, remote.timeout_s))

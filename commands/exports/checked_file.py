@@ -55,7 +55,10 @@ class CheckedFile:
             except sqlite3.IntegrityError:
                 *first, first_line, _ = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()
             if ExportRow(*first) != row:
-                raise LineError(number, f"line {first_line} has another row for {shown(row.key)}; remove one of them")
+                raise LineError(
+                    number,
+                    f"line {first_line} already has a different row for {shown(row.key)}. Remove one of the two lines",
+                )
 
     def lines(self) -> Iterator[tuple[int, str, bytes, bool]]:
         """The number, key, value and `is_verbatim` of each line, in the order of the file."""

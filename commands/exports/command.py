@@ -54,7 +54,7 @@ _NEEDS_TARGET: Final = "needs --from, with the folder or the URL that the server
 def _checked_prefixes(_ctx: click.Context, _param: click.Parameter, prefixes: tuple[str, ...]) -> tuple[str, ...]:
     for prefix in prefixes:
         if not prefix:  # as from a variable that is not set
-            raise click.BadParameter("it is empty; leave it out for all keys")
+            raise click.BadParameter("the prefix is empty. To select all keys, leave the option out")
         check_key(prefix)
     return prefixes
 
@@ -64,7 +64,7 @@ _prefix_option = click.option(
     "prefixes",
     multiple=True,
     callback=_checked_prefixes,
-    help="Only the keys that begin so, such as replicated/CLASS/INSTANCE/TABLE/.  Can be repeated.",
+    help="Include only the keys with this prefix, such as replicated/CLASS/INSTANCE/TABLE/. Can be repeated.",
 )
 
 
@@ -83,7 +83,9 @@ class _EmptyPrefixes:
             self._left = tuple(prefix for prefix in self._left if not key.startswith(prefix))
 
     def warn(self, rows: str = "rows") -> None:
-        hint = "a table's is like replicated/CLASS/default/TABLE/, with its old name if it has stored_as="
+        hint = (
+            "a table's prefix looks like replicated/CLASS/default/TABLE/, and uses the old name if you set stored_as="
+        )
         for prefix in self._left:
             where = f" with the prefix {prefix!r}; {hint}" if prefix else ""
             say(f"warning: there are no {rows}{where}", err=True)
@@ -100,13 +102,15 @@ class _EmptyPrefixes:
     "place",
     type=InputLocation(allow_dash=True),
     metavar="FILE|DIR|URL",
-    help="Read a backup, or the latest state of a folder or a bucket.  That needs no server.",
+    help="Export from a backup file, or from the latest state in a backup folder or bucket. You do not need a "
+    "server for this.",
 )
-@click.option("--at", type=Moment(), help="With --from: the last state up to this time, such as '10min ago'.")
+@click.option("--at", type=Moment(), help="With --from, export the state as it was at this time, such as '10min ago'.")
 @click.option(
     "--deleted-since",
     type=Moment(),
-    help="With --from: only the rows that were deleted since this time, each as it last was.  --at ends the span.",
+    help="With --from, export only the rows that were deleted since this time, each with its last value. Add --at "
+    "to leave out later deletions.",
 )
 @backup_key_option
 @remote_command(timeout_s=_TIMEOUT_S)
@@ -119,12 +123,15 @@ def export(
     deleted_since: float | None,
     backup_key: BackupKey | None,
 ) -> None:
-    """Write the rows of one revision as JSON lines or for SQL.
+    """Export rows as JSON lines or as an SQLite database.
 
-    FILE.jsonl, or - for stdout, has a line for each row, which `import` puts back.  FILE.sqlite has a table for each
-    table, and a column for each field.  The file gets its name when it is whole, and only its owner can read it.
+    The export shows the store at a single revision. If FILE ends in .jsonl, or is - for stdout, you get one line
+    per row, which you can load again with `import`. If FILE ends in .sqlite, you get an SQL table for each of your
+    tables, with a column for each field. The file gets its final name only when it is complete, and only its owner
+    can read it.
 
-    Keys with a lease, such as locks, are left out.  A key file for some prefixes exports those.
+    Keys with a lease, such as locks, are left out. If your key file is limited to some prefixes, only the keys with
+    those prefixes are exported.
     """
     is_sql = file.lower().endswith(".sqlite")
     if not (is_sql or file == STDIO or file.lower().endswith(".jsonl")):
@@ -132,10 +139,13 @@ def export(
     if at is not None and place is None:
         raise click.UsageError(f"--at {_NEEDS_TARGET}")
     if at is not None and deleted_since is not None and at < deleted_since:
-        raise click.UsageError("--deleted-since must be before --at, which ends the span")
+        raise click.UsageError("--deleted-since must be an earlier time than --at")
     if is_sql and any(os.path.exists(file + end) for end in ("-wal", "-journal")):
         # SQLite would apply that journal to the new file.
-        raise QuorateError(f"{file} has a journal, so a program may have it open: close that, or choose another name")
+        raise QuorateError(
+            f"{file} has an SQLite journal, so another program may have it open. Close that program, or choose "
+            "another file name"
+        )
     # `closing` keeps the output's errors from the temporary files, which would take them for their own.
     with _tidy_stop(), whole_file(file) as output, closing(ExitStack()) as opened:
         shapes = Shapes()
@@ -185,7 +195,7 @@ def _copy_of_cluster(remote: Remote, prefixes: tuple[str, ...]) -> Iterator[Bina
     grant = _grant_of(remote)
     allowed = grant.prefixes if grant else ("",)
     if "" not in allowed and not prefixes:
-        say(f"the key file is only for {', '.join(allowed)}, so the export has only those keys", err=True)
+        say(f"your key file is limited to {', '.join(allowed)}, so the export contains only those keys", err=True)
     shapes = [key for prefix in prefixes for key in shape_keys(prefix) if key.startswith(allowed)]
     with scratch_file() as copy:
         PrefixSource(remote, [*(prefixes or allowed), *shapes], is_limited="" not in allowed).write(copy)
@@ -202,7 +212,9 @@ class _BackupRows:
         self.empty = _EmptyPrefixes(prefixes)
         self.head = (reader := self._reader()).head
         if self.head.app:
-            raise QuorateError(f"{name} has the state of {self.head.app}, which has no rows: use `restore`")
+            raise QuorateError(
+                f"{name} contains the state of {self.head.app}, which has no rows to export. Use `restore` instead"
+            )
         warn_of_marks(self.head)
         self.shapes = shapes
         for pairs in reader.pairs():  # This also finds damage before a pipe gets its first line.
@@ -255,24 +267,28 @@ def _exported(report: dict[str, Any], relation: str) -> str:
 @click.command("import")
 @click.argument("file", type=NonEmptyPath(allow_dash=True, dir_okay=False))
 @_prefix_option
-@click.option("--overwrite", is_flag=True, help="Also replace the rows that exist with another value or deadline.")
-@click.option("--jobs", is_flag=True, help="Also add the items of queues.  A job that has run since then runs again.")
-@click.option("--unreadable", is_flag=True, help="Also add the rows that their class cannot read, with a warning.")
+@click.option("--overwrite", is_flag=True, help="Also overwrite existing rows that have a different value or deadline.")
+@click.option(
+    "--jobs", is_flag=True, help="Also import the items of queues. A job that has run since the export will run again."
+)
+@click.option("--unreadable", is_flag=True, help="Also import rows that their class cannot read, and warn about them.")
 @click.option(
     "--not-unique",
     multiple=True,
     metavar="TABLE[.FIELD]",
-    help="Let rows share the values of this index, or of all indexes of this table.  Can be repeated.",
+    help="Allow duplicate values in this index, or in all indexes of this table. Can be repeated.",
 )
-@click.option("--dry-run", is_flag=True, help="Say what would happen, and write nothing.")
+@click.option("--dry-run", is_flag=True, help="Show what would happen, without writing anything.")
 @remote_command(timeout_s=_TIMEOUT_S)
 def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any) -> None:
     """Add the missing rows of an export, while the application runs.
 
-    FILE has the JSON lines of `export`, also as jq or an editor has saved them; - is stdin.  All of it is checked
-    before the first write.  Rows arrive in batches, and none is deleted.  If it is interrupted, run it again.
+    FILE (- for stdin) contains the JSON lines that `export` wrote. You can filter or change them first, with jq or
+    an editor. The whole file is checked before the first write. The rows are then written in batches, and no row is
+    ever deleted. If the import is interrupted, run it again.
 
-    Rows keep their deadlines.  A row whose unique value another row has is skipped and reported.
+    Rows that expire keep their deadlines. If a row has a unique value that another row already uses, the row is
+    skipped with a warning.
     """
     destination = remote.peers or Destination((remote.address,), remote.key_file)
     with closing(CheckedFile()) as checked, ExitStack() as opened:
@@ -285,11 +301,15 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
             store = Store(client, _grant_of(remote), status.get("level", 1))
             importer = Importer(store, checked, source.shapes, Options(**options))
             _warn(importer.check(looks_unedited=source.looks_unedited, older_classes=source.older_classes))
-        with _failing_with("nothing was imported" if options["dry_run"] else "the rows so far stay, so run it again"):
+        with _failing_with(
+            "nothing was imported"
+            if options["dry_run"]
+            else "the rows imported so far are kept, so you can run the command again"
+        ):
             importer.run()
         _warn(checked.warnings())
         for key, holder, why in checked.blocked():
-            say(f"warning: skipped {key}: {holder} has its value of {why}", err=True)
+            say(f"warning: skipped {key}, because {holder} already has the same value of {why}", err=True)
     remote.show(asdict(importer.counts) | {"dry_run": options["dry_run"]}, _imported)
 
 
@@ -311,7 +331,9 @@ def _failing_with(outcome: str) -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:
-        raise QuorateError(f"cannot hold the rows in a temporary file ({error}): set TMPDIR; {outcome}") from None
+        raise QuorateError(
+            f"cannot store the rows in a temporary file ({error}). Set TMPDIR to another folder; {outcome}"
+        ) from None
     except StoreFull:  # Its own text says that nothing was changed, which holds only for the last batch.
         advice = "delete data, or raise --quota or the servers' memory limit"
         raise StoreFull(f"the store is full: {advice}; {outcome}") from None

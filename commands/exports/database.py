@@ -33,10 +33,16 @@ _NARROW_INT_KEY: Final = re.compile("00[0-9]{18}").fullmatch
 _INTS: Final = KeyCodec(int, "a table")
 _NUMBER: Final = re.compile(rb"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?").fullmatch
 _ADVICE: Final[dict[Pitfall, tuple[str, str]]] = {
-    "absent": ("is NULL in rows that lack the field, whatever its DEFAULT in the class", "coalesce({}, DEFAULT)"),
-    "number": ("has numbers that stay text, so that none is rounded", "CAST({} AS REAL)"),
-    "time": ("has times that do not sort as text", "julianday({})"),
-    "duration": ("has durations, which do not sort as text", "(SELECT _seconds FROM _durations WHERE _text = {})"),
+    "absent": (
+        "is NULL in rows that were stored without the field, even if the class gives it a DEFAULT",
+        "coalesce({}, DEFAULT)",
+    ),
+    "number": ("has numbers that are stored as text to avoid rounding", "CAST({} AS REAL)"),
+    "time": ("has times that do not sort correctly as text", "julianday({})"),
+    "duration": (
+        "has durations, which do not sort correctly as text",
+        "(SELECT _seconds FROM _durations WHERE _text = {})",
+    ),
 }
 
 _Cell: TypeAlias = int | float | str | bytes | None
@@ -286,8 +292,9 @@ class Database:
             yield from table.warnings()
         if unknown := [f"{unquote(name)}.{field}" for (name, field, _), one in self._converters.items() if not one]:
             yield (
-                f"no stored shape gives the types of {', '.join(unknown)}: write CAST(COLUMN AS REAL) for a Decimal, "
-                "julianday(COLUMN) for a time, and coalesce(COLUMN, DEFAULT) for a field that old rows lack"
+                f"the types of {', '.join(unknown)} are unknown, because no shape is stored for them. Write "
+                "CAST(COLUMN AS REAL) for a Decimal, julianday(COLUMN) for a time, and coalesce(COLUMN, DEFAULT) for "
+                "a field that is missing in old rows"
             )
 
     def _create(self, database: sqlite3.Connection) -> None:

@@ -62,7 +62,7 @@ def deleted_rows(
             hint = f"try --deleted-since {moment_text(error.moment)}" if error.moment else "check the name"
             raise BackupError(f"{error}: {hint}") from None
         except BrokenLogError as error:
-            hint = f"put a good copy there, or end before it with --at {moment_text(error.moment)}"
+            hint = f"replace the file with a good copy, or stop before it with --at {moment_text(error.moment)}"
             raise BackupError(f"{error}: {hint}") from None
         yield file
 
@@ -70,10 +70,13 @@ def deleted_rows(
 def _gap_text(gap: Gap) -> str:
     changes = f"the changes after {moment_text(gap.start)} are unknown"
     if gap.end is None:
-        return f"{changes} ({gap.why}, and no base follows), so rows that were deleted later are missing"
+        return (
+            f"{changes} ({gap.why}, and there is no later backup), so rows that were deleted after that time are "
+            "missing"
+        )
     return (
-        f"{changes} until {moment_text(gap.end)} ({gap.why}): rows that vanished in that time are exported as they "
-        "were before, and rows that lived only then are missing"
+        f"{changes} until {moment_text(gap.end)} ({gap.why}). Rows that were deleted during that gap are exported "
+        "with their values from before the gap, and rows that existed only during the gap are missing"
     )
 
 
@@ -92,7 +95,9 @@ class _Ledger:
         """Take a whole state. The keys that it lacks were deleted."""
         head = state.head
         if head.app:
-            raise BackupError(f"the backups have the state of {head.app}, which has no rows: use `restore`")
+            raise BackupError(
+                f"the backups contain the state of {head.app}, which has no rows to export. Use `restore` instead"
+            )
         self._loads += 1
         for pairs in state.pairs():
             revisions = [*map(revision_of, state.heads)] or [head.revision] * len(pairs)
@@ -157,4 +162,7 @@ class _Ledger:
         count, first = self._run("SELECT count(*), min(key) FROM unseen").fetchone()
         if count:
             rows = counted(count, "row")
-            yield f"the log has no value for {rows} that lived for less than one shipment, such as {escaped(first)}"
+            yield (
+                f"the log has no value for {rows} that existed only between two shipments of changes, such as "
+                f"{escaped(first)}"
+            )

@@ -112,7 +112,10 @@ class Importer:
                 self._check_rights(row)
             key_path, name = split(key)
             if not key_path and blocks_of(key) and counter_value(given) is None:
-                raise LineError(number, f"{key:.120} counts keys, so it needs a number from 0 on; correct the line")
+                raise LineError(
+                    number,
+                    f"{key:.120} is a counter of keys, so its value must be a number of 0 or more. Correct the line",
+                )
             if key_path is not previous:
                 previous, field = key_path, check.of(key_path) if key_path else None
             if not key_path or not field:
@@ -135,7 +138,8 @@ class Importer:
                 kind = key_path.name, key_path.field, attribute, "too long"
                 first.setdefault(
                     kind,
-                    f"line {number}: {key}: {attribute} has over {ROW_ITEMS_MAX:,} items, so its index misses the row",
+                    f"line {number}: {key}: {attribute} has more than {ROW_ITEMS_MAX:,} items, so the row is left out "
+                    "of that index",
                 )
                 counts[kind] += 1
         return [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
@@ -151,14 +155,14 @@ class Importer:
     def _excuse(self, *, is_verbatim: bool, is_older: bool) -> str:
         """Why a row is taken although its class cannot read it; "" if it is not."""
         if is_verbatim:
-            return "the class cannot read it, but the line gives it as it was stored"
+            return "the class cannot read the row, but the line contains it exactly as it was stored"
         if is_older:
-            return "the class cannot read it, but the file looks like an unedited export of older data"
-        return "the class cannot read it" if self._options.unreadable else ""
+            return "the class cannot read the row, but the file looks like an unedited export of older data"
+        return "the class cannot read the row" if self._options.unreadable else ""
 
     def _check_rights(self, row: ExportRow) -> None:
         if why := self._store.why_not("read" if self._options.dry_run else "write", row.key):
-            raise Refused(f"the key file {why}: use another one, or choose rows with --prefix")
+            raise Refused(f"the key file {why}. Use another key file, or select rows with --prefix")
         key_path = key_path_of(row.key)
         if (
             not key_path
@@ -169,8 +173,8 @@ class Importer:
             return
         if self._store.why_not("read", key_path.index_folder):
             raise Refused(
-                f"the key file cannot see the indexes of {shown(key_path.table)}: use one for the whole instance, "
-                f"or add --not-unique {key_path.field} if the table has no unique values"
+                f"the key file may not read the indexes of {shown(key_path.table)}. Use a key file that covers the "
+                f"whole instance, or add --not-unique {key_path.field} if the table has no unique values"
             )
 
     def run(self) -> None:
@@ -345,15 +349,19 @@ class Importer:
         if stored is None or stored == row.value or not (key_path := key_path_of(row.key)) or key_path.row is not None:
             return
         # The larger number is right for an id and wrong for a balance, so the user has to choose.
-        advice = "; if it counts ids, raise it to {}, or new rows overwrite others"
+        advice = (
+            ". If you use it to generate ids, raise it to {}, because new rows would otherwise overwrite existing rows"
+        )
         if _IS_INTEGER(stored) and _IS_INTEGER(row.value):
             old, new = int(stored), int(row.value)
             if fate == "kept":
-                self._file.warn(f"{row.key} stays {old}, and the file has {new}" + advice.format(new) * (old < new))
+                self._file.warn(
+                    f"{row.key} keeps its value {old}, although the file has {new}" + advice.format(new) * (old < new)
+                )
             elif fate == "overwritten" and new < old:
                 self._file.warn(f"{row.key} goes back from {old} to {new}" + advice.format(old))
         elif fate == "kept":
-            self._file.warn(f"{row.key} stays as it is, and the file has another value")
+            self._file.warn(f"{row.key} keeps its value, although the file has a different value")
 
     def _fate(self, row: ExportRow, value: bytes | None, deadline: int) -> str:
         """The field of `Counts` for a row, given what the store has."""

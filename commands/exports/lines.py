@@ -166,7 +166,7 @@ def rows_in(file: BinaryIO) -> Iterator[Line]:
 def exact_number(text: str) -> float | msgspec.Raw:
     """A float if that keeps all digits, so that jq's 1e+17 is stored as it was. Otherwise the text, as for 19.90."""
     if not isfinite(number := float(text)):
-        raise ValueError(f"{text:.40} is no number that can be stored")
+        raise ValueError(f"{text:.40} cannot be stored as a number")
     if repr(number) == text:
         return number
     with suppress(ArithmeticError):
@@ -178,14 +178,14 @@ def exact_number(text: str) -> float | msgspec.Raw:
 def _object_of(pairs: list[tuple[str, Any]]) -> Any:
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise ValueError("an object has a name twice")
+        raise ValueError("an object contains the same name twice")
     if _NUMBER not in found:
         return found
     with suppress(TypeError, *UNDECODABLE):
         if len(found) == 1:
             number = msgspec.json.decode(found[_NUMBER], type=int | float)
             return number if isinstance(number, int) else exact_number(found[_NUMBER].strip())
-    raise ValueError(f'a large number looks like {{"{_NUMBER}": "123"}}')
+    raise ValueError(f'a large number must be written like {{"{_NUMBER}": "123"}}')
 
 
 _parse: Final = json.JSONDecoder(
@@ -201,7 +201,11 @@ class _JsonReader:
         self._text, self._at, self._line = "", 0, 1
         first = file.read(_PIECE_BYTES)
         if first.startswith((b"SQLite format", b"QUORATE ")):
-            raise LineError(1, "this is a database or a backup; `export FILE.jsonl` makes lines, also --from a backup")
+            raise LineError(
+                1,
+                "this file is a database or a backup, not JSON lines. Create the lines with `export FILE.jsonl`, "
+                "which can also read a backup with --from",
+            )
         if first.startswith((b"\x1f\x8b", b"PK\3\4")):
             raise LineError(1, "the file is compressed; unpack it first")
         self._decoder = codecs.getincrementaldecoder(json.detect_encoding(first))()
@@ -223,7 +227,7 @@ class _JsonReader:
                 yield self._line, *self._value()
                 yield from self._exported_lines()
         if is_in_array:
-            raise LineError(self._line, "the array has no end, so the file was cut off")
+            raise LineError(self._line, "the array is never closed, so the file was cut off")
 
     def _exported_lines(self) -> Iterator[tuple[int, Any, bool]]:
         """The next lines that msgspec would write alike. They have no name twice, and no digits for it to lose."""
@@ -243,7 +247,9 @@ class _JsonReader:
                 may_go_on = self._text.find("\n", error.pos) < 0 and len(self._text) < _LONGEST_CHARS
                 if not (may_go_on and self._read_on()):
                     why = error.msg.removesuffix(" at").removesuffix(" starting")
-                    raise LineError(self._line, f"the row that begins here is cut off or no JSON ({why})") from None
+                    raise LineError(
+                        self._line, f"the row that begins here is cut off or is not valid JSON ({why})"
+                    ) from None
             except (ValueError, RecursionError) as error:
                 raise LineError(self._line, error) from None
             else:
@@ -265,4 +271,4 @@ class _JsonReader:
             self._text += self._decoder.decode(piece, final=not piece)
         except UnicodeDecodeError as error:
             line = self._line + self._text.count("\n") + error.object.count(b"\n", 0, error.start)
-            raise LineError(line, f"it is not {error.encoding.upper()}; save the file as UTF-8") from None
+            raise LineError(line, f"the text is not valid {error.encoding.upper()}. Save the file as UTF-8") from None

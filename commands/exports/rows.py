@@ -136,9 +136,12 @@ def counts_as_row(key: str) -> bool:
 def check_server(status: dict[str, Any]) -> None:
     """Raise QuorateError unless the server with this status can export and import."""
     if not status.get("has_keys", True):
-        raise QuorateError(f"the cluster runs {status['app']}, which has no rows: use `backup` and `restore`")
+        raise QuorateError(f"the cluster runs {status['app']}, which has no rows. Use `backup` and `restore` instead")
     if status.get("leader") and status.get("level", 1) < 4:
-        raise QuorateError("the cluster is below level 4: upgrade every server, or export --from a `backup`")
+        raise QuorateError(
+            "this command needs a cluster at level 4 or higher. Upgrade every server, or make a `backup` and export "
+            "it with --from"
+        )
 
 
 # --- shapes -----------------------------------------------------------------------------------------------------------

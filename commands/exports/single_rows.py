@@ -32,8 +32,8 @@ class SingleRows:
         why = escaped(f"{misfit.why:.300}")
         if misfit.doubt:
             return f"{escaped(key)} does not fit its class: {why}; {misfit.doubt}"
-        advice = "put a correct value" if field.has_key(row) else f"remove it with `kv delete {shell_quoted(key)}`"
-        return f"the class cannot read {escaped(key)}: {why}. Calls that read it will fail, so {advice}"
+        advice = "put a correct value" if field.has_key(row) else f"remove the row with `kv delete {shell_quoted(key)}`"
+        return f"the class cannot read {escaped(key)}: {why}. Calls that read this row will fail, so {advice}"
 
     def _field_of(self, key: str) -> tuple[FieldCheck | None, str]:
         key_path = key_path_of(key)

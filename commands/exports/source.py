@@ -53,7 +53,7 @@ class PrefixSource(BackupSource):
         pages = self._pages(client, self._spans) if now.header.revision else iter([_SourcePage(0, [])])
         first = next(pages)
         if first.revision < now.header.revision:
-            raise NotFound("the server is behind its cluster: export from another one")
+            raise NotFound("the server is behind its cluster. Export from another server")
         doubt = status.get("doubt", "")
         head = Head(first.revision, status["cluster_id"], now.wall_ms / 1000, __version__, doubt=doubt)
         writer = BackupWriter(file, head)
@@ -108,7 +108,7 @@ def _ranged(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]
 def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> _SourcePage:
     found = _ask(client, DeadlinesRequest([kv.key for kv in page.kvs], revision))
     if found.has_overdue:  # a range lacks the delayed items that are about to become ready
-        raise NotFound("many keys are expiring just now: run it again, or raise --timeout")
+        raise NotFound("many keys are expiring right now. Run the command again, or raise --timeout")
     rows = [ExportRow(key_text(kv.key), kv.value, at) for kv, at in zip(page.kvs, found.deadlines, strict=True)]
     return _SourcePage(revision, rows, [key_text(kv.key) for kv in page.kvs if kv.lease])
 
@@ -118,4 +118,6 @@ def _ask(client: OneServerClient, query: RangeFrom | DeadlinesRequest) -> Any:
     try:
         return etcd_result(client.read(encode(query)))
     except EtcdError as error:
-        raise NotFound(f"the server cannot show one revision ({error.message}): run it again") from None
+        raise NotFound(
+            f"the server cannot read all keys at a single revision ({error.message}). Run the command again"
+        ) from None

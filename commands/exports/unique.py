@@ -43,7 +43,7 @@ class _Unique(Struct, frozen=True, eq=False):
     @property
     def why(self) -> str:
         """The end of the report about a skipped row."""
-        doubt = f"; no stored shape says if that is unique, so add --not-unique {self.label} if it is not"
+        doubt = f". No stored shape says whether that index is unique; if it is not, add --not-unique {self.label}"
         return self.label + ("" if self.is_declared else doubt)
 
 
@@ -194,8 +194,9 @@ class UniqueValues:
             self._store.commit(TimedCommit(writes=dict(missing[:_DEFINITIONS])))
         else:
             raise QuorateError(
-                f"the servers cannot keep the index {unique.label} of {unique.index.table} to check its values: "
-                f"finish the upgrade, drop another index, or add --not-unique {unique.label}"
+                f"cannot check for duplicate values, because the servers cannot maintain the index {unique.label} of "
+                f"{unique.index.table}. Finish upgrading the servers, drop another index, or add --not-unique "
+                f"{unique.label}"
             )
 
     def _copied_holders(self, unique: _Unique, entry: str) -> list[str]:

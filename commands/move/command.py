@@ -24,44 +24,67 @@ def _urls(text: str) -> list[str]:
     urls = []
     for one in map(str.strip, text.split(",")):
         if "@" in one:
-            raise ValueError("a URL cannot have a user: give --source-user or --target-user")
+            raise ValueError("a URL cannot contain a user name. Use --source-user or --target-user instead")
         url = urlsplit(one if "://" in one else f"http://{one}")
         if url.scheme not in ("http", "https") or not url.hostname or not url.port or url.path.strip("/"):
-            raise ValueError(f"{shortened(one)} is no client URL: write http://HOST:PORT or https://HOST:PORT")
+            raise ValueError(f"{shortened(one)} is not a client URL: write http://HOST:PORT or https://HOST:PORT")
         urls.append(f"{url.scheme}://{url.netloc}")
     return list(dict.fromkeys(urls))
 
 
 def _options_of(side: str) -> list[click.Parameter]:
     variable = environment(f"{side}-password")
-    user = f"A user of the {side} who may use all keys.  The password is in {variable}, or is asked for."
+    user = (
+        f"Log in to the {side} as this user, who needs access to all keys. The command reads the password from "
+        f"{variable}, or asks you for it."
+    )
     return [
         click.Option([f"--{side}-user"], type=NON_EMPTY, metavar="NAME", help=user),
-        click.Option([f"--{side}-cacert"], type=FILE, help=f"The CA of the {side}'s TLS.  [default: the system's]"),
+        click.Option(
+            [f"--{side}-cacert"],
+            type=FILE,
+            help=f"The CA certificate with which to verify the {side}.  [default: the system's CAs]",
+        ),
         click.Option([f"--{side}-cert"], type=FILE, help=f"A client certificate for the {side}."),
-        click.Option([f"--{side}-key"], type=FILE, help="The private key of that certificate."),
+        click.Option([f"--{side}-key"], type=FILE, help=f"The private key of --{side}-cert."),
     ]
 
 
 @click.command()
 @click.argument("source", type=Text(_urls))
 @click.argument("target", type=Text(_urls))
-@click.option("--follow", is_flag=True, help="Follow changes, and begin the last step at Ctrl-C or SIGTERM.")
-@click.option("--replace", is_flag=True, help="Delete all keys and leases of the target first.")
-@click.option("--renumber", is_flag=True, help="Into etcd: keep only the order of revisions.  Fencing tokens may fall.")
 @click.option(
-    "--timeout", type=TIMEOUT, default=60.0, show_default=True, help="Give up if a cluster is down this long."
+    "--follow",
+    is_flag=True,
+    help="Keep copying new changes until you press Ctrl-C or send SIGTERM, and only then begin the last step.",
 )
-@click.option("--format", "form", type=Choice(["text", "json"]), default="text", help="json for scripts.")
+@click.option("--replace", is_flag=True, help="Delete all keys and leases of the target first.")
+@click.option(
+    "--renumber",
+    is_flag=True,
+    help="When you move into etcd, keep only the order of the revisions, not their size. Fencing tokens may then "
+    "decrease.",
+)
+@click.option(
+    "--timeout",
+    type=TIMEOUT,
+    default=60.0,
+    show_default=True,
+    help="Give up if a cluster is unavailable for this long.",
+)
+@click.option(
+    "--format", "form", type=Choice(["text", "json"]), default="text", help="The output format. Use json for scripts."
+)
 def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str, **given: Any) -> None:
     """Copy a running etcd into Quorate, or back.
 
-    SOURCE and TARGET are client URLs of an etcd, or the --etcd addresses of Quorate.  Give those of all servers, with
-    commas between: then the move goes on when one dies.  The source is only read, and has to fit into this command's
-    memory.  The target has to be empty.
+    SOURCE and TARGET are the client URLs of etcd, or the --etcd addresses of Quorate. List all servers, separated
+    by commas, so that the move can continue if a server dies. The source is never changed, and its data must fit
+    into the memory of this command. The target must be empty.
 
-    The last step waits until the source has not been written for a second, compares all keys and leases, and renews
-    the leases.  After an error or an interruption, run the command again with --replace.
+    In its last step, the command waits until nothing has been written to the source for a second. It then compares
+    all keys and leases, and renews the leases. If the move fails or is interrupted, run the command again with
+    --replace.
     """
     import asyncio
 
@@ -76,7 +99,7 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
     def interrupt(task: asyncio.Task[Any]) -> None:
         if mover.is_following and mover.is_in_step:
             mover.is_following = False
-            say("the last step begins; another Ctrl-C gives the move up", err=True)
+            say("starting the last step. Press Ctrl-C again to abort the move", err=True)
         else:
             task.cancel()
 
@@ -115,7 +138,7 @@ def _access(
     if key and not cert:
         raise click.UsageError(f"--{side}-key needs --{side}-cert")
     if (cacert or cert) and not all(url.startswith("https") for url in urls):
-        raise click.UsageError(f"certificates are given for the {side}: write its URLs with https://")
+        raise click.UsageError(f"you gave certificates for the {side}, so its URLs must begin with https://")
     try:
         tls = ssl.create_default_context(cafile=cacert)
         if cert:

@@ -129,7 +129,7 @@ class Endpoints:
                     raise
             except aiohttp.ClientConnectorCertificateError as error:
                 why = str(error.certificate_error)
-                raise QuorateError(f"{url} is not trusted: {why}; check --{side}-cacert") from None
+                raise QuorateError(f"the certificate of {url} is not trusted: {why}. Check --{side}-cacert") from None
             except TimeoutError:
                 silent_attempts += 1
                 why = "no answer"
@@ -138,8 +138,10 @@ class Endpoints:
                 untried.discard(url)
             # A cluster that has never answered is a wrong address, and not worth the wait.
             if time.monotonic() > deadline or not (untried or self.cluster_id):
-                hint = "the address, and http or https" + (f", and --{side}-cert" if url.startswith("https") else "")
-                raise UnreachableError(f"the {side} does not serve at {url}: {why}; check {hint}")
+                hint = "the address, the choice of http or https" + (
+                    f", and --{side}-cert" if url.startswith("https") else ""
+                )
+                raise UnreachableError(f"cannot reach the {side} at {url}: {why}. Check {hint}")
             self._fail_over(url)
             await asyncio.sleep(RETRY_S)
 
@@ -240,7 +242,10 @@ class Endpoints:
             if status >= 500 or (status == 200 and self.cluster_id):
                 raise ConnectionError(f"HTTP {status} without an answer")
             text = body[:120].decode(errors="replace").strip().partition("\n")[0]
-            why = f"{url} answers HTTP {status} ({text}); give a client URL of etcd 3.4 or later, or Quorate's --etcd"
+            why = (
+                f"{url} answered with HTTP {status} ({text}). Give a client URL of etcd 3.4 or later, or the --etcd "
+                "address of Quorate"
+            )
             if text == ETCD_NO_GATEWAY:
                 why = (
                     f"{url} does not serve etcd's JSON gateway (HTTP 404). If it is a client URL of etcd 3.4 or later, "
@@ -249,7 +254,9 @@ class Endpoints:
             raise RefusedError(side, NO_SUCH_METHOD, why)
         self.cluster_id = self.cluster_id or answer.header.cluster_id
         if answer.header.cluster_id != self.cluster_id:
-            raise QuorateError(f"{url} belongs to another cluster than the rest of the {side}: check the addresses")
+            raise QuorateError(
+                f"{url} belongs to a different cluster than the other URLs of the {side}. Check the addresses"
+            )
         return answer
 
     def _fail_over(self, url: str) -> None:
@@ -262,7 +269,7 @@ class Endpoints:
 def _reason(error: Exception) -> str:
     """Why a connection failed, without aiohttp's dump of its objects."""
     if isinstance(error, aiohttp.ClientResponseError):
-        return "its answer is not HTTP (Quorate's address is that of --etcd)"
+        return "its answer is not HTTP (for Quorate, use the address of --etcd)"
     return str(error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error)
 
 

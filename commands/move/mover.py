@@ -69,9 +69,11 @@ class Mover:
         if await self._is_one_cluster():
             raise QuorateError("source and target are the same cluster: check the addresses")
         if MARKER in source.keys:
-            raise QuorateError("the source is the target of a move that has not ended: are the two swapped?")
+            raise QuorateError("the source is itself the target of an unfinished move. Did you swap SOURCE and TARGET?")
         if self._replace and not source.keys:
-            raise QuorateError("the source has no keys, so --replace would only empty the target: are the two swapped?")
+            raise QuorateError(
+                "the source has no keys, so --replace would only empty the target. Did you swap SOURCE and TARGET?"
+            )
         await target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
         target.check_gap(source.revision - await target.endpoints.revision())
         await target.begin(replace=self._replace)
@@ -79,8 +81,9 @@ class Mover:
     async def _refuse_deadlines(self) -> None:
         if count := await self._source.endpoints.count_deadlines():
             raise QuorateError(
-                f"the source has {counted(count, 'key')} with a deadline (rows that expire, delayed or claimed items), "
-                "which a move would make permanent: use `backup` and `restore`, or delete them first"
+                f"the source has {counted(count, 'key')} with a deadline (rows that expire, delayed or claimed "
+                "items), and a move would make such keys permanent. Use `backup` and `restore` instead, or delete "
+                "those keys first"
             )
 
     async def _is_one_cluster(self) -> bool:
@@ -97,7 +100,10 @@ class Mover:
         await self._round()
         self.is_in_step = True
         if self.is_following:
-            self._say("in step, and following: stop the programs that write to the source, then press Ctrl-C")
+            self._say(
+                "the target has caught up, and is following new changes. Stop the programs that write to the source, "
+                "then press Ctrl-C"
+            )
         revision, changed_at = 0, 0.0
         while True:
             latest = await self._source.endpoints.revision()
@@ -115,7 +121,7 @@ class Mover:
         leases = await source.endpoints.leases()
         changes, revision = source.take_changes(), source.revision
         if MARKER in source.keys:
-            raise QuorateError("another move has begun to write to the source: let that one end first")
+            raise QuorateError("another move has begun to write to the source. Wait until that move has finished")
         # The list of leases may be older or newer than the keys.
         leases |= {one.lease for one in changes if one.lease}
         if ended := target.leases.keys() - leases:
@@ -143,7 +149,9 @@ class Mover:
         if await source.endpoints.revision() != revision:
             return None
         if errors := listed(differences(keys, copy, may_fall=target.renumbers)):
-            raise QuorateError(f"the target differs: {errors}. Stop the programs that write to it, and {AGAIN}")
+            raise QuorateError(
+                f"the target differs from the source: {errors}. Stop the programs that write to the target, and {AGAIN}"
+            )
         await target.finish()
         return {
             "keys": len(keys),
@@ -156,7 +164,9 @@ class Mover:
 
     async def _verify_lease(self, lease: int) -> None:
         if await self._source.endpoints.granted_s(lease) not in (0, self._target.leases[lease]):
-            raise QuorateError(f"lease {lease:x} was granted anew at the source, for another time: {AGAIN}")
+            raise QuorateError(
+                f"lease {lease:x} was granted again at the source with a different time to live: {AGAIN}"
+            )
         await self._target.renew(lease)
 
     async def _show_progress(self) -> None:
@@ -165,7 +175,9 @@ class Mover:
             before = source.revision, target.revision
             await asyncio.sleep(PROGRESS_S)
             if self.is_in_step and not self.is_following and source.revision != before[0]:
-                self._say(f"the last step waits: the source is still written, last at {shown(source.last_changed)}")
+                self._say(
+                    f"waiting for writes to the source to stop. The last key written was {shown(source.last_changed)}"
+                )
             elif (source.revision, target.revision) != before:
                 keys = counted(len(source.keys), "key")
                 doing = "following" if self.is_in_step else "copying"

@@ -71,9 +71,9 @@ def misfits(keys: Iterable[Key], value_bytes_max: int) -> Iterator[str]:
     """The keys that are too large for Quorate, each with the reason."""
     for one in keys:
         if (size := len(key_text(one.key).encode())) > KEY_BYTES_MAX:
-            yield f"key {shown(one.key)} has {size:,} bytes as text, over {KEY_BYTES_MAX:,}"
+            yield f"key {shown(one.key)} has {size:,} bytes as text, but the limit is {KEY_BYTES_MAX:,}"
         elif len(one.value) > value_bytes_max:
-            yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, over {value_bytes_max:,}"
+            yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, but the limit is {value_bytes_max:,}"
 
 
 def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may_fall: bool = False) -> Iterator[str]:
@@ -88,7 +88,7 @@ def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may
         if copy is None:
             yield f"{shown(key)} is missing"
         elif (copy.value, copy.lease) != (one.value, one.lease):
-            yield f"{shown(key)} has another value or lease"
+            yield f"{shown(key)} has a different value or lease"
         elif not may_fall and (copy.create_revision < one.create_revision or copy.mod_revision < one.mod_revision):
             yield f"{shown(key)} has a lower revision"
         else:

@@ -74,9 +74,13 @@ class MoveTarget(ABC):
         if first.kvs or leases:
             if not replace:
                 if (await self.endpoints.call("kv/range", key=MARKER)).kvs:
-                    raise QuorateError(f"a move into the target has not ended: unless it still runs, {AGAIN}")
+                    raise QuorateError(
+                        f"an earlier move into the target has not finished. If that move is no longer running, {AGAIN}"
+                    )
                 has = f"{counted(first.count, 'key')} and {counted(len(leases), 'lease')}"
-                raise QuorateError(f"the target has {has}: move into an empty one, or delete them with --replace")
+                raise QuorateError(
+                    f"the target already has {has}. Move into an empty cluster, or add --replace to delete them"
+                )
             if first.kvs:
                 await self._delete_keys()
             await for_each(leases, self.revoke)
@@ -85,7 +89,7 @@ class MoveTarget(ABC):
     def expect(self, revision: int) -> None:
         """Raise QuorateError unless the store's revision is that of the last write."""
         if revision != self.revision:
-            raise QuorateError(f"another program has written to the target, or a lease has run out there: {AGAIN}")
+            raise QuorateError(f"another program has written to the target, or a lease has expired there: {AGAIN}")
 
     async def grant(self, lease: int, ttl_s: int) -> None:
         """Begin a lease, and keep it alive from now on."""
@@ -106,7 +110,7 @@ class MoveTarget(ABC):
             # The shortest lease has 2 s, and has to outlast a server that stands still.
             answer = await self.endpoints.call("lease/keepalive", silence_s=0.5, ID=lease)
             if answer.ttl_s <= 0 and lease in self.leases:
-                raise QuorateError(f"lease {lease:x} has ended at the target before it could be renewed: {AGAIN}")
+                raise QuorateError(f"lease {lease:x} expired at the target before it could be renewed: {AGAIN}")
 
     async def keep_alive(self) -> None:
         """Renew each lease after a third of its time, until cancelled."""
@@ -141,9 +145,11 @@ class _Quorate(MoveTarget):
     async def check_fit(self, keys: Collection[Key], lease_count: int) -> None:
         if any(len(one.value) > self._value_bytes_max for one in keys) and await self._takes_large_values():
             self._value_bytes_max = VALUE_BYTES_MAX
-        too_many = [f"there are {lease_count:,} leases, over {LEASES_MAX:,}"] if lease_count > LEASES_MAX else []
+        too_many = (
+            [f"there are {lease_count:,} leases, but the limit is {LEASES_MAX:,}"] if lease_count > LEASES_MAX else []
+        )
         if errors := listed([*too_many, *misfits(keys, self._value_bytes_max)]):
-            raise QuorateError(f"the source does not fit into Quorate: {errors}. Change that at the source")
+            raise QuorateError(f"the source does not fit into Quorate: {errors}. Fix this in the source, and try again")
 
     async def _takes_large_values(self) -> bool:
         """Whether the cluster is at level 3 or above, by a large load that no store carries out."""
@@ -185,9 +191,9 @@ class _Etcd(MoveTarget):
     def check_gap(self, revisions: int) -> None:
         if revisions > _COUNT_MAX and not self.renumbers:
             raise QuorateError(
-                f"the target is {revisions:,} revisions behind, and etcd needs a write for each: raise it with "
-                f"`etcdutl snapshot restore --bump-revision {revisions} --mark-compacted`, or give --renumber, "
-                "which lets revisions and fencing tokens fall"
+                f"the target is {revisions:,} revisions behind, and etcd would need one write per revision to catch "
+                f"up. Raise its revision with `etcdutl snapshot restore --bump-revision {revisions} "
+                "--mark-compacted`. Or add --renumber, which allows revisions and fencing tokens to decrease"
             )
 
     async def write(self, changes: Sequence[Key], revision: int) -> None:

@@ -59,26 +59,30 @@ _GRACE: Final = Setting(
     default=GRACE_DEFAULT_S,
     show_default=True,
     metavar="SECONDS",
-    help="End within this time after SIGTERM: set it to the time after which your platform kills.  The server is sure "
-    f"of --stop-timeout if that is given, else of half of it and at most {SERVER_SHARE_MAX_S:g} s.  An application "
-    "that needs more than the rest is killed.",
+    help="Exit within this time after SIGTERM. Set it to the time that your platform waits before it kills a "
+    "process. Part of this time is reserved for the server: --stop-timeout if you give that option, and "
+    f"otherwise half of the time, up to {SERVER_SHARE_MAX_S:g} s. If the application needs more than the "
+    "rest, it is killed.",
 )
 
 
 @click.command(cls=_RunCommand, params=[_GRACE, *SERVER.params])
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
-    """Run a server and an application as one unit: quorate run -- gunicorn app:app
+    """Run a server together with your application.
 
-    The application starts when the server answers, and hosted() in it uses that server.  It gets the terminal and all
-    signals.  A server that dies is restarted, and so is an application that fails while the cluster comes back from
-    --backup-to.
+    Put -- before the application's command, as in: quorate run -- gunicorn app:app
 
-    On SIGTERM the application stops first, and then the server hands over.  The application's own end stops the server
-    too.  The exit code is the application's, or the server's if only that has failed.
+    The application starts as soon as the server answers, and hosted() in the application uses that server. The
+    application gets the terminal and all signals. If the server dies, it is restarted. The application is restarted
+    only if it fails while the cluster is being restored from --backup-to.
 
-    With QUORATE_CLIENT_ONLY=true no server starts, as for a worker or a task: hosted() connects to QUORATE_ADDRESS, or
-    else to the peers.
+    On SIGTERM, the application stops first, and then the server hands its work over. If the application exits by
+    itself, the server stops too. 'run' exits with the application's exit code, or with the server's code if only
+    the server failed.
+
+    For a worker or a one-off task, set QUORATE_CLIENT_ONLY=true. No server is started then, and hosted() connects
+    to QUORATE_ADDRESS, or to the peers if that variable is not set.
     """
     if is_client_only():
         _check_command(command[0])
@@ -133,8 +137,8 @@ def _application_share(grace: float, stop_timeout: float | None) -> float:
         return grace - min(grace / 2, SERVER_SHARE_MAX_S)
     if grace - stop_timeout < 2:
         raise ConfigError(
-            f"--stop-timeout {stop_timeout:g} leaves the application no time of --grace {grace:g}: raise --grace to "
-            f"{stop_timeout + 2:g} or more, or leave --stop-timeout out"
+            f"--stop-timeout {stop_timeout:g} leaves the application too little of --grace {grace:g} to stop. Raise "
+            f"--grace to {stop_timeout + 2:g} or more, or leave --stop-timeout out"
         )
     return grace - stop_timeout - 1  # The server's process needs a moment to end.
 
@@ -145,7 +149,11 @@ def _check_command(name: str) -> None:
         return
     if name and (Path(name).exists() if os.sep in name else shutil.which(name, os.F_OK)):
         raise CannotRunError(f"cannot run {shortened(name)}: it is not an executable file; try chmod +x")
-    hint = "give each argument as a word of its own" if " " in name else "check its name and PATH"
+    hint = (
+        "pass each argument separately, without quotes around the whole command"
+        if " " in name
+        else "check its name and PATH"
+    )
     raise NotFoundError(f"cannot run {shortened(name)}: there is no such command; {hint}")
 
 

@@ -109,7 +109,9 @@ class _Supervised(ApplicationServer):
     def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         # systemd may signal all processes at once, and the application needs this one for its last requests.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
-            loop.add_signal_handler(number, _log.info, "got %s: the server stops after the application", number.name)
+            loop.add_signal_handler(
+                number, _log.info, "got %s: the server will stop after the application has exited", number.name
+            )
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
         # In a thread, so that a server whose loop hangs does not outlive the supervisor.
         threading.Thread(target=self._await_stop, args=(loop,), name="supervisor", daemon=True).start()

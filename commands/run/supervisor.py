@@ -248,7 +248,7 @@ class Supervisor:
         self._wait(lambda: self._serves_since < inf or not self._server or self._stop_at < inf)
         if not self._server:
             if self._server_code <= 0:  # Otherwise it has said why.
-                self._log("error", f"the server {_ending(self._server_code)} while it started")
+                self._log("error", f"the server {_ending(self._server_code)} while it was starting")
             _kill(self._below)
             return _exit_code(self._server_code) or EXIT_SERVER_FAILED
         if self._stop_at == inf:
@@ -372,7 +372,11 @@ class Supervisor:
         try:
             self._notice.give(stop_at + self._plan.application_s)
         except OSError as error:
-            self._log("warning", f"cannot tell consumers their grace by {self._notice.path}: {error.strerror}")
+            self._log(
+                "warning",
+                f"cannot write {self._notice.path}, which tells queue consumers how long they have to finish: "
+                f"{error.strerror}",
+            )
 
     # --- the application ---
 
@@ -390,8 +394,8 @@ class Supervisor:
                 return
             self._log(
                 "warning",
-                f"the application has ended with exit code {self._code} while the cluster comes back from its backup: "
-                f"keeping the server, and starting the application again within {pause_s} s",
+                f"the application exited with code {self._code} while the cluster is being restored from its backup. "
+                f"The server keeps running, and the application will be restarted within {pause_s} s",
             )
             until = time.monotonic() + pause_s
             self._end_leftovers(min(pause_s, self._plan.application_s))
@@ -438,12 +442,15 @@ class Supervisor:
         until = self._stop_at + self._plan.application_s
         if self._wait(lambda: self._code is not None, until):
             if self._code not in _CLEAN_ENDS and not self._stop_signal and self._plan.server:
-                self._log("warning", f"the application has ended with exit code {self._code}: stopping the server")
+                self._log("warning", f"the application exited with code {self._code}: stopping the server")
             self._signal_application(signal.SIGTERM)
             self._signal_application(signal.SIGCONT)
         if not self._wait(self._is_application_gone, until, _POLL_S):
             seconds = self._plan.application_s
-            self._log("warning", f"the application has not ended in {seconds:g} s, its share of --grace: killing it")
+            self._log(
+                "warning",
+                f"the application did not exit within {seconds:g} s, which is its share of --grace: killing it",
+            )
             self._signal_application(signal.SIGKILL)
             self._wait(self._is_application_gone, time.monotonic() + _KILL_S, _POLL_S)
         self._notice.remove()
@@ -502,12 +509,15 @@ class Supervisor:
         for _ in range(_LAST_STARTS if self._plan.has_target else 0):
             if self._server_code in _LEFT or time.monotonic() >= until:
                 break
-            self._log("warning", f"the server {_ending(self._server_code)}: starting it to ship its last changes")
+            self._log(
+                "warning",
+                f"the server {_ending(self._server_code)}: restarting it so that it can ship its last changes",
+            )
             self._restarts += 1
             self._start_server()
             self._stop_server(until)
         if not self._server and self._server_code not in _LEFT:
-            self._log("error", "the server is down, so it hands nothing over")
+            self._log("error", "the server is down, so it cannot hand its work over")
 
     def _stop_server(self, until: float) -> None:
         if self._channel is None:
@@ -516,7 +526,7 @@ class Supervisor:
             self._channel.send(REJOIN)
         self._channel.send(until)
         if not self._wait(lambda: not self._server, until):
-            self._log("error", "the server has not stopped within --grace: killing it")
+            self._log("error", "the server did not stop within --grace: killing it")
             os.kill(self._server, signal.SIGKILL)
             self._server_code = -signal.SIGKILL
 
@@ -570,7 +580,7 @@ def _exit_code(code: int) -> int:
 
 
 def _ending(code: int) -> str:
-    return f"was killed by signal {-code}" if code < 0 else f"has ended with exit code {code}"
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
 def _log(plan: Plan, level: str, message: str) -> None:

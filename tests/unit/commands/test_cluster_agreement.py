@@ -34,8 +34,8 @@ def test_three_servers_that_say_the_same_agree() -> None:
         (None, "2 of 3 servers answer"),
         (status(cluster_id=""), "the servers have not joined one cluster yet"),
         (status(leader=""), "no leader yet"),
-        (status(leader="server-1"), "the servers do not name the same leader yet"),
-        (status(term=3), "the servers do not name the same leader yet"),
+        (status(leader="server-1"), "the servers do not agree on a leader yet"),
+        (status(term=3), "the servers do not agree on a leader yet"),
         (status(members={"alive": 2, "suspect": 1}), "2 of 3 members alive"),
         (status(members={}), "0 of 3 members alive"),
         (status(voters=["server-0", "server-1"]), "2 of 3 voters"),
@@ -52,4 +52,4 @@ def test_two_clusters_are_not_waited_for_as_if_they_could_become_one() -> None:
     apart = why_not_ready([status(node="server-0", cluster_id="new"), status(), status(node="server-2")], 3)
 
     assert apart.startswith("server-0 is in cluster new and server-1 is in cluster c, and clusters never merge.")
-    assert "--peer of another" in apart
+    assert "--peer set to another" in apart

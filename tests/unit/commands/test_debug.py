@@ -79,5 +79,5 @@ def test_binary_output_to_a_terminal_is_refused(monkeypatch: pytest.MonkeyPatch)
     assert OUTPUT_PATH.convert("-", None, None) == "-"
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
 
-    with pytest.raises(click.BadParameter, match="not written to a terminal"):
+    with pytest.raises(click.BadParameter, match="cannot write binary data to a terminal"):
         OUTPUT_PATH.convert("-", None, None)

@@ -74,8 +74,8 @@ def test_events_are_shown_as_they_come_until_the_server_goes_away(play: Play) ->
         "query:load  (Lamport time 4) from n2  base64:/w==",
     ]
     assert "9 events dropped" in result.stderr
-    assert "began its events anew" in result.stderr
-    assert "went away" in result.stderr
+    assert "restarted its event stream" in result.stderr
+    assert "lost the connection" in result.stderr
     assert play.asked[0][1]["recent"] is False
     assert play.asked[1][1]["cursor"] == "1-5"
 
@@ -203,7 +203,7 @@ def test_a_handler_that_makes_no_sense_ends_the_start(play: Play, tmp_path: Path
     result = play.run("start", "--data-dir", str(folder), "--event-handler", "member-joins=x")
 
     assert result.exit_code == 2
-    assert "'member-joins' is no event" in result.stderr
+    assert "'member-joins' is not an event" in result.stderr
     assert not folder.exists()
 
 
@@ -218,7 +218,7 @@ def test_handlers_come_from_a_file_or_the_environment_too(play: Play, tmp_path: 
     result = play.run("start", "--data-dir", str(tmp_path / "d"), env=env)
 
     assert result.exit_code == 2
-    assert "--event-handler 'query:=...': 'query:' is no event" in result.stderr
+    assert "--event-handler 'query:=...': 'query:' is not an event" in result.stderr
 
 
 def test_only_so_many_handlers(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def test_list(play: Play) -> None:
 @pytest.mark.parametrize(
     ("odd", "line"),
     [
-        (row("c", error="it does not answer"), "c does not say (it does not answer)"),
+        (row("c", error="it does not answer"), "c did not report its keys (it does not answer)"),
         (row("c", OLD.fingerprint), f"c uses {OLD.fingerprint} and accepts {OLD.fingerprint}"),
         (row("c", stage=""), "c uses no key and accepts anybody"),
     ],
@@ -158,11 +158,11 @@ def test_members_that_are_off_are_named(play: Play, files: dict[str, str]) -> No
     play.answers["keys.list"] = [*USING_ROWS, off]
     result = play.run("keys", "rotate", files["new"], "--key", files["old"])
     assert result.exit_code == 0
-    assert "c is off: it gets the key when it comes back" in result.stderr
+    assert "c is down: it will get the new key when you start it again" in result.stderr
 
     result = play.run("keys", "rotate", "--finish", "--key", files["new"])
     assert result.exit_code == 1
-    assert "c may have the old key only" in result.stderr
+    assert "c may only have the old key" in result.stderr
 
 
 @pytest.mark.parametrize(

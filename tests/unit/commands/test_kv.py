@@ -105,7 +105,7 @@ def test_list(play: Play) -> None:
         "next": "a2",
         "revision": 3,
     }
-    assert result.stderr == "there are more: --start a2 shows them\n"
+    assert result.stderr == "there are more keys. To see them, use --start a2\n"
 
     lines = play.text("kv", "list", "--format", "jsonl").splitlines()
     assert [json.loads(line)["key"] for line in lines] == ["a1", "a2", "b"]
@@ -114,7 +114,7 @@ def test_list(play: Play) -> None:
 
     last = play.run("kv", "list", "a", "--reverse", "--limit", "1")
     assert last.stdout == "KEY  REVISION  VALUE\na2   3         v\n"
-    assert last.stderr == "there are more: --reverse --start a1 shows them\n"
+    assert last.stderr == "there are more keys. To see them, use --reverse --start a1\n"
 
 
 STALE = ("--consistency", "stale")
@@ -176,7 +176,7 @@ def test_the_hint_at_more_can_be_pasted(play: Play, following: str) -> None:
     play.store.apply(put(following, b""))
     hint = play.run("kv", "list", "--limit", "1").stderr
 
-    word = hint.removeprefix("there are more: --start ").removesuffix(" shows them\n")
+    word = hint.removeprefix("there are more keys. To see them, use --start ").removesuffix("\n")
     assert word.isprintable()
     assert (
         subprocess.run(["bash", "-c", f"printf %s {word}"], capture_output=True, check=True).stdout.decode()
@@ -225,10 +225,10 @@ def test_a_value_need_not_be_text(play: Play) -> None:
     [
         (b"", "is not a transaction: it is empty"),
         (b'{"then": [', "is not a transaction: Input data was truncated"),
-        (b'{"then": []}' + b" " * TXN_TEXT_BYTES_MAX, f"is larger than {TXN_TEXT_BYTES_MAX} bytes, the limit"),
+        (b'{"then": []}' + b" " * TXN_TEXT_BYTES_MAX, f"is larger than the limit of {TXN_TEXT_BYTES_MAX} bytes"),
         (
             b'{"then": [{"op": "put", "key": "b", "value": "", "lease": -1}]}',
-            "the lease of 'b' is the id of one, not -1",
+            "the lease of 'b' must be the id of a lease, not -1",
         ),
     ],
     ids=["empty", "cut off", "too large", "negative lease"],

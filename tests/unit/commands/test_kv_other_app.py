@@ -39,4 +39,4 @@ def test_a_store_that_is_none(play: Play, answer: bytes, line: str) -> None:
     result = play.run(*line.split())
 
     assert result.exit_code == 1, result.exception
-    assert "the cluster runs another state machine than the key-value store: `quorate info` names it" in result.stderr
+    assert "the cluster runs a different state machine than the key-value store. Run `quorate info`" in result.stderr

@@ -75,7 +75,7 @@ def test_options_that_commands_have_too(
 @pytest.mark.parametrize(
     ("lock", "command", "said"),
     [
-        (lost_at_work, ("sleep", "600"), "lock n was lost, and sleep was ended: lease 1 has ended"),
+        (lost_at_work, ("sleep", "600"), "lock n was lost, and sleep was stopped: lease 1 has ended"),
         (lost_at_work, (), "lock n was lost: lease 1 has ended"),
         (lost_in_the_queue, ("sleep", "600"), "lock n was not acquired: lease 1 has ended"),
     ],

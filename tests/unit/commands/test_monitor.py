@@ -25,9 +25,9 @@ def test_lines_until_the_server_is_gone(play: Play) -> None:
     assert [text[16:] for text in result.stdout.splitlines()] == [line, line], "with a date: it is no terminal"
     assert result.exit_code == 3
     assert result.stderr.splitlines() == [
-        "6 lines dropped: they came faster than this command could read them",
-        "6 lines dropped: they came faster than this command could read them",
-        "error: the server at 127.0.0.1:7946 went away: it has ended, or the network is down",
+        "6 lines dropped, because they arrived faster than this command could read them",
+        "6 lines dropped, because they arrived faster than this command could read them",
+        "error: lost the connection to the server at 127.0.0.1:7946: the server has stopped, or the network is down",
     ]
     assert [arguments["cursor"] for _, arguments in play.asked] == ["", "a-7", "a-7", "a-7"], "asked once more"
     assert {arguments["level"] for _, arguments in play.asked} == {"debug"}

@@ -196,11 +196,11 @@ def test_a_server_that_cannot_start_says_why(play: Play, monkeypatch: pytest.Mon
         (("--dead-server-timeout", "nan"), "not a number of seconds"),
         (("--dead-server-timeout", "-1"), "--dead-server-timeout"),
         (("--min-voters", "0"), "--min-voters"),
-        (("--min-voters", "6"), "--min-voters 6 is above --max-voters 5"),
-        (("--min-voters", "2", "--max-voters", "1"), "--min-voters 2 is above --max-voters 1"),
-        (("--bootstrap-expect", "3"), "a --peer for each of the other 2 servers, not for 0"),
-        (("--bootstrap-expect", "2", "--bind", "127.0.0.1:7", "--peer", "localhost:7"), "not for 0"),
-        (("--bootstrap-expect", "1", "--peer", "127.0.0.1:1"), "leave --peer out"),
+        (("--min-voters", "6"), "--min-voters 6 must not be above --max-voters 5"),
+        (("--min-voters", "2", "--max-voters", "1"), "--min-voters 2 must not be above --max-voters 1"),
+        (("--bootstrap-expect", "3"), "a --peer for each of the other 2 servers, but you gave 0"),
+        (("--bootstrap-expect", "2", "--bind", "127.0.0.1:7", "--peer", "localhost:7"), "but you gave 0"),
+        (("--bootstrap-expect", "1", "--peer", "127.0.0.1:1"), "remove --peer"),
         (("--bootstrap-expect", "65"), "--bootstrap-expect"),
     ],
 )
@@ -224,5 +224,5 @@ def test_voters_and_peers_that_can_be() -> None:
 @pytest.mark.parametrize("tags", [{"a": 3}, {3: "a"}, {"a": None}, {"a": b"b"}])
 def test_tags_that_are_no_texts(tags: Any) -> None:
     """A program's mistake is said in one line."""
-    with pytest.raises(ConfigError, match=r"--tag: tag '.*' is not made of two texts"):
+    with pytest.raises(ConfigError, match=r"--tag: tag '.*' is invalid: both KEY and VALUE must be str"):
         NodeConfig("d", tags=tags).check()

@@ -38,7 +38,7 @@ from transport.limits import COMMAND_BYTES_MAX
 def test_a_revision_that_is_forgotten_is_one_line() -> None:
     """Without a view, more was written meanwhile than a server remembers: no gap, no mixture, but an end."""
     forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
-    with pytest.raises(BackupError, match="revision 7 is so many changes ago"):
+    with pytest.raises(BackupError, match="no longer have revision 7, because too many changes"):
         backup_source.BackupSource(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
 
 

@@ -112,6 +112,6 @@ def test_nothing_is_given_up_while_the_parts_of_a_damaged_merge_are_there(log):
     merged = log.merge(2, 5)
     for path, data in parts.items():
         path.write_bytes(data)
-    assert advice_after_damage(log, merged).startswith("move it away")
+    assert advice_after_damage(log, merged).startswith("move the file away")
     merged.unlink()
     assert log.restored() == {"count": "6"}

@@ -51,10 +51,10 @@ def test_a_time_is_understood_as_people_write_it(text):
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("2023-11-14 22:13", "no zone"),
-        ("2023-11-14", "no zone"),
+        ("2023-11-14 22:13", "no time zone"),
+        ("2023-11-14", "no time zone"),
         ("2023-11-14 23:13 UTC", "in the future"),
-        ("2023-10-29 02:30 Europe/Berlin", "clocks there were changed"),
+        ("2023-10-29 02:30 Europe/Berlin", "clocks in that zone were changed"),
         ("2023-10-29 02:30 Europe/Nowhere", "does not know"),
         ("2023-11-14 14:05-10 UTC", "disagree"),
         ("Tue Nov 13 22:13:20 UTC 2023", "is a Monday"),
@@ -102,7 +102,7 @@ def test_check_shows_one_span_across_bases_merges_and_takeovers(log):
 
 def test_check_shows_the_hole_between_a_gap_and_its_base(log):
     log.frame({}, kind="break")
-    assert "no backup leads on" in CliRunner().invoke(check, [str(log.folder)]).stdout
+    assert "no later backup continues" in CliRunner().invoke(check, [str(log.folder)]).stdout
     log.write(a="x")
     log.base()
     log.write(a="y")
@@ -124,11 +124,11 @@ def test_only_an_old_base_may_have_outlived_its_log(log):
     assert checked(log) == ([(0, 0), (3, 3)], ["log/000000000004 is missing"])
 
 
-@pytest.mark.parametrize(("at", "why", "found"), [(None, "6 is missing", 5), (START - 1, "does not reach back", 1)])
+@pytest.mark.parametrize(("at", "why", "found"), [(None, "6 is missing", 5), (START - 1, "do not go back that far", 1)])
 def test_a_refused_restore_names_a_time_that_works(log, capsys, at, why, found):
     log.path(6).unlink()
     with pytest.raises(BackupError, match=why) as raised, state_at(FolderTarget(log.folder), at):
         pass
-    advised = str(raised.value).partition("--at ")[2].split()[0].rstrip(";")
+    advised = str(raised.value).partition("--at ")[2].split()[0]
     with state_at(FolderTarget(log.folder), moment_of(advised, log.now)):
         assert f"found the state of {moment_text(START + found)}" in capsys.readouterr().err

@@ -46,7 +46,7 @@ def test_a_failed_sync_leaves_only_the_old_file(path):
 def test_a_name_that_is_not_on_the_disk_is_an_error(path):
     """The file is whole, and the error says so."""
     failing = mock.patch("os.fsync", side_effect=[None, OSError(errno.EIO, "I/O error")])
-    with failing, pytest.raises(QuorateError, match=r"is written, but .*I/O error"), whole_file(str(path)) as file:
+    with failing, pytest.raises(QuorateError, match=r"was written, but .*I/O error"), whole_file(str(path)) as file:
         file.write(b"new")
     assert path.read_bytes() == b"new"
 

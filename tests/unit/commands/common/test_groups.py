@@ -25,7 +25,9 @@ def test_the_help_opens_with_the_purpose_and_has_every_command_in_one_group():
     groups = dict(re.findall(r"^(\w.*):\n((?: .*\n?)+)", rest, re.MULTILINE))
     listed = re.findall(r"^  ([a-z-]+)  +\w", "".join(groups.values()), re.MULTILINE)
 
-    assert introduction.splitlines()[2].startswith("  Quorate makes your own Python server highly available.")
+    assert introduction.splitlines()[2].startswith(
+        "  Quorate keeps the state of your Python application highly available."
+    )
     assert groups["Run"].startswith("  run ")
     assert sorted(listed) == sorted({*root.list_commands(context), *root.commands})
     assert "..." not in rest

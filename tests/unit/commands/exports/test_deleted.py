@@ -87,14 +87,14 @@ def test_a_large_delete_counts_whole_at_its_start(log):
 def test_within_one_shipment_a_replaced_row_is_found_and_a_brief_one_is_named(log):
     log.frame({b"a": first_head(3) + b"2", f"{SHOP}users/brief".encode(): None}, 2)
     assert deleted(log) == {"a": "1"}
-    assert f"1 row that lived for less than one shipment, such as {SHOP}users/brief" in attempt(log).err
+    assert f"1 row that existed only between two shipments of changes, such as {SHOP}users/brief" in attempt(log).err
 
 
 def test_a_break_is_named_and_crossed_once_its_base_is_there(log):
     write(log, a=None)
     del log.rows["b"]
     log.frame({}, kind="break")
-    assert (deleted(log), "no base follows" in attempt(log).err) == ({"a": "1"}, True)
+    assert (deleted(log), "there is no later backup" in attempt(log).err) == ({"a": "1"}, True)
     log.base()
     assert deleted(log) == {"a": "1", "b": "1"}
     assert f"{moment_text(START + 1)} are unknown until {moment_text(START + 2)}" in attempt(log).err
@@ -126,5 +126,5 @@ def test_bases_without_a_log_are_compared(tmp_path):
 
 def test_a_span_that_cannot_be_read_is_refused(log):
     assert f"try --deleted-since {moment_text(START + 1)}" in attempt(log, START - 5).error
-    assert "before --at" in attempt(log, START, "--at", moment_text(START - 1)).err
+    assert "an earlier time than --at" in attempt(log, START, "--at", moment_text(START - 1)).err
     assert "needs --from" in typed("export", "-", "--deleted-since=now", "--from", str(log.base())).err

@@ -82,7 +82,7 @@ def test_a_file_is_read_as_editors_save_it(encoding, end, monkeypatch):
         (b'{"key":"b","value":1,"expire":1}', "unknown field"),
         (b'{"key":"b","value":1,"value":2}', "twice"),
         (b'{"key":"b","value":1,"expires":"2030-01-01T00:00:00"}', "timezone"),
-        (b'{"key":"b","value":1e999}', "no number"),
+        (b'{"key":"b","value":1e999}', "cannot be stored as a number"),
         (b'{"key":"b","value":{"$number":1}}', "large number"),
         (b'{"key":"b","base64":"!"}', "base64"),
         (b'{"key":"\\ud800","value":1}', "surrogate"),

@@ -53,7 +53,7 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
         locks = folder.open_locks()
     except OSError as error:
         raise QuorateError(
-            f"cannot use data directory {data_dir}: {error.strerror}; choose another with --data-dir"
+            f"cannot use data directory {data_dir}: {error.strerror}; choose another directory with --data-dir"
         ) from None
     if not locks.take(Flag.RUN):
         raise QuorateError(

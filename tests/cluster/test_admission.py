@@ -395,7 +395,7 @@ async def one_client_cannot_take_the_last_watches(server, connect):
         for _ in range(16):
             await opened(server, greedy.watch("till"))
 
-        async with refused("watches are open"):
+        async with refused("open watches"):
             await opened(server, greedy.watch("till"))
         await opened(server, other.watch("till"))
 
@@ -431,7 +431,7 @@ async def what_is_sent_ahead_on_calls_keeps_to_a_share(server, connect):
     with patch.object(GatewayCore, "request"):
         first = asyncio.create_task(send_ahead("/v3lockpb.Lock/Lock", name=b"job"))
         await until(lambda: windows.used == 60_000)
-        with pytest.raises(GRPCError, match="too many requests wait"):
+        with pytest.raises(GRPCError, match="too many requests are waiting"):
             await send_ahead("/etcdserverpb.Lease/LeaseKeepAlive", ID=1)
         first.cancel()
         await until(lambda: not windows.used)

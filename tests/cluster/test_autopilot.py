@@ -69,10 +69,10 @@ def test_a_dead_voter_of_three_stays(cluster: Cluster) -> None:
     for other in others:
         other.wait_member(gone, "failed")
 
-    expected = "dead: kept, 3 servers vote and fewer must not (--min-voters 3)"
+    expected = "dead: kept, because only 3 servers vote and removing it would leave too few (--min-voters 3)"
     wait_until("it is said why the dead one stays", lambda: reasons(leader)[gone.name] == expected)
     assert sorted(leader.status()["voters"]) == ["s0", "s1", "s2"]
     refused = leader.cli("raft", "remove", leader.name)
-    assert (refused.code, "leave on it instead" in refused.error) == (1, True)
+    assert (refused.code, "run `leave` on that server instead" in refused.error) == (1, True)
     assert leader.cli("raft", "remove", gone.name).code == 0, "an operator may"
     wait_until("it is out", lambda: sorted(leader.status()["voters"]) == sorted(s.name for s in others))

@@ -113,7 +113,7 @@ def test_a_lone_founder_restores_and_says_how_old_and_final_the_backup_was(clust
     leave_behind(target, 4, [("seat", b"ann")], final=True)
     (server,) = founders(cluster, target, 1)
     assert wait_until("the first answer", lambda: server.get_stale("seat")).answer == b"ann"
-    server.wait_log(r"restored 1 key, .* days ago \(2001-09-09 .*; it was final, so no write is lost")
+    server.wait_log(r"restored 1 key, .* days ago \(2001-09-09 .*; it was a final backup, so no writes are lost")
     server.put("other seat", "bob")
     wait_saved(target, b"bob")
     assert lease_at(target).latest_number > 4
@@ -165,7 +165,7 @@ def test_three_that_lose_their_disks_come_back_with_the_last_backup(cluster, tar
     wait_alarm(servers[0], "holds the ownership lease")
     for server in servers:
         assert wait_until("the first answer", lambda server=server: server.get_stale("seat")).answer == b"ann"
-        server.wait_log("it was not final")
+        server.wait_log("it was not a final backup")
 
 
 @pytest.mark.slow
@@ -229,7 +229,7 @@ def damaged_lease(target: Path):
 def backup_gone(target: Path):
     """The ownership lease names a backup that was deleted."""
     leave_behind(target, 2, [("seat", b"eve")]).unlink()
-    return "has gone", (target / NAME).unlink
+    return "is missing from", (target / NAME).unlink
 
 
 def other_key(target: Path):
@@ -309,7 +309,7 @@ def test_after_a_key_rotation_only_founders_with_the_new_key_restore(cluster, ta
     wait_alarm(outdated, "are of a cluster with key")
     cluster.key = new
     (heir,) = founders(cluster, target, 1, first=2)
-    heir.wait_log("it was final, so no write is lost")
+    heir.wait_log("it was a final backup, so no writes are lost")
     assert heir.get("seat") == b"ann"
 
 

@@ -189,7 +189,7 @@ def test_no_server_there(cluster: Cluster) -> None:
         # These wait for a server to come.
         outcome = run(*command, "--address", address, "--timeout", "0.2")
         assert outcome.code == 3
-        assert f"no server at {address} (connection refused): start one" in outcome.error
+        assert f"no server at {address} (connection refused): give the address" in outcome.error
 
 
 @pytest.mark.slow

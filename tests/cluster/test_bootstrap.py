@@ -27,7 +27,7 @@ def test_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
     waiting = wait_until("the first answers", first.status)
     assert (waiting["cluster_id"], waiting["leader"]) == ("", "")
     put = first.refuses(4, "kv", "put", "k", "v", "--timeout", "1")
-    assert f"starts no cluster yet (127.0.0.1:{second.port}: " in put.error
+    assert f"has not started a cluster yet (127.0.0.1:{second.port}: " in put.error
     assert f"127.0.0.1:{third.port}: no answer yet" in put.error
 
     third.start()

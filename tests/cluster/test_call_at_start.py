@@ -160,7 +160,7 @@ def test_a_failed_program_without_run_ends_after_the_restore(target, form):
     with ExitStack() as stack:
         with held_back(target):
             program = stack.enter_context(host.running("-c", READERS[form].format(2)))
-            logged(host, "it ends after the restore")
+            logged(host, "will exit when the restore has finished")
         assert program.wait(DEADLINE_S) == 1
     assert "restored 1 key" in host.log
     with host.running("-c", READERS[form].format(60)) as program:
@@ -196,7 +196,7 @@ def test_gunicorn_without_run_replaces_workers_that_have_failed_during_the_resto
     with ExitStack() as stack:
         with held_back(target):
             master = stack.enter_context(gunicorn(host, program, "--workers", "2", "--worker-class", kind))
-            logged(host, "it ends after the restore")
+            logged(host, "will exit when the restore has finished")
         logged(host, "b'ann'", 2)
         assert master.poll() is None
         assert host.log.count("restored 1 key") == 1

@@ -98,7 +98,7 @@ def test_broken_requests_leave_neither_secrets_nor_a_flood(cluster: Cluster, tmp
     assert [name for name, text in {**files, "stderr": server.log_text()}.items() if SECRET in text] == []
     log = files["log.jsonl"]
     assert "HTTP: http://" in log
-    assert 0 < log.count("it is no proper HTTP") < 10
+    assert 0 < log.count("the request is not valid HTTP") < 10
 
 
 def test_a_failing_handler_and_a_finer_log_tell_no_payload(cluster: Cluster, tmp_path: Path) -> None:

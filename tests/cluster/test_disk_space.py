@@ -25,7 +25,7 @@ def test_a_snapshot_at_a_follower_covers_what_the_leader_has_acknowledged(cluste
             wait_until("a snapshot", is_confirmed)
     other.kill()
     leader.kill()
-    assert "may lack later writes" in follower.cli("raft", "snapshot").out
+    assert "may be missing later writes" in follower.cli("raft", "snapshot").out
 
 
 @pytest.mark.long

@@ -134,4 +134,4 @@ def test_a_reader_is_told_why_it_scans(
     key = generate(tmp_path / "k", "--client-of", str(keyed.key), "--role", "read")
     with SyncClient(keyed.leader().address, key=key, timeout_s=60) as reader:
         assert release("report", index=["age"]).on(reader).ask(found, "age", 7) == [7]
-    assert "because the servers do not keep the index" in caplog.text
+    assert "because the servers do not maintain the index" in caplog.text

@@ -32,7 +32,7 @@ async def test_a_node_that_does_not_run(tmp_path: Path) -> None:
     await node.stop()
     await node.start()
     try:
-        with pytest.raises(RuntimeError, match="runs already"):
+        with pytest.raises(RuntimeError, match="already running"):
             await node.start()
         await node.propose(put("a", b"1"))
     finally:
@@ -65,7 +65,7 @@ async def test_a_node_that_is_stopped_while_it_starts(
         stopping = asyncio.ensure_future(node.stop())
         await asyncio.sleep(0)
         go_on.set()
-        with pytest.raises(RuntimeError, match="a start of it has not ended yet"):
+        with pytest.raises(RuntimeError, match="already running or starting"):
             await node.start()
         with pytest.raises(QuorateError, match="stopped while it started"):
             await starting
@@ -161,7 +161,7 @@ async def test_the_store_of_a_node(tmp_path: Path) -> None:
         found = await kv.get("a")
         assert found is not None
         assert (found.value, (await kv.get_stale("a")).answer) == (b"1", found)
-        with pytest.raises(TypeError, match="only a client can watch"):
+        with pytest.raises(TypeError, match="watching needs a client"):
             await kv.watch("a")
 
 

@@ -321,12 +321,12 @@ async def test_bad_requests_get_one_line(api):
     deep = b'{"success":[{"request_txn":' * 500 + b"{}" + b"}]}" * 500
     for path, body, words in [
         ("kv/put", b'{"key": "a b"}', "key: expected base64"),
-        ("kv/put", b'{"key": "YQ", "lease": "9223372036854775808"}', "lease: expected a whole number"),
+        ("kv/put", b'{"key": "YQ", "lease": "9223372036854775808"}', "lease: expected a 64-bit integer"),
         ("kv/put", b"[]", "expected an object"),
         ("kv/put", b'{"key": "\xff"}', "no PutRequest"),
         ("kv/range", b'{"sort_order": []}', "NONE, ASCEND, DESCEND"),
         ("kv/txn", deep, "no TxnRequest"),
-        ("watch", b'{"create_request":', "without a whole WatchRequest"),
+        ("watch", b'{"create_request":', "before a complete WatchRequest"),
         ("watch", b"{" * 20_000, "too large"),
         ("auth/authenticate", b" " * 20_000, "too large"),
     ]:

@@ -112,7 +112,7 @@ async def test_a_snapshot_that_loses_its_view_fails(server, reader, monkeypatch)
             await ask(server, "backup", {"view": view})
 
     between_pages(monkeypatch, begin_others)
-    with pytest.raises(Exception, match="save it again"):
+    with pytest.raises(Exception, match="try saving it again"):
         await receive(reader, file)
 
     assert len(file) % 512 == 0

@@ -80,7 +80,7 @@ async def test_a_reused_object_that_cannot_be_emptied_is_refused(config: NodeCon
     words = Adding()
     async with Node(config, lambda: words) as node:
         await node.propose(b"one")
-    with pytest.raises(QuorateError, match="make a new object each time"):
+    with pytest.raises(QuorateError, match="create a new object each time"):
         await Node(config, lambda: words).start()
 
 
@@ -102,7 +102,7 @@ async def test_health_warns_while_snapshots_fail(config: NodeConfig, monkeypatch
     async with Node(config, Words) as node, Client(config.bind) as client:
         await node.propose(b"x" * 300_000)
         await asyncio.gather(client.call("raft.snapshot"), return_exceptions=True)
-        assert "snapshots fail" in str((await node.health())["warnings"])
+        assert "snapshots are failing" in str((await node.health())["warnings"])
 
         monkeypatch.setattr(Words, "snapshot", lambda _: [b"small"])
         await client.call("raft.snapshot")
@@ -134,7 +134,7 @@ def test_a_command_that_stops_the_process_is_named(
     with server.client() as client, pytest.raises(ClientError):
         client.propose(f"{word} {cause}".encode(), timeout_s=3)
     if word != "crash":
-        server.wait_log(r"state machine .* entry \d+.*change the class")
+        server.wait_log(r"state machine .* entry \d+.*Change the class")
     if word == "hang":
         server.kill()
     server.wait_exit()
@@ -144,7 +144,7 @@ def test_a_command_that_stops_the_process_is_named(
     cluster.agree()
 
     if word != "exit":  # an exit was named when it happened, and the server's stop may clear the hint
-        server.wait_log(r"the last run ended while the state machine applied entry \d+")
+        server.wait_log(r"the previous run stopped while the state machine was applying entry \d+")
     with server.client(DEADLINE_S) as client:
         assert client.read(b"") == word.encode()
 

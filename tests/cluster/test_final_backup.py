@@ -250,7 +250,7 @@ def test_a_backup_of_a_copy_in_doubt_is_stored_but_is_not_final(cluster: Cluster
     new = cluster.add()
     new.options = options
     new.start()
-    new.wait_log("is of a copy in doubt")
+    new.wait_log("a copy of the store that is in doubt")
 
 
 @LONG

@@ -73,9 +73,9 @@ async def test_the_server_of_hosted_makes_a_final_backup_after_its_last_worker(t
 
     async with hosted(backed_up(old), timeout_s=DEADLINE_S) as client:
         await client.kv.put("seat", "ann")
-    wait_until("the server has ended", lambda: not old.has_server())
+    wait_until("the server has exited", lambda: not old.has_server())
     assert len([*target.glob("*-final.backup")]) == 1
 
     async with hosted(backed_up(new), timeout_s=DEADLINE_S) as client:
         assert await client.kv.get("seat") is not None
-    wait_until("the server has ended", lambda: not new.has_server())
+    wait_until("the server has exited", lambda: not new.has_server())

@@ -189,7 +189,7 @@ if sys.version_info < (3, 14):
             said, _ = program.communicate()
 
             assert (
-                said == "this node runs in the process that this one was forked from: ask it through a Client\n7 200\n"
+                said == "this node runs in the parent process, and cannot be used after a fork: connect to it with a Client\n7 200\n"
             )
             assert await value_of(tmp_path, port, "c") == b"99"
 

@@ -72,7 +72,7 @@ def test_a_second_project_hears_who_has_the_port_and_that_its_store_is_new(
 ) -> None:
     """The start that failed does not use up the warning, and the next but one does not repeat it."""
     second = evolve(config, data_dir=tmp_path / "second")
-    with hosted(config), pytest.raises(QuorateError, match=f"QUORATE_BIND.*the Quorate of {host.data_dir} "):
+    with hosted(config), pytest.raises(QuorateError, match=f"QUORATE_BIND.*the Quorate server of {host.data_dir} "):
         hosted(second).start()
     for _ in range(2):
         with hosted(second):
@@ -85,7 +85,7 @@ def test_errors_name_variables_in_place_of_options(config: NodeConfig) -> None:
     with pytest.raises(ConfigError, match=r"^QUORATE_MAX_VOTERS must be"):
         hosted(evolve(config, max_voters=0)).start()
     config.data_dir.touch()
-    with pytest.raises(QuorateError, match=r"it is a file; choose another with QUORATE_DATA_DIR$"):
+    with pytest.raises(QuorateError, match=r"it is a file; choose another directory with QUORATE_DATA_DIR$"):
         hosted(config).start()
     assert as_variables("give --key FILE, --http off or --insecure-port") == (
         "give QUORATE_KEY=FILE, QUORATE_HTTP=off or QUORATE_INSECURE_PORT=true"
@@ -99,7 +99,7 @@ def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monke
     (file := config.data_dir / "raft.db").touch()
     monkeypatch.setattr(os, "geteuid", lambda: 54321)
     monkeypatch.setattr(os, "access", lambda path, *_, **__: path != file)
-    assert f"{file} belongs to the user {file.owner()}, and this program runs as 54321" in advise(
+    assert f"{file} belongs to the user {file.owner()}, but this program runs as 54321" in advise(
         StorageError("cannot use it"), config
     )
     monkeypatch.setattr(os, "access", lambda *_, **__: False)
@@ -175,7 +175,7 @@ def test_sigterm_stops_the_server_before_the_container_ends(host: Host) -> None:
 @pytest.mark.parametrize(
     ("program", "said"),
     [
-        ("threading.Thread(target=quorate.hosted().start).start()", "start it with `quorate run -- COMMAND`"),
+        ("threading.Thread(target=quorate.hosted().start).start()", "with `quorate run -- COMMAND`"),
         ("signal.signal(15, print); quorate.hosted().start(); signal.raise_signal(15)", "15 <frame"),
     ],
     ids=["thread", "own-handler"],

@@ -93,7 +93,7 @@ def test_an_old_process_whose_name_was_given_away_yields(cluster: Cluster) -> No
 
     assert old.wait_exit() == 1
     assert f"the name {old.name} belongs to" in old.log_text()
-    assert "this server yields" in old.log_text()
+    assert "this server is stopping, because the name" in old.log_text()
     others[0].wait_log(f"two live servers are named {old.name}")
     assert new.is_running
 
@@ -160,7 +160,7 @@ def test_who_has_joined_nobody_serves_nobodys_cluster(cluster: Cluster) -> None:
     wait_until("the leader has sent to it", lambda: new.ask("links")["dropped"].get("other cluster", 0) > 3)
 
     def is_refused() -> bool:
-        with new.client(1.0) as client, pytest.raises(NoLeader, match="starts no cluster yet"):
+        with new.client(1.0) as client, pytest.raises(NoLeader, match="has not started a cluster yet"):
             client.read(get("secret"))
         return True
 

@@ -174,7 +174,7 @@ def test_servers_that_missed_a_rotation_come_back(cluster: Cluster, tmp_path: Pa
     assert f"{off.name} does not say (it is failed)" in listed.error
     held_back = keys(entry, "rotate", "--finish", key=new)
     assert held_back.code == 1
-    assert f"{off.name} may have the old key only" in held_back.error
+    assert f"{off.name} may only have the old key" in held_back.error
 
     off.key = new
     off.start()
@@ -203,7 +203,7 @@ def test_a_refused_rotation_says_why_and_does_no_harm(cluster: Cluster, tmp_path
     assert foreign.code == 3
     assert "is not that of its cluster" in foreign.error
     step = {"member": entry.status()["id"], "stage": "installed", "new": new.read_text(), "proof": "0" * 64}
-    with OneServerClient(entry.address, key=load(client)) as bare, pytest.raises(Refused, match="only a holder"):
+    with OneServerClient(entry.address, key=load(client)) as bare, pytest.raises(Refused, match="you need the cluster key"):
         bare.call("keys.step", step)
     assert [row["holds"] for row in entry.ask("keys.list")] == [[load(old).fingerprint]] * 2
 

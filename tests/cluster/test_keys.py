@@ -54,7 +54,7 @@ def test_a_server_with_the_wrong_key_stays_out(cluster: Cluster, tmp_path: Path,
         assert stranger.wait_exit() == 2
         assert "client" in stranger.log_text()
     else:
-        stranger.wait_log(f"{cluster.servers[0].address}: it answers, but no link comes up: it may hold another key")
+        stranger.wait_log(f"{cluster.servers[0].address}: it answers, but no link comes up: it may have another key")
         stranger.wait_log(rf"cannot reach {cluster.servers[0].address} \(it answers, but no link comes up")
         assert stranger.is_running, "it goes on trying: the key may be put right on the other side"
     assert "Traceback" not in stranger.log_text()

@@ -140,7 +140,7 @@ async def test_a_key_for_one_instance_changes_it_and_purges_a_full_store(cluster
             return False
 
         wait_until("the store is full", is_full)
-        with pytest.raises(StoreFull, match="give name=None"):
+        with pytest.raises(StoreFull, match="pass name=None"):
             change_rows(bank, Bank.accounts, Bank.close, name="purge")
         assert change_rows(bank, Bank.accounts, Bank.close, name=None) > 100
         assert bank.balances() == []

@@ -85,7 +85,7 @@ def test_a_server_that_lives_is_not_forced_out(shared: Cluster) -> None:
     assert f"{other.name} is alive" in refused.error
     assert f"'leave' on it (--address {other.address})" in refused.error
     itself = one.cli("force-leave", one.name)
-    assert (itself.code, "leaves with 'leave'" in itself.error) == (1, True)
+    assert (itself.code, "use 'leave' instead" in itself.error) == (1, True)
     shared.agree()
     assert sorted(one.status()["voters"]) == ["s0", "s1", "s2"]
 

@@ -356,7 +356,7 @@ def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: 
 
     waits = f"upgrade level {LEVEL} waits for s0; it brings etcd's API"
     wait_until("both releases show", lambda: shows(f"releases 0.1.0: s0; {__version__}: s1, s2", waits))
-    assert "ask a server of 0.2.0 or later" in last.cli("status").out
+    assert "ask a server that runs 0.2.0 or later" in last.cli("status").out
 
     last.stop()
     wait_until("it is missed", lambda: asked.ask("members")[0]["status"] == "failed")

@@ -72,7 +72,7 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
     for server in replaced:
         wait_empty(server)
     pids = [server.pid for server in keyed.servers]
-    empty, why = replaced[0], "s1 has no data yet, and waits for a leader"
+    empty, why = replaced[0], "s1 has no data yet, and is waiting for a leader"
     wait_until("it names the survivor", lambda: f"s0 at {survivor.address}" in empty.status()["why_no_quorum"])
     for waiting in empty.cli("status"), empty.cli("health"), empty.fails_with(why, "kv", "get", "seat"):
         assert why in waiting.out + waiting.err
@@ -133,13 +133,13 @@ def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
         client.propose(put("stored", b"2"), timeout_s=0.5)
     best.wait_status("it has stored the entry", lambda said: said["durable_index"] > said["commit_index"])
     lose(*lost)
-    refusal(behind, f"{best.name} has a later log")
+    refusal(behind, f"{best.name} has a more recent log")
 
     done = recover(best.address)
 
     assert (done.code, f"still run    {behind.name}" in done.out) == (0, True), done
     assert (best.get("acknowledged"), best.get("stored")) == (b"1", b"2")
-    refusal(behind, f"{best.name} at {best.address} is recovered instead")
+    refusal(behind, f"{best.name} at {best.address} was chosen for the recovery instead")
     cluster.heal()
     told = behind.wait_status("it is told to join", lambda status: "join it with an empty" in status["why_no_quorum"])
     assert "recover --address" not in told["why_no_quorum"]

@@ -99,7 +99,7 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
     (key,) = json.loads(heir.refuses(5, "replicas", "diff", "--format", "json").out)["keys"]
     assert (key["key"], [row["value"] for row in key["servers"]]) == ("k", ["broken", "fragile", "broken"])
     assert heir.cli("replicas", "diff", "other").code == 0
-    assert "no other server has this one's store" in good.refuses(1, "leave").error
+    assert "only this server has its version of the store" in good.refuses(1, "leave").error
     assert "no server named s9" in good.refuses(1, "replicas", "keep", "s9").error
     made = heir.cli("backup", str(tmp_path / "backups"), "--keep", "1")
     (doubted,) = (tmp_path / "backups").glob("*-doubt.backup")

@@ -125,7 +125,7 @@ def test_a_target_of_release_0_4_is_carried_on_and_founders_name_a_missing_end(c
     third = founder(cluster, target)
     wait_until("it names the end", lambda: f"{FOLDER}/{last.name} is missing" in str(third.ask("health")["alarms"]))
     aside.rename(last)
-    third.wait_log("restored 2 keys, .* and the log at .* no write is lost")
+    third.wait_log("restored 2 keys, .* and the log at .* no writes are lost")
     assert (third.get("first"), third.get("second")) == (b"Ann", b"Bob")
 
 

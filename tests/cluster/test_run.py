@@ -211,7 +211,7 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
             hosted(NodeConfig(host.data_dir, peers=host.address)).start()
         with pytest.raises(ConfigError, match=r"lacks \(cluster_name\)"):
             hosted(NodeConfig(host.data_dir, cluster_name="staging")).start()
-        assert "another `quorate run` uses" in _typed(host, *RUN, "true").stderr
+        assert "another `quorate run` is already using" in _typed(host, *RUN, "true").stderr
 
         monkeypatch.chdir(host.folder)
         with (server := hosted(timeout_s=60)) as client:
@@ -327,7 +327,7 @@ def test_the_last_server_that_leaves_without_a_final_backup_is_not_restarted(hos
     with host.running(*RUN, "--backup-to", str(target), "--", sys.executable, "-uc", program) as run:
         _logged(host, "put\n")
         _typed(host, "-m", "quorate", "leave", "--address", host.address)
-        wait_until("the server has ended", lambda: "restarting" in host.log or run.poll() is not None)
+        wait_until("the server has exited", lambda: "restarting" in host.log or run.poll() is not None)
         assert run.poll() == 74
 
 

@@ -39,5 +39,5 @@ def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, t
     assert "outbox/" not in copied
 
     with production.serving(start), worker.running(work):
-        assert "no write is lost" in production.type(*lines("recovery.md#Recover after losing all disks"))
+        assert "no writes are lost" in production.type(*lines("recovery.md#Recover after losing all disks"))
         wait_until("the worker has done the job", lambda: "seat='A7'" in worker.log)

@@ -71,8 +71,8 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
         load.serves_again()
 
         stuck.wait_status("its disk is stuck", lambda said: said["disk_stuck_s"] > 0)
-        assert "a write to raft.db has not ended for" in stuck.refuses(5, "health").out
-        stuck.wait_log("a write to .* has not ended for")
+        assert "a write to raft.db has been stuck for" in stuck.refuses(5, "health").out
+        stuck.wait_log("a write to .* has not finished after")
 
         disks[stuck].resume()
         stuck.wait_status("its disk goes on", lambda said: not said["disk_stuck_s"])

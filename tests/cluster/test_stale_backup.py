@@ -40,7 +40,7 @@ def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, 
     lost.wait_status("it has joined", lambda status: bool(status["cluster_id"]))
 
     # The command asks both servers, and gives the reason of the last one.
-    refused = survivor.fails_with("a quorum takes 2", "backup", file)
+    refused = survivor.fails_with("a quorum needs 2", "backup", file)
     assert (refused.code, "--consistency stale" in refused.error) == (4, True)
     lost.fails_with("s1 has no data", "backup", file, *STALE)
     assert not Path(file).exists()
@@ -91,7 +91,7 @@ def test_a_stale_backup_takes_the_right_to_read_all_keys(tmp_path: Path) -> None
         cluster.same_state()
         lose(lost, survivor)
         line = "backup", file, *STALE, "--address", survivor.address, "--key"
-        assert "is for keys that begin with" in run(*line, narrow).error
+        assert "only allows keys that begin with" in run(*line, narrow).error
         assert not Path(file).exists()
         assert "backed up 1 key" in run(*line, reader).out
     finally:

@@ -103,7 +103,7 @@ def test_a_key_lives_as_long_as_its_lease(client: SyncClient) -> None:
         with lease:
             client.kv.put("leased", "1", lease=lease.id)
             assert lease.is_held
-            with pytest.raises(RuntimeError, match="entered already"), lease:
+            with pytest.raises(RuntimeError, match="already in use"), lease:
                 pass
         assert client.kv.get("leased") is None
 

@@ -153,7 +153,7 @@ def encrypted(pem):
 @pytest.mark.parametrize(
     ("name", "spoil", "line"),
     [
-        ("key", lambda _: OTHER_CA.private_key_pem.bytes(), "--tls-key .* not the key of the first certificate"),
+        ("key", lambda _: OTHER_CA.private_key_pem.bytes(), "--tls-key .* does not match the first certificate"),
         ("key", encrypted, "--tls-key .* encrypted"),
         ("key", lambda pem: pem[:40] + pem[60:], "--tls-key .* damaged"),
         ("key", lambda _: CA.cert_pem.bytes(), "--tls-key .* no whole PRIVATE KEY"),
@@ -172,7 +172,7 @@ async def test_a_bad_file_ends_a_start_and_later_changes_nothing(tmp_path, name,
         load(tmp_path)
 
     await reloaded(running)
-    assert running.error == f"{refusal.value}; the certificates from before stay in force"
+    assert running.error == f"{refusal.value}; the previous certificates remain in use"
     assert running.context is before
     issue(tmp_path)
     await reloaded(running)
@@ -205,7 +205,7 @@ def test_tls_secures_a_port_only_with_client_certificates():
     """Encryption alone keeps nobody out."""
     with pytest.raises(ConfigError, match="needs both"):
         NodeConfig("d", tls_client_ca="ca").check()
-    with pytest.raises(ConfigError, match=r"everybody in the network.*--tls-client-ca"):
+    with pytest.raises(ConfigError, match=r"anyone on the network.*--tls-client-ca"):
         NodeConfig("d", http="0.0.0.0:443", tls_cert="c", tls_key="k").check()
     NodeConfig("d", http="0.0.0.0:443", tls_cert="c", tls_key="k", tls_client_ca="ca").check()
 

@@ -140,7 +140,7 @@ def test_a_key_that_no_handshake_can_use_is_refused(tmp_path):
     """OpenSSL loads it without complaint."""
     for name, pem in zip(("cert", "key"), intermediate(2060, ec.SECP256K1), strict=True):
         (tmp_path / name).write_bytes(pem)
-    with pytest.raises(ConfigError, match="no TLS handshake can use --tls-key"):
+    with pytest.raises(ConfigError, match="cannot be used for a TLS handshake"):
         load(tmp_path)
 
 

@@ -18,7 +18,7 @@ CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--kill-child", "-
 BUSY_MACHINE = re.compile(
     r"took \d+ ms|has been handling|has been blocked|disk is slow|target has not answered yet"
     # The first founder names the others after three seconds, and a busy machine may take longer to start them.
-    r"|starting no cluster yet: \S+: no answer yet"
+    r"|not starting a cluster yet: \S+: no answer yet"
 )
 ASK = "from transport.system.processes import shell_that_drops_sigterm as ask; print(ask())"
 WAITING_INIT = """
@@ -80,7 +80,7 @@ def test_both_dangers_are_in_the_log_and_in_health_and_the_server_stays_ready(tm
         limit.write_text(f"{1000 << 20}\n")
     script = 'mount --bind ../cgroup /sys/fs/cgroup && "$@"; exit'
     with host.running(*program, under=(*CONTAINER, "sh", "-c", script, "sh")):
-        wait_until("the log names the shell", lambda: "drops SIGTERM" in str(alarms(host.log)))
+        wait_until("the log names the shell", lambda: "does not pass on SIGTERM" in str(alarms(host.log)))
         assert "memory is near" not in host.log
         (groups / "memory.stat").write_text(f"anon {900 << 20}\n")
         (groups / "memory/memory.stat").write_text(f"total_rss {900 << 20}\n")

@@ -181,9 +181,9 @@ async def test_a_bad_request_is_told_why_and_its_connection_goes_on(scene):
     client = await scene.start()
     for method, data, code, why in [
         ("/etcdserverpb.KV/Get", framed(b""), 12, "unknown method"),
-        ("Put", b"", 3, "without a whole request"),
-        ("Put", request("Put", key=b"k")[:-1], 3, "without a whole request"),
-        ("Watch", b"\0\0", 3, "without a whole request"),
+        ("Put", b"", 3, "before a complete request"),
+        ("Put", request("Put", key=b"k")[:-1], 3, "before a complete request"),
+        ("Watch", b"\0\0", 3, "before a complete request"),
         ("Put", framed(b"\xff"), 3, "no PutRequest"),
         ("Put", b"\1\0\0\0\0", 12, "compressed"),
         ("Put", b"\0" + (limits.MESSAGE_BYTES_MAX + 1).to_bytes(4), 3, "too large"),

@@ -47,7 +47,7 @@ def test_one_tcp_port_is_enough_and_is_needed_in_both_directions(three):
     for host in (deaf, mute):
         start(host, [at(first)])
 
-    hint = re.compile("can it reach this server at|it reaches this server, but cannot be reached")
+    hint = re.compile("check that it can reach this server at|it reaches this server, but cannot be reached")
     wait_until("the way back is named", lambda: hint.search(ask(deaf, "status").out + first.log.read_text()))
     wait_until("the way there is named", lambda: "no answer within" in ask(mute, "status").out)
     wait_until("both are outside", lambda: [ask(host, "health").code for host in three] == [0, 5, 5])

@@ -197,7 +197,7 @@ def test_a_token(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
 
     browser.run("document.getElementById('token').focus()")
     browser.press("wrong", Keys.ENTER)
-    browser.wait("that it is the wrong one", lambda seen: "does not know the bearer token" in seen["verdict"])
+    browser.wait("that it is the wrong one", lambda seen: "does not recognize the bearer token" in seen["verdict"])
     browser.run("document.getElementById('token').focus()")
     browser.press(token, Keys.ENTER)
     browser.wait("a healthy cluster", lambda seen: seen["title"] == "Healthy")

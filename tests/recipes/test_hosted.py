@@ -69,7 +69,7 @@ def test_four_uvicorn_workers_share_a_server_until_ctrl_c(host: Host) -> None:
         assert [visit(host) for _ in range(8)] == [*range(1, 9)]
         os.killpg(main.pid, signal.SIGINT)
         check_end(host, main)
-        assert "got a signal" not in host.log
+        assert "received a signal" not in host.log
 
 
 @pytest.mark.parametrize("options", ["plain:app", "plain:app --preload", "wsgi:app"], ids=["sole", "preload", "django"])

@@ -426,7 +426,7 @@ def fill_market(server: Server) -> dict[str, Any]:
 def write_shape(replicated: type, folder: Path) -> None:
     """As on a developer's machine: in CI, `check_shape` writes nothing."""
     with mock.patch.dict(os.environ, CI=""), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "check_shape could make no sample of parcels.due")
+        warnings.filterwarnings("ignore", "check_shape could (make no|not make a) sample of parcels.due")
         check_shape(replicated, folder.with_suffix(".shape.json"))
 
 

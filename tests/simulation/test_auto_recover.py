@@ -85,7 +85,7 @@ async def test_a_lost_majority_comes_back_twice_and_one_copy_is_kept(world):
 async def test_no_server_advises_recover_while_the_option_can_act(world):
     survivor = await lose_two(world, **AUTO)
     await asyncio.sleep(10)
-    assert "--auto-recover restores the cluster" in str(await survivor.ask("health"))
+    assert "--auto-recover will restore the cluster" in str(await survivor.ask("health"))
     servers = [survivor, *start(world, 2, **AUTO)]
     for _ in range(40):
         await asyncio.sleep(0.5)
@@ -229,7 +229,7 @@ def test_a_returning_majority_stops_when_it_meets_its_successor(who):
             assert not await takes_a_write(server)
             health = await server.ask("health")
             assert not health["ready"]
-            assert "has replaced this one" in str(health)
+            assert "has replaced this cluster" in str(health)
         await world.write("the successor continues")
 
     world = Story()
@@ -241,7 +241,7 @@ async def test_a_survivor_waits_for_enough_founders(world):
     survivor = await lose_two(world, **AUTO)
     survivor.node.config = evolve(survivor.node.config, bootstrap_expect=4)
     start(world, 2, **AUTO)
-    await stays(survivor, "takes 4 servers, and it finds 3")
+    await stays(survivor, "needs 4 servers, but this server finds only 3")
 
 
 @story
@@ -262,7 +262,7 @@ async def test_a_majority_that_answers_is_not_replaced(world):
         )
     lose(world, [leader])
     start(world, 2, **AUTO)
-    await stays(survivor, "a majority of the voters runs")
+    await stays(survivor, "a majority of the voters is running")
 
 
 @story
@@ -327,7 +327,7 @@ async def test_a_late_survivor_keeps_writes_that_the_successor_lacks(world):
     world.written.popitem()
     await come_back(world, start(world, **AUTO))
     survivor.host.island, survivor.host.reaches_bucket = 0, True
-    await stays(survivor, "the successor lacks writes")
+    await stays(survivor, "the successor is missing writes")
 
 
 @pytest.mark.long
@@ -386,7 +386,7 @@ async def test_the_copy_stays_until_the_target_restores(world):
     last = max(name for name in world.bucket.objects if "/" in name)
     removed = world.bucket.objects.pop(last)
     new = start(world, 2, **AUTO)
-    await stays(survivor, "does not restore")
+    await stays(survivor, "a trial restore from the backup target failed")
     assert await advises_recover(survivor)
     world.bucket.objects[last] = removed
     await come_back(world, [survivor, *new])

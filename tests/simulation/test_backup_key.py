@@ -93,11 +93,11 @@ async def test_encryption_begins_with_the_last_server_of_a_rolling_restart(world
         await restart(world, server, backup_key=key)
     await world.change_leader()
     await asyncio.sleep(3)
-    assert f"give it to {last.host.address} too" in await warnings(world)
+    assert f"give the same key to {last.host.address} too" in await warnings(world)
     assert keys_used(world) == {""}
 
     await restart(world, last, backup_key=key)
-    assert "plain files remain" in await warnings(world)
+    assert "still has unencrypted files" in await warnings(world)
     world.lose_all()
     await world.found(1, backup_key=key)
     await asyncio.sleep(2)
@@ -110,7 +110,7 @@ async def test_the_warning_ends_when_the_plain_files_are_pruned(world):
     await world.found(1, backup_keep=1)
     await asyncio.sleep(2)
     await restart(world, world.leader, backup_key=new_key(world, "key"))
-    assert "plain files remain" in await warnings(world)
+    assert "still has unencrypted files" in await warnings(world)
 
     await asyncio.sleep(200)
     assert "" not in keys_used(world)
@@ -239,7 +239,7 @@ async def test_a_dead_voter_holds_a_new_key_back_only_until_it_is_replaced(world
     dead.host.switch_off()
     for server in [*world.servers]:
         await restart(world, server, backup_key=key)
-    assert f"it waits for an answer from {dead.host.address}" in await warnings(world)
+    assert f"waiting for an answer from {dead.host.address}" in await warnings(world)
 
     world.servers.append(world.add_host("app0", backup_key=key).start())
     await asyncio.sleep(20)

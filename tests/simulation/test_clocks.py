@@ -157,7 +157,7 @@ def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns() -> N
         cluster.errors_ms |= {one.id: hours * HOUR_MS for one, hours in zip(three, (2, 4, 6), strict=True)}
         assert_keeps_time(cluster)
         cluster.run(0.5)
-        assert all("no majority of the voters' clocks agrees" in warnings(one) for one in three)
+        assert all("no majority has the same time" in warnings(one) for one in three)
         cluster.set_clocks(0)
         cluster.run(1)
         assert not any(map(warnings, three))

@@ -143,7 +143,7 @@ async def test_staging_remembers_production_across_restarts_and_says_how_to_take
     witness.kill()
     staging = [witness.host.start(), *start(world, 2, "staging")]
     await stay_out(staging)
-    assert f"stop that cluster for good and remove {NAME}" in str(await staging[0].ask("health"))
+    assert f"stop it permanently and remove {NAME}" in str(await staging[0].ask("health"))
     await world.bucket.sound_target().delete(NAME)
     await come_back(world, staging)
 

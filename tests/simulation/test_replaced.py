@@ -88,7 +88,7 @@ async def test_old_disks_count_what_is_lacking_and_stay_stopped_without_the_buck
     await restart(old)
     await assert_stopped(old)
     for host in old:
-        assert "lacks 2 writes" in await alarms(host)
+        assert "is missing 2 writes" in await alarms(host)
     cut_off(old)
     # A server that has led has a note of its own.  The seal must do without that.
     for host in old:

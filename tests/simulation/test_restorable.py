@@ -130,8 +130,8 @@ async def test_a_state_is_restorable_once_it_is_shipped(world):
     await asyncio.sleep(2)
     cluster_id = decode(world.bucket.objects[NAME], "").cluster_id
     assert not await why_not(world, (cluster_id, revision))
-    assert "not yet" in await why_not(world, (cluster_id, revision + 1))
-    assert "not of this cluster" in await why_not(world, ("other", revision))
+    assert "has only reached revision" in await why_not(world, (cluster_id, revision + 1))
+    assert "belongs to another cluster" in await why_not(world, ("other", revision))
 
 
 @pytest.mark.long

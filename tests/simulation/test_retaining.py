@@ -62,7 +62,7 @@ async def test_refused_deletes_warn_and_fail_no_backup(world):
         await world.write(f"k{number}")
         await asyncio.sleep(1)
     assert len(world.bases) == 3
-    assert "[!]warning: old backups are not pruned" in health_view(await world.leader.ask("health"))
+    assert "[!]warning: cannot prune old backups" in health_view(await world.leader.ask("health"))
     assert await metric(world.leader, "backup_failing") == 0
 
 
@@ -81,7 +81,7 @@ async def test_every_server_shows_the_oldest_unshipped_write_across_leaders(worl
         assert health["ready"]
         assert 17 < health["unshipped_s"] < 23
         assert 17 < await metric(server, "backup_unshipped_seconds") < 23
-        assert "s are not shipped" in health_view(health)
+        assert "s have not been shipped" in health_view(health)
     world.bucket.outage = None
     await asyncio.sleep(90)
     for server in world.servers:

@@ -39,7 +39,7 @@ class MemoryTarget(Target):
         self._reach()
         data = self._top.objects.get(self._prefix + name)
         if len(data or b"") > bytes_max:
-            raise OSError("it is too large to be Quorate's")
+            raise OSError("it is too large to be a file of Quorate")
         return None if data is None else Stored(data, sha256(data).hexdigest())
 
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:

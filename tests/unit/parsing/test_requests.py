@@ -116,7 +116,7 @@ def test_a_host_is_this_server_or_refused(seed: int) -> None:
         for port in ("", ":80", f":{rng.randint(1, 65_535)}"):
             check_request(with_header("Host", host + port), bound)
             for other in (f"{host}.example.org{port}", f"x{host}{port}", f"example.org{port}"):
-                with pytest.raises(ApiError, match="this server answers to"):
+                with pytest.raises(ApiError, match="this server only accepts requests for"):
                     check_request(with_header("Host", other), bound)
 
 

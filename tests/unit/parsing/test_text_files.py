@@ -104,9 +104,9 @@ def test_any_file_is_read_or_refused(
     [
         ("name = “shop”", "column 8): type a plain character instead of this left double quotation mark (U+201C)"),
         ("name =\N{NO-BREAK SPACE}'shop'", "column 7): type a plain character instead of this no-break space (U+00A0)"),
-        ("name = shop", "column 8): text needs quotes, and true and false have small letters"),
-        ("replay = True", "column 10): text needs quotes, and true and false have small letters"),
-        ("bind = 127.0.0.1:7946", "column 13): text needs quotes, and true and false have small letters"),
+        ("name = shop", "column 8): text needs quotes, and true and false are written in lower case"),
+        ("replay = True", "column 10): text needs quotes, and true and false are written in lower case"),
+        ("bind = 127.0.0.1:7946", "column 13): text needs quotes, and true and false are written in lower case"),
     ],
 )
 def test_a_character_that_toml_refuses_is_named(tmp_path: Path, line: str, why: str) -> None:

@@ -275,5 +275,5 @@ def test_a_store_is_understood_whatever_msgspec_says(monkeypatch: pytest.MonkeyP
 
 def test_a_float_that_json_lacks_is_refused_with_advice() -> None:
     """The advice depends on msgspec's words."""
-    with pytest.raises(TypeError, match="JSON has null for None, NaN and infinity"):
+    with pytest.raises(TypeError, match="JSON stores NaN and infinity as null"):
         ValueCodec(float, "price").encode(float("nan"))

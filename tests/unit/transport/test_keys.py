@@ -69,7 +69,7 @@ def test_a_limited_file_has_its_rights_and_no_other_pair() -> None:
     assert not [pair for pair in (key.client, key.server) if pair.secret.decode() in text]
     for changed in (KeyGrant("operate", prefixes, limited.grant.proof), KeyGrant("write", ("",), limited.grant.proof)):
         assert not changed.is_proven(key.server.secret)
-    with pytest.raises(KeyFileError, match="takes the whole cluster key"):
+    with pytest.raises(KeyFileError, match="use the cluster's key file"):
         keys.limited_client(limited, "read", ("",))
     with pytest.raises(KeyFileError, match=r"damaged: its \[grant\]"):
         keys.parse(text.replace('role = "write"', 'role = "king"').encode(), "damaged")
@@ -80,7 +80,7 @@ def test_a_key_file_is_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     keys.save(path, "first")
 
-    with pytest.raises(KeySaveError, match="exists; a key file is never overwritten"):
+    with pytest.raises(KeySaveError, match="exists, and a key file is never overwritten"):
         keys.save(path, "second")
     assert path.read_text() == "first"
 

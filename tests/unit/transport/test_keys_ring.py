@@ -94,7 +94,7 @@ def test_keys_that_cannot_be_rotated_to() -> None:
     with pytest.raises(KeyFileError, match="was retired"):
         SETTLED_NEW.installed(OLD)
     mixed = type(NEW)(OLD.server_public, OTHER.client, OLD.server)
-    with pytest.raises(KeyFileError, match="has the fingerprint of the old one"):
+    with pytest.raises(KeyFileError, match="has the same fingerprint as the old key"):
         SETTLED_OLD.installed(mixed)
     for ring in (INSTALLED, USING):
         with pytest.raises(RingConflictError, match="being replaced"):

@@ -103,7 +103,7 @@ async def test_the_bucket_gets_only_its_own_credentials(bucket, target, token, m
 
 async def test_the_applications_endpoint_does_not_get_them(bucket, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", bucket.endpoint)
-    with pytest.raises(TargetError, match="AWS_ENDPOINT_URL may be the application's"):
+    with pytest.raises(TargetError, match="AWS_ENDPOINT_URL may be meant for your application"):
         await open_target("s3://bucket/app").entries()
     assert not bucket.requests
 

@@ -78,7 +78,7 @@ def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool) -> None:
 )
 def test_what_became_of_a_backup(data: bytes, why: str) -> None:
     """On its way over other machines."""
-    with pytest.raises(BackupError, match=f"^file is no backup of this release: {why}"):
+    with pytest.raises(BackupError, match=f"^file is not a backup that this release can read: {why}"):
         read(data)
 
 

@@ -135,7 +135,7 @@ DAMAGES: dict[str, tuple[Callable[[RaftDb], None], str]] = {
     "the snapshot": (lose_rows("DELETE FROM snapshot"), "the snapshot before log entry 7 is missing"),
     "the hard state": (lose_rows("DELETE FROM state"), "the hard state .* is missing"),
     "the vote": (lose_rows("UPDATE state SET voted_for = NULL"), "the hard state .* does not match"),
-    "a table": (lose_rows("DROP TABLE chunks"), "its tables are not those"),
+    "a table": (lose_rows("DROP TABLE chunks"), "its tables differ"),
 }
 
 
@@ -177,7 +177,7 @@ def test_another_programs_database_is_refused(tmp_path: Path) -> None:
     """serf.db under raft.db's name."""
     SerfDb.create(tmp_path / "raft.db", "server-1")
 
-    with pytest.raises(CorruptFile, match="its tables are not those"):
+    with pytest.raises(CorruptFile, match="its tables differ"):
         RaftDb(tmp_path / "raft.db")
 
 

@@ -126,7 +126,7 @@ def test_a_directory_in_use_is_not_touched(folder: Path) -> None:
 
 def test_another_directory_is_refused(tmp_path: Path) -> None:
     """And nothing is made in it."""
-    with pytest.raises(DataDirError, match="is no data directory"):
+    with pytest.raises(DataDirError, match="is not the data directory"):
         check_data_dir(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
@@ -145,9 +145,9 @@ def test_a_damaged_keyring_is_found(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "advice"),
     [
-        (EROFS, "copy it to where there is room to write, and do this to the copy"),
-        (ENOSPC, "copy it to where there is room to write, and do this to the copy"),
-        (EACCES, "do this as the server's user"),
+        (EROFS, "copy the directory to a disk with free space, and run this command on the copy"),
+        (ENOSPC, "copy the directory to a disk with free space, and run this command on the copy"),
+        (EACCES, "run this command as the server's user"),
     ],
 )
 def test_check_gives_advice_if_it_cannot_lock_the_directory(

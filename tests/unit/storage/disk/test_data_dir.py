@@ -136,7 +136,7 @@ class TestOneProcess:
         )
         with (
             left_by(program, tmp_path) as child,
-            pytest.raises(DataDirError, match=rf"has left running \(pid {child}, python.*\): end that first"),
+            pytest.raises(DataDirError, match=rf"has left running \(pid {child}, python.*\): stop them first"),
         ):
             DataDir.open(tmp_path)
 
@@ -229,13 +229,13 @@ class TestUnusableDirectories:
     def test_a_file_in_its_place(self, tmp_path: Path) -> None:
         (tmp_path / "d").write_text("")
 
-        with pytest.raises(DataDirError, match=r"d: it is a file; choose another with --data-dir"):
+        with pytest.raises(DataDirError, match=r"d: it is a file; choose another directory with --data-dir"):
             DataDir.open(tmp_path / "d")
 
     def test_a_file_on_the_way_to_it(self, tmp_path: Path) -> None:
         (tmp_path / "d").write_text("")
 
-        with pytest.raises(DataDirError, match="Not a directory; choose another with --data-dir"):
+        with pytest.raises(DataDirError, match="Not a directory; choose another directory with --data-dir"):
             DataDir.open(tmp_path / "d" / "e")
 
     def test_a_place_where_nothing_can_be_made(self) -> None:
@@ -248,7 +248,7 @@ class TestUnusableDirectories:
             raise PermissionError(13, "Permission denied")
 
         monkeypatch.setattr(os, "open", refused)
-        with pytest.raises(DataDirError, match="Permission denied; choose another with --data-dir"):
+        with pytest.raises(DataDirError, match="Permission denied; choose another directory with --data-dir"):
             DataDir.open(tmp_path)
 
     def test_a_database_that_is_a_directory(self, tmp_path: Path) -> None:

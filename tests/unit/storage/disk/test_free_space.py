@@ -177,4 +177,4 @@ class TestFilesOfAnEarlierRelease:
         data_dir.close()
 
         assert not can_give_back(left[0] / "raft.db")
-        assert "Free some, and start the server again" in caplog.text
+        assert "Free some space, and start the server again" in caplog.text

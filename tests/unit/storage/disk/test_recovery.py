@@ -177,7 +177,7 @@ def test_a_directory_in_use_or_none_is_refused(folder: Path, tmp_path: Path) -> 
         pass
     data_dir.close()
     (tmp_path / "empty").mkdir()
-    with pytest.raises(DataDirError, match="no data directory"), stopped_server(tmp_path / "empty"):
+    with pytest.raises(DataDirError, match="not the data directory"), stopped_server(tmp_path / "empty"):
         pass
     assert list((tmp_path / "empty").iterdir()) == []
 

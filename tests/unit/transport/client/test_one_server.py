@@ -184,7 +184,7 @@ def test_a_connection_that_breaks_ends_the_wait() -> None:
         (ErrorReply("MailboxFull", "it is full"), Overloaded("it is full")),
         (
             ErrorReply("NoActor", "there is no actor gateway"),
-            Unreachable("the server is starting or stopping: ask another one; nothing was changed"),
+            Unreachable("the server is starting or stopping: ask another server; nothing was changed"),
         ),
     ],
 )
@@ -204,7 +204,7 @@ def test_a_question_has_no_unknown_outcome(op: str) -> None:
     with (
         FakeServer(lambda _: ErrorReply("ActorDied", "gateway@1 died")) as server,
         OneServerClient(server.address) as client,
-        pytest.raises(Unreachable, match=r"gateway@1 died; ask again, or another server$"),
+        pytest.raises(Unreachable, match=r"gateway@1 died; ask again, or ask another server$"),
     ):
         client.call(op)
 

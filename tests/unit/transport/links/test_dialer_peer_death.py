@@ -147,7 +147,7 @@ async def test_a_port_that_is_no_server_has_a_reason_in_words() -> None:
         async with Server(limits=LinkLimits(hold_s=0.2)) as server:
             server.tell(address)
             await until(lambda: server.links.why_down(address), "a reason is found")
-            assert "no Quorate server" in server.links.why_down(address)
+            assert "not a Quorate server" in server.links.why_down(address)
             assert server.no_link == [(address, server.links.why_down(address))]
             await until(lambda: server.link(address)["state"] == "down", "frames are not held for ever")
             assert not server.dead

@@ -101,7 +101,7 @@ class Mover:
         self.is_in_step = True
         if self.is_following:
             self._say(
-                "the target has caught up, and is following new changes. Stop the programs that write to the source, "
+                "in step, and following: the target has caught up. Stop the programs that write to the source, "
                 "then press Ctrl-C"
             )
         revision, changed_at = 0, 0.0

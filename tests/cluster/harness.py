@@ -58,5 +58,5 @@ def lose(*servers: Server) -> None:
 def recover(address: str, *options: str) -> Outcome:
     """Recover a server, once it has noticed that the others are gone."""
     line = "recover", "--address", address, *options
-    wait_until("it would recover", lambda: "confirm with --yes" in run(*line).err)
+    wait_until("it would recover", lambda: "--yes to confirm" in run(*line).err)
     return run(*line, "--yes")

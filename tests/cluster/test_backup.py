@@ -64,7 +64,7 @@ def test_a_backup_is_one_picture_and_goes_into_a_new_cluster(cluster: Cluster, t
 
     then = one.cli("kv", "get", "k/00007", "--revision", str(made.json["revision"])).out
     refused = one.cli("restore", str(file))
-    assert (refused.code, "the store has keys" in refused.error) == (1, True)
+    assert (refused.code, "the store already has keys" in refused.error) == (1, True)
 
     other = Cluster(tmp_path / "other")
     try:

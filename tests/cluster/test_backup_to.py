@@ -138,7 +138,7 @@ def test_restore_takes_the_latest_of_a_folder_into_a_store_with_only_locks(clust
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client, client.lock("mailer", ttl_s=600) as lock:
         for key, lease in ("other/1f", 0), ("hold", client.kv.grant(600)):
             client.kv.put(key, "", lease=lease)
-            assert "the store has keys" in restore().error
+            assert "the store already has keys" in restore().error
             client.kv.delete(key)
         assert "is final" in restore().err
         assert server.get("seat") == b"7"

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 RUN = ("-m", "quorate", "run", "--grace", "120", "--")
 BROKEN = (*RUN, "sh", "-c", "echo attempt; exit 3")
-AGAIN = "starting the application again"
+AGAIN = "the application will be restarted"
 SHOW = "print('seat of', client.kv.get('seat').value, flush=True)"
 READERS = {
     "start": "import quorate; client = quorate.hosted(timeout_s={}).start(); " + SHOW,
@@ -139,7 +139,7 @@ def test_a_damaged_backup_ends_the_wait(target):
     host = host_of(target)
     with host.running(*BROKEN) as run:
         assert run.wait(DEADLINE_S) == 3
-    assert "move it away" in host.log
+    assert "move the file away" in host.log
 
 
 def test_a_living_owner_ends_the_wait(target):

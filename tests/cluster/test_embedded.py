@@ -67,7 +67,7 @@ async def test_a_node_that_is_stopped_while_it_starts(
         go_on.set()
         with pytest.raises(RuntimeError, match="already running or starting"):
             await node.start()
-        with pytest.raises(QuorateError, match="stopped while it started"):
+        with pytest.raises(QuorateError, match="stopped while it was starting"):
             await starting
         await stopping
 
@@ -131,7 +131,7 @@ async def test_a_node_that_is_stopped_before_it_has_an_address(tmp_path: Path) -
 
     await node.stop()
 
-    with pytest.raises(QuorateError, match="stopped while it started"):
+    with pytest.raises(QuorateError, match="stopped while it was starting"):
         await starting
 
 

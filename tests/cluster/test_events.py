@@ -69,7 +69,7 @@ def test_events_queries_and_who_can_be_reached(cluster: Cluster, tmp_path: Path)
         third.signal(signal.SIGTERM)
         _, said = watcher.communicate(timeout=DEADLINE_S)
         assert watcher.returncode == 3
-        assert b"went away" in said
+        assert b"lost the connection" in said
     finally:
         watcher.kill()
         watcher.wait()

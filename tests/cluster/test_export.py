@@ -323,7 +323,7 @@ def test_limited_keys_are_obeyed(cluster, file, tmp_path):
         assert f"begin with '{own}', not for '{other}'" in refusal
         line = "import", file, "--prefix", SHOP
         assert "may read, not write" in attempt(server, *line, key=reader).error
-        assert "cannot see the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error
+        assert "may not read the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error
         assert counts(server, *line, "--dry-run", key=reader) == {"added": 1, "taken": 1}
         assert counts(server, *line, key=writer) == {"added": 1, "taken": 1}
 
@@ -619,18 +619,18 @@ def test_an_import_only_raises_the_counter_of_keys(server, client, file):
     counts(server, "import", file)
     assert add() == 501
     file.write_bytes(line_of(ExportRow(counter, b"-1")))
-    assert "needs a number" in attempt(server, "import", file).err
+    assert "must be a number" in attempt(server, "import", file).err
 
 
 def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file):
     client.kv.put_many({SHOP + "last_id": "5", SHOP + "seats": "1", SHOP + "token": '"old"', SHOP + "same": "1"})
     counts(server, "export", file)
     client.kv.put_many({SHOP + "last_id": "1", SHOP + "seats": "9", SHOP + "token": '"new"'})
-    advice = "if it counts ids, raise it to 5, or new rows overwrite others"
+    advice = "If you use it to generate ids, raise it to 5"
     assert [line for line in attempt(server, "import", file, "--dry-run").err.splitlines() if SHOP in line] == [
         f"warning: {SHOP}last_id stays 1, and the file has 5; {advice}",
         f"warning: {SHOP}seats stays 9, and the file has 1",
-        f"warning: {SHOP}token stays as it is, and the file has another value",
+        f"warning: {SHOP}token keeps its value, although the file has a different value",
     ]
     assert "seats goes back from 9 to 1" in attempt(server, "import", file, "--overwrite").err
 

@@ -51,7 +51,7 @@ def test_a_token_is_asked_for_and_can_be_taken_back(cluster: Cluster, tmp_path: 
 
     _, _, rest = file.read_text().partition('name = "shop"')
     file.write_text('[[token]]\nname = "shop')
-    server.wait_status("says that the file is broken", lambda said: "stay in force" in said["http_tokens_fault"])
+    server.wait_status("says that the file is broken", lambda said: "remain in use" in said["http_tokens_fault"])
     assert server.cli("actors", "kill", "http@1").code == 0
     wait_until("HTTP starts again", lambda: server.actor("http")["incarnation"] == 2)
     wait_until("HTTP is back", lambda: status(server, shop, "/v1/status") == 200)

@@ -85,5 +85,5 @@ def test_a_stop_ends_the_wait_for_an_address(
         node.request_stop()
         await start
 
-    with pytest.raises(QuorateError, match="stopped while it started"):
+    with pytest.raises(QuorateError, match="stopped while it was starting"):
         asyncio.run(story())

@@ -134,7 +134,7 @@ def test_a_client_that_waits_with_a_retired_key_is_told(cluster: Cluster, tmp_pa
 
         assert keys(server, "rotate", str(new), key=old).code == 0
         ended = {command: process.communicate() for command, process in started.items() if process.poll() is not None}
-        assert ended == {}, "both keys are accepted"
+        assert ended == {}, "now accept both keys"
         assert keys(server, "rotate", "--finish", key=new).code == 0
 
         for command, code in waiting.items():
@@ -167,7 +167,7 @@ def test_servers_that_missed_a_rotation_come_back(cluster: Cluster, tmp_path: Pa
     killed.start()
     out, err = rotation.communicate(timeout=DEADLINE_S)
     assert rotation.returncode == 0, (out, err)
-    assert f"{off.name} is off: it gets the key when it comes back, with either file" in err
+    assert f"{off.name} is down: it will get the new key when you start it again" in err
 
     listed = keys(entry, "list", key=old)
     assert listed.code == 1

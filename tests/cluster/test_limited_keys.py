@@ -85,7 +85,7 @@ async def test_a_refusal_is_of_one_request_alone(cluster: Cluster, tmp_path: Pat
         assert refused == {key for key in keys if key.startswith("till/")}
         assert set(server.state()) == set(keys) - refused
         await client.kv.watch("shop/", prefix=True)
-        with pytest.raises(Refused, match="not for all keys"):
+        with pytest.raises(Refused, match="not all keys"):
             await client.kv.watch("", prefix=True)
 
 

@@ -45,7 +45,7 @@ def test_a_service_from_its_start_to_its_stop(cluster, tmp_path):
         alone = hear("no leader is known")
         assert "WATCHDOG=1" in alone
         assert "READY" not in alone
-        reload('log-level = "loud"', signal.SIGUSR1, "the settings from before stay in force")
+        reload('log-level = "loud"', signal.SIGUSR1, "the previous settings remain in effect")
 
         other.start()
         assert hear("READY=1").endswith("READY=1\nSTATUS=serving\n")

@@ -79,7 +79,7 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
         assert f"s0 at {survivor.address}" in waiting.out + waiting.err
     survivor.wait_status("it explains", lambda status: status["why_no_quorum"].count("replaced by a new server") == 2)
     assert "recover --address" in survivor.cli("health").out
-    assert "give its --address" in run("recover", "--data-dir", str(survivor.data_dir)).error
+    assert "recover it with --address" in run("recover", "--data-dir", str(survivor.data_dir)).error
     refusal(replaced[0], f"recover --address {survivor.address}")
     for server, why in (replaced[0], "has no data yet"), (survivor, "s1 could not be read: another server"):
         compared = server.cli("replicas", "diff")
@@ -93,7 +93,7 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
     done = recover(survivor.address, "--key", str(tmp_path / "operate"))
 
     assert done.code == 0, done
-    assert "join it by themselves: s1, s2" in done.out
+    assert "will join automatically: s1, s2" in done.out
     (copy,) = survivor.data_dir.glob("before-recovery-*")
     assert f"keeps its old data in {copy}" in done.out
     keyed.agree()
@@ -283,7 +283,7 @@ def test_a_survivor_of_0_3_0_can_only_be_backed_up(cluster: Cluster, tmp_path: P
     cluster.same_state()
     lose(lost)
 
-    assert "save its data with `backup --consistency stale`" in survivor.cli("recover", "--yes").error
+    assert "data with `backup --consistency stale`" in survivor.cli("recover", "--yes").error
     assert "backed up 1 key" in survivor.cli("backup", str(tmp_path / "backup"), "--consistency", "stale").out
 
 
@@ -293,7 +293,7 @@ def test_the_commands_of_the_pages_save_a_survivor(cluster: Cluster, tmp_path: P
     terminal = Terminal(tmp_path, cluster)
     survivor.put("seat", "ann")
     lose(lost)
-    wait_until("it would recover", lambda: "confirm with --yes" in survivor.cli("recover").err)
+    wait_until("it would recover", lambda: "--yes to confirm" in survivor.cli("recover").err)
     backup, recovery = commands("docs/how-to/recovery.md", "Recover a running server")
 
     terminal.type(*commands("docs/reference/backups.md", "Back up without a quorum"), backup)

@@ -115,7 +115,7 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
     wait_until("all agree", lambda: good.cli("verify").code == 0)
     assert [server.get_stale("k").answer for server in cluster.servers] == [FRAGILE] * 3
     assert [bool(server.status()["evidence"]) for server in cluster.servers] == [True, False, True]
-    assert "nothing is decided" in good.refuses(1, "replicas", "keep", bad.name).error
+    assert "no store was chosen" in good.refuses(1, "replicas", "keep", bad.name).error
     assert not good.cli("backup", str(tmp_path / "backups"), "--keep", "1").err
     assert "the backup is in doubt" in run("check", str(doubted)).err
     assert "the backup is in doubt" in good.cli("restore", str(doubted), "--replace").err
@@ -145,7 +145,7 @@ def test_a_dispute_outlasts_a_recovery_until_an_operator_decides(cluster: Cluste
     bad = with_bad_memory(cluster, 2)
     bad.wait_status("it knows of the dispute", lambda said: bool(said["sides"]))
     cluster.servers[1].kill()
-    wait_until("it would recover", lambda: "confirm with --yes" in bad.cli("recover").err)
+    wait_until("it would recover", lambda: "--yes to confirm" in bad.cli("recover").err)
     warned = bad.cli("backup", str(tmp_path / "stale"), "--consistency", "stale").err
     assert ("the backup is stale" in warned, "the backup is in doubt" in warned) == (True, True)
 
@@ -169,7 +169,7 @@ def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Clus
     heir = add_from_snapshot(cluster, bad)
     assert bad.status()["version"] == "0.3.0"
     assert "no majority agrees among s0, s1" in heir.refuses(5, "verify").error
-    assert "upgrade it first" in heir.refuses(1, "replicas", "keep", good.name).error
+    assert "Upgrade that server first" in heir.refuses(1, "replicas", "keep", good.name).error
     assert good.get_stale("k").answer == FRAGILE
     good.stop()
     good.program = heir.program

@@ -116,7 +116,7 @@ def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earli
     server.start()
     cluster.agree()
     restore = "restore", str(file), "--force", "--address", server.address, "--key", tenant
-    assert "appends can replace" in run(*restore).err
+    assert "can overwrite its restored items" in run(*restore).err
 
     server.stop()
     server.program = current

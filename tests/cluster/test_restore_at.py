@@ -85,8 +85,8 @@ def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
     away = target.rename(target.with_name("away"))
     server.put("seat", "Bob")
     done = server.cli("restore", str(away), "--at", before, "--replace", "--timeout", "3")
-    assert "an undo may lack them" in done.err
-    assert "the result is not at the target" in done.err
+    assert "may be missing if you undo" in done.err
+    assert "has not reached the backup target" in done.err
     assert server.get("seat") == b"Ann"
     away.rename(target)
 

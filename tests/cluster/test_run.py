@@ -143,9 +143,9 @@ def test_the_application_gets_each_signal_once_and_has_the_server_until_its_end(
     ("arguments", "code", "words"),
     [
         (["--", "no-such-command"], 127, "no such command"),
-        (["--", "gunicorn app:app"], 127, "a word of its own"),
+        (["--", "gunicorn app:app"], 127, "each argument separately"),
         (["--", "/"], 126, "not an executable file"),
-        (["--stop-timeout", "9", "--", "true"], 2, "raise --grace to 11"),
+        (["--stop-timeout", "9", "--", "true"], 2, "Raise --grace to 11"),
     ],
 )
 @pytest.mark.slow_after(1)
@@ -245,8 +245,8 @@ def test_an_application_that_overstays_is_killed_with_its_children(host: Host) -
         run.terminate()
         assert run.wait(DEADLINE_S) == 128 + signal.SIGKILL
         assert not any(map(_lives, family))
-    assert "has not ended in 1 s" in host.log
-    assert "the server has not stopped" not in host.log
+    assert "did not exit within 1 s" in host.log
+    assert "the server did not stop" not in host.log
 
 
 @pytest.mark.parametrize(
@@ -456,7 +456,7 @@ def test_the_application_goes_on_with_its_client_after_a_recovery(host: Host, tm
         os.killpg(other.pid, signal.SIGSTOP)
         os.kill(lost.server_pid, signal.SIGKILL)
         os.killpg(other.pid, signal.SIGKILL)
-        wait_until("it would recover", lambda: "confirm with --yes" in _typed(host, *recover).stderr)
+        wait_until("it would recover", lambda: "--yes to confirm" in _typed(host, *recover).stderr)
         assert _typed(host, *recover, "--yes").returncode == 0
         assert _typed(host, "-c", READ).stdout == "b'before'\n"
         run.send_signal(signal.SIGHUP)

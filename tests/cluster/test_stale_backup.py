@@ -72,7 +72,7 @@ def test_a_programs_own_state_is_saved_without_its_unapplied_entries(cluster: Cl
     survivor.wait_status("it has stored the command", lambda said: said["durable_index"] > said["commit_index"])
     lose(lost, survivor)
 
-    assert "that it had not applied" in survivor.cli("backup", str(file), *STALE).err
+    assert "that the server had not yet applied" in survivor.cli("backup", str(file), *STALE).err
     with file.open("rb") as opened:
         assert [*BackupReader(opened, "it").chunks()] == [[b"ann"]]
 

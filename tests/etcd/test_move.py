@@ -235,7 +235,7 @@ def test_the_last_step_waits_for_writers(etcd, quorate):
     with following(etcd, quorate) as move, writing(etcd):
         wait_until("the target follows", lambda: keys(quorate))
         move.terminate()
-        wait_line(move, "the last step waits: the source is still written, last at 'k")
+        wait_line(move, "waiting for writes to the source to stop. The last key written was 'k")
         move.terminate()
         assert move.wait(DEADLINE_S) == 130
 
@@ -280,7 +280,7 @@ def test_a_killed_move_cannot_be_run_the_wrong_way_round(etcd, quorate):
     call(etcd, "kv/put", key=b"not copied")
 
     assert "swapped" in run("move", quorate, etcd, "--replace").error
-    assert "has not ended" in run("move", etcd, quorate).error
+    assert "has not finished" in run("move", etcd, quorate).error
     assert moved(etcd, quorate, "--replace")["keys"] == 2
     assert keys(quorate) == keys(etcd)
 

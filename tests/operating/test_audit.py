@@ -47,7 +47,7 @@ def test_a_command_is_logged_once_by_the_server_that_takes_it(cluster, tmp_path,
     logged(server, "compact", "ok", **who)
     server.cli("backup", backup)
     before = audit(server)
-    assert "the store has keys" in server.cli("restore", backup).error
+    assert "the store already has keys" in server.cli("restore", backup).error
     assert audit(server) == before
     server.cli("restore", backup, "--force")
     logged(server, "restore", "ok", stage="done", force="True", **who)

@@ -68,7 +68,7 @@ def test_backups_go_on_through_a_dead_leader_a_full_disk_and_a_restart(cluster, 
         says(job, "backed up 1 key")
     assert not [*folder.glob(".*.part")]
     with scheduled(cluster.leader(), folder, "1h") as job:
-        says(job, "the next follows in")
+        says(job, "the next backup is due in")
 
     both = f"{leader.address},{cluster.leader().address}"
     assert typed("backup", "--keep", "1", str(folder), "--address", both, "--timeout", "60").code == 0
@@ -152,5 +152,5 @@ def test_a_running_cluster_goes_back_to_yesterday(cluster, tmp_path):
     assert server.state()["same"] == (b"1", revision)
 
     server.put("of the new cluster", b"")
-    assert "check --address" in server.cli("restore", file, "--replace").error
+    assert "Check --address" in server.cli("restore", file, "--replace").error
     assert server.cli("restore", file, "--replace", "--force", "--format", "json").json["deleted"] == 1

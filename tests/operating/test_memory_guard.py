@@ -175,7 +175,7 @@ def test_an_index_an_import_and_a_restore_are_refused_if_they_do_not_fit(cluster
         assert server.cli("restore", backup, "--replace").code == 6
         refused = server.cli("import", rows)
         assert refused.code == 6
-        assert "memory limit; the rows so far stay" in refused.err
+        assert "memory limit; the rows imported so far are kept" in refused.err
         assert Desk.on(client).count() == 19_999
 
         limit(server, 200, used=169)

@@ -161,7 +161,7 @@ def test_a_hardened_service_serves_and_reloads(boot):
     config = one.files / CONFIG.lstrip("/")
     handler = "sh -c 'exec >>/var/lib/quorate/seen 2>&1; touch /srv/open/x; id; cat /proc/self/status'"
     config.write_text(f'event-handler = "user={handler}"\n{config.read_text()}')
-    assert "exists with other content" in one.run("quorate install-service --bind 127.0.0.1:8000").error
+    assert "already exists with different content" in one.run("quorate install-service --bind 127.0.0.1:8000").error
 
     assert one.run("systemctl start quorate").code != 0
     one.becomes("ActiveState", "failed")

@@ -94,7 +94,7 @@ async def test_a_survivor_behind_the_target_waits_for_a_slow_one_and_warns_of_an
         world.bucket.outage = outage
         return await survivor.call(examine, 30)
 
-    assert f"is not recovered: {OUTRUN}" in await said(Fate.SLOW)
+    assert f": {OUTRUN}. Stop this server" in await said(Fate.SLOW)
     assert (await said(Fate.REFUSED)).startswith(MAY_BE_OUTRUN)
     assert (await said(Fate.LOST)).startswith(MAY_BE_OUTRUN)
     assert await said(None, force=True) == GIVEN_UP

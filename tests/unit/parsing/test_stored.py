@@ -225,7 +225,7 @@ def test_any_record_of_a_local_cluster(tmp_path: Path, seed: int) -> None:
     """It is read, or the line says what to do."""
     rng = Random(seed)
     (tmp_path / "cluster.json").write_text('{"of a later release": ' + "[" * 50_000)
-    with pytest.raises(LocalClusterError, match="stop its servers by hand"):
+    with pytest.raises(LocalClusterError, match="servers by hand"):
         LocalCluster(tmp_path).read()
     for _ in range(100):
         record = {"settings": value_of(Settings, rng), "servers": value_of(list[LocalServer], rng)}
@@ -237,7 +237,7 @@ def test_any_record_of_a_local_cluster(tmp_path: Path, seed: int) -> None:
         try:
             LocalCluster(tmp_path).read().running()
         except LocalClusterError as error:
-            assert "stop its servers by hand" in str(error)  # noqa: PT017 - some are read
+            assert "servers by hand" in str(error)  # noqa: PT017 - some are read
 
 
 def test_any_owner_prefix_of_who_has_a_directory(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

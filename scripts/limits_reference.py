@@ -29,6 +29,7 @@ You will probably meet only the limits of the first table, and the memory of you
 - *turned away* means that the server is busy, so you can try again later. A program gets `Overloaded`, and HTTP
   answers 503.
 
+The [glossary](glossary.md#words-with-three-meanings) explains the different meanings of *command*, *query* and *key*.
 1 KiB is 1,024 bytes, and 1 MiB is 1,024 KiB. Text is counted in bytes of UTF-8."""
 
 
@@ -76,7 +77,7 @@ SECTIONS: Final = {
             "rows that one `@command` writes", _count, "storage.kv.messages.commit_protocol ROWS_WRITTEN_MAX", "refused"
         ),
         Limit(
-            "ranges and lengths that one `@command` reads",
+            "ranges that one `@command` reads, and its calls of `len`",
             _count,
             "storage.kv.messages.commit_protocol RANGES_MAX",
             "refused",
@@ -87,7 +88,12 @@ SECTIONS: Final = {
             "storage.kv.state.indexes INDEXES_MAX",
             "lookups in further indexes scan the table",
         ),
-        Limit("items of a row's indexed list", _count, "storage.kv.messages.index_entries ROW_ITEMS_MAX", "refused"),
+        Limit(
+            "items of a row's list that is [indexed by its items](indexes.md#lists)",
+            _count,
+            "storage.kv.messages.index_entries ROW_ITEMS_MAX",
+            "refused",
+        ),
         Limit(
             "items of indexed lists in the rows that one `@command` writes or deletes",
             _count,
@@ -149,19 +155,20 @@ SECTIONS: Final = {
             "the page ends, perhaps empty; `next` says where to continue",
         ),
         Limit(
-            "changes in a history that goes back beyond `--history-age`",
+            "changes in the whole history",
             _count,
             "storage.kv.state.history CHANGES_MAX",
-            "the oldest changes are dropped",
+            "the oldest changes are dropped, but only if they are older than `--history-age`",
         ),
         Limit(
-            "the size of a history that goes back beyond `--history-age`",
+            "the size of the whole history",
             _size,
             "storage.kv.state.history BYTES_MAX",
-            "the oldest changes are dropped",
+            "the oldest changes are dropped if they are older than `--history-age`; "
+            "newer changes may fill `--history-size`",
         ),
         Limit(
-            "dropped history that is kept for shipping",
+            "dropped history that is kept until it has been copied to the backups",
             _size,
             "storage.kv.state.history HELD_BYTES_MAX",
             "the leader makes a new full backup",
@@ -176,7 +183,8 @@ SECTIONS: Final = {
             "deleted keys that a server remembers from before its history",
             _count,
             "storage.kv.state.tombstones TOMBSTONES_MAX",
-            "neighbouring keys are merged into a range, where a watch from before the deletes gets `Compacted`",
+            "neighbouring keys are merged into a range; "
+            "a watch on keys in that range can get `Compacted` if it resumes from before the deletes",
         ),
     ),
     "Keys and leases through etcd's API": (
@@ -187,7 +195,8 @@ SECTIONS: Final = {
             "refused",
         ),
         Limit(
-            "keys and sort fields of a sorted range, or a transaction's past reads; plus 100 bytes a key",
+            "keys and sort fields of a sorted range, or what a transaction reads at past revisions; "
+            "each key counts as 100 bytes more",
             _size,
             "actors.etcd.store_client RANGE_BYTES_MAX",
             "refused: read it in parts, with `limit`",
@@ -234,14 +243,14 @@ SECTIONS: Final = {
             "large deletes that the cluster finishes by itself at a time",
             _count,
             "storage.kv.etcd.etcd_commands SWEEPS_MAX",
-            "a further delete stops if the server that you asked dies",
+            "the server that you asked carries out a further delete, which stays half done if that server dies",
         ),
         Limit("keys that `timetolive` lists", _count, "storage.kv.etcd.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
     "Replicated classes": (
         Limit("attributes of an index", _count, "storage.kv.messages.index_entries PARTS_MAX", "refused"),
         Limit(
-            "values in an indexed list or object",
+            "values in a list or object that an index compares as a whole",
             _count,
             "storage.kv.messages.index_entries JSON_VALUES_MAX",
             "the index leaves the row out",
@@ -250,7 +259,7 @@ SECTIONS: Final = {
             "characters by which an index orders a string",
             _count,
             "storage.kv.messages.index_entries TEXT_CHARS_MAX",
-            "further characters do not affect the order",
+            "further characters count for equality, but do not affect the order",
         ),
         Limit(
             "digits of an indexed int",
@@ -296,10 +305,10 @@ SECTIONS: Final = {
             "both batches run at the same time",
         ),
         Limit(
-            "long calls of an instance that an event loop begins at once",
+            "calls with many fetches that an event loop runs at once on one instance, each in a thread",
             _count,
             "quorate.replicated.calls.batchers LONG_CALLS_MAX",
-            "further calls wait for up to half of their timeout",
+            "further calls wait for up to half of their remaining time, and then run anyway",
         ),
         Limit(
             "instances of which a client keeps a copy for `stale`",
@@ -343,10 +352,11 @@ SECTIONS: Final = {
     "Requests to a server": (
         Limit("one request or answer", _size, "transport.limits PAYLOAD_BYTES_MAX", "refused"),
         Limit(
-            "one request with a limited key file",
+            "one request with a [key file that has limited rights](access.md#what-a-key-file-allows)",
             _size,
             "transport.limits LIMITED_BYTES_MAX",
-            "refused; after four such requests to a server, more than one in 5 s ends the sender's connection",
+            "refused; a server tolerates four oversized requests and then one every 5 s, "
+            "and beyond that drops the sender's connection",
         ),
         Limit(
             "the writes of a `Client` that wait for an answer, together; the same for its reads",
@@ -436,10 +446,10 @@ SECTIONS: Final = {
         Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
         Limit(
-            "lease renewals in progress by etcd's API; one stream gets a quarter",
+            "lease renewals in progress by etcd's API; one stream may have a quarter of them",
             _count,
             "actors.etcd.keys RENEWALS_MAX",
-            "each stream renews one lease at a time",
+            "each stream can still renew one lease at a time, and its further renewals wait",
         ),
         Limit(
             "events that wait for slow watchers of etcd's API",
@@ -449,13 +459,13 @@ SECTIONS: Final = {
         ),
         Limit("waiting Lock and Election calls of etcd's API", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
-            "fields and items in a command or query of the store, or in etcd's JSON",
+            "numbers, strings and lists in one read or write of the store, or in etcd's JSON",
             _count,
             "actors.gateway.admission.screening VALUES_MAX",
             "refused",
         ),
         Limit(
-            "fields and items in all commands or queries of a request",
+            "numbers, strings and lists in all reads or writes of a request",
             _count,
             "actors.gateway.admission.screening REQUEST_VALUES_MAX",
             "refused",
@@ -490,10 +500,10 @@ SECTIONS: Final = {
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
         Limit(
-            "open gRPC calls above which new watches, locks and elections are refused",
+            "open gRPC calls when a new watch, lock or election begins",
             _count,
             f"{_GRPC} WAITING_CALLS_MAX",
-            "turned away",
+            "the new call is turned away",
         ),
         Limit(
             "calls of `grpc.health.v1`, which are counted separately",
@@ -594,7 +604,7 @@ def memory_rows() -> list[tuple[str, int, str]]:
         return (
             what,
             pool.capacity,
-            f"{_size(pool.share)}, plus {_size(pool.small_share)} for those up to {_size(SMALL_BYTES)}",
+            f"{_size(pool.share)}, plus {_size(pool.small_share)} for small ones (up to {_size(SMALL_BYTES)} each)",
         )
 
     return [
@@ -665,14 +675,16 @@ and logs a line such as `dropped the client token:viewer at 10.0.0.7`. While mem
 {_time(CROWDED_STALL_S)}.
 
 Clients can also send to Quorate's own port faster than the server reads. When the server has been behind for 0.2 s, it
-pauses each client that gets another 64 KiB ahead. If the process grows by 128 MiB in that time, the server pauses all
-clients until it has caught up. This does not work while a C extension holds Python's interpreter lock. If the unread
-requests exceed their limit anyway, the server drops the connections with the most unread bytes and logs them. A
-`Client` then connects again and repeats its calls. The server checks this up to ten times a second, so the memory can
-exceed the limit by what arrives between two checks.
+pauses each client that gets another 64 KiB ahead. If the process grows by 128 MiB while the server is behind, the
+server pauses all clients until it has caught up. A Python thread applies both kinds of pause, so they do not work while
+a C extension in the server's process holds Python's interpreter lock. If the unread requests exceed their limit anyway,
+the server drops the connections with the most unread bytes and logs them. A `Client` then connects again and repeats
+its calls. The server checks this up to ten times a second, so the memory can exceed the limit by what arrives between
+two checks.
 
-The limits on commands in progress, watches and calls at one server have a reserve of one eighth. Only clients that hold
-at most a sixteenth of the limit may use the reserve, so one client cannot shut the others out.
+A server allows an eighth more than its limits on commands in progress, watches and calls. Only clients that hold at
+most a sixteenth of the limit may use this reserve, so one client cannot shut the others out. For example, a client that
+has used up the limit on watches is turned away, while a client with a few watches can still open more.
 
 ### What is not limited per client
 

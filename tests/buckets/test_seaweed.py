@@ -106,7 +106,7 @@ def test_servers_and_commands_share_a_bucket(cluster, place):
     for named, seat in ("ann.backup", b"Ann"), ("by hand", b"Bob"):
         assert new.cli("restore", f"{place}/{named}", "--force").code == 0
         assert new.get("seat") == seat
-    assert "has no backup" in new.cli("restore", f"{place}/elsewhere").error
+    assert "there is no backup in" in new.cli("restore", f"{place}/elsewhere").error
     assert new.cli("restore", place, "--at", f"@{with_ann}", "--force").code == 0
     assert new.get("seat") == b"Ann"
     assert [run("check", place + rest).code for rest in ("", "/ann.backup", "/elsewhere")] == [0, 0, 2]

@@ -27,7 +27,7 @@ def test_a_counter_of_three_servers(cluster: Cluster) -> None:
 
     stranger = cluster.add()
     stranger.start()
-    stranger.wait_log("runs the app 'KeyValueStore' and s0 at .* runs Counter")
+    stranger.wait_log("runs the app 'KeyValueStore', but s0 at .* runs Counter")
     stranger.kill()
 
     cluster.leader([first, second, third]).kill()
@@ -51,4 +51,4 @@ def test_a_data_directory_of_another_app(cluster: Cluster) -> None:
     server.start()
 
     assert server.wait_exit() == 2
-    assert "holds what the app Counter has made, and this server runs KeyValueStore" in server.log_text()
+    assert "holds data of the app Counter, but this server runs KeyValueStore" in server.log_text()

@@ -239,9 +239,9 @@ def other_key(target: Path):
 
 
 def in_doubt(target: Path):
-    """The latest backup is of a copy in doubt."""
+    """The latest backup is a copy of the store that is in doubt."""
     path = leave_behind(target, 2, [("seat", b"eve")], doubt="it differs")
-    return "of a copy in doubt", lambda: (path.unlink(), (target / NAME).unlink())
+    return "a copy of the store that is in doubt", lambda: (path.unlink(), (target / NAME).unlink())
 
 
 def damaged_backup(target: Path):
@@ -306,7 +306,7 @@ def test_after_a_key_rotation_only_founders_with_the_new_key_restore(cluster, ta
     assert owner.stop() == 0
 
     (outdated,) = founders(cluster, target, 1, first=1)
-    wait_alarm(outdated, "are of a cluster with key")
+    wait_alarm(outdated, "belong to a cluster with key")
     cluster.key = new
     (heir,) = founders(cluster, target, 1, first=2)
     heir.wait_log("it was a final backup, so no writes are lost")

@@ -61,9 +61,9 @@ def test_servers_that_expect_different_numbers_found_nothing(cluster: Cluster) -
     for server in (one, other, third):
         server.start()
 
-    one.wait_log("expects 2 servers and this server expects 3")
-    third.wait_log("expects 2 servers and this server expects 3")
-    other.wait_log("expects 3 servers and this server expects 2")
+    one.wait_log("expects 2 servers but this server expects 3")
+    third.wait_log("expects 2 servers but this server expects 3")
+    other.wait_log("expects 3 servers but this server expects 2")
     assert {server.status()["cluster_id"] for server in cluster.servers} == {""}
 
 

@@ -93,7 +93,7 @@ def test_the_environment_leads_clients_to_its_server_and_hosted_makes_no_second_
 def test_a_client_only_process_without_address_and_peers_is_refused(site, monkeypatch):
     monkeypatch.delenv("QUORATE_PEER")
     for connect in (hosted().start, Client, SyncClient):
-        with pytest.raises(ConfigError, match="set QUORATE_ADDRESS or QUORATE_PEER"):
+        with pytest.raises(ConfigError, match="Set QUORATE_ADDRESS or QUORATE_PEER"):
             connect()
 
 
@@ -177,7 +177,7 @@ def test_the_name_picks_the_cluster_of_a_worker_and_of_a_command_and_its_success
     monkeypatch.setenv("QUORATE_CLUSTER_NAME", "production")
     asyncio.run(put_through(hosted(timeout_s=DEADLINE_S), "worker"))
     assert typed("kv", "put", "command", "1", "--timeout", "30").code == 0
-    assert "give --address" in typed("leave").err
+    assert "Name the server with --address" in typed("leave").err
     assert set(production.state()) == {"worker", "command"}
 
     with hosted(timeout_s=DEADLINE_S) as client:

@@ -140,7 +140,7 @@ async def test_a_wildcard_bind_lets_a_probe_in_at_another_address(wildcard, tmp_
         ("--key k --insecure-http", None),
         ("--closed", "needs --key"),
         ("--key k --closed --insecure-http", "contradict"),
-        ("--key k --monitor-port 5000", "no console"),
+        ("--key k --monitor-port 5000", "cannot have a console"),
     ],
 )
 def test_a_key_closes_by_default_unless_a_setting_opens(line, outcome):

@@ -57,7 +57,7 @@ def test_a_target_passes_only_to_its_own_name_or_a_rename(cluster, tmp_path):
     shutil.rmtree(server.data_dir)
 
     start_as(server, "shop")
-    server.wait_log("are of the cluster named production, and this one is named shop")
+    server.wait_log("belong to the cluster named production, but this cluster is named shop")
     start_as(server, "production:shop")
     server.wait_log("restored 1 key")
     assert server.get("price") == b"100"

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.cluster
 async def test_a_node_that_does_not_run(tmp_path: Path) -> None:
     """Before its start and after its end a request was certainly not carried out; stopping does no harm."""
     node = Node(NodeConfig(tmp_path / "data", bind=f"127.0.0.1:{free_ports(1)}", http="off"))
-    with pytest.raises(Unreachable, match="does not run"):
+    with pytest.raises(Unreachable, match="is not running"):
         await node.propose(put("a", b"1"))
     await node.stop()
     await node.start()
@@ -39,7 +39,7 @@ async def test_a_node_that_does_not_run(tmp_path: Path) -> None:
         await node.stop()
     await node.stop()
 
-    with pytest.raises(Unreachable, match="does not run"):
+    with pytest.raises(Unreachable, match="is not running"):
         await node.read(b"")
 
 

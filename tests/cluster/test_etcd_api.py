@@ -323,7 +323,7 @@ async def test_bad_requests_get_one_line(api):
         ("kv/put", b'{"key": "a b"}', "key: expected base64"),
         ("kv/put", b'{"key": "YQ", "lease": "9223372036854775808"}', "lease: expected a 64-bit integer"),
         ("kv/put", b"[]", "expected an object"),
-        ("kv/put", b'{"key": "\xff"}', "no PutRequest"),
+        ("kv/put", b'{"key": "\xff"}', "not a valid PutRequest"),
         ("kv/range", b'{"sort_order": []}', "NONE, ASCEND, DESCEND"),
         ("kv/txn", deep, "no TxnRequest"),
         ("watch", b'{"create_request":', "before a complete WatchRequest"),

@@ -186,7 +186,7 @@ def test_writes_just_before_a_commit_keep_their_row_and_their_unique_value(serve
 
     monkeypatch.setattr(Store, "commit", late)
     done = attempt(server, "import", file)
-    assert f"skipped {SHOP}users/{1:020}: {SHOP}users/{9:020} has its value of users.email\n" in done.err
+    assert f"skipped {SHOP}users/{1:020}, because {SHOP}users/{9:020} already has the same value of users.email\n" in done.err
     assert shop.emails() == {2: "newer", 3: None, 4: None, 9: "ann"}
 
 
@@ -320,7 +320,7 @@ def test_limited_keys_are_obeyed(cluster, file, tmp_path):
         assert "not for 'secret'" in attempt(server, "import", file, key=writer).error
         own, other = (f"replicated/shop/{'tenant' * 20}/{field}/" for field in ("users", "notes"))
         refusal = attempt(server, "export", file, "--prefix", other, key=limited(cluster, "read", own)).error
-        assert f"begin with '{own}', not for '{other}'" in refusal
+        assert f"begin with '{own}', not '{other}'" in refusal
         line = "import", file, "--prefix", SHOP
         assert "may read, not write" in attempt(server, *line, key=reader).error
         assert "may not read the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error

@@ -104,7 +104,7 @@ def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monke
     )
     monkeypatch.setattr(os, "access", lambda *_, **__: False)
     monkeypatch.setenv("QUORATE_DATA_DIR", str(config.data_dir))
-    with pytest.raises(ConfigError, match=f"QUORATE_DATA_DIR.*{config.data_dir} is not .* belongs to {file.owner()}"):
+    with pytest.raises(ConfigError, match=f"QUORATE_DATA_DIR.*cannot read {config.data_dir}, which belongs to {file.owner()}"):
         hosted().start()
 
 
@@ -194,7 +194,7 @@ def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConf
     with server as client:
         with hosted(config, timeout_s=60) as other:
             other.kv.put("seat", "ann")
-        with pytest.raises(ConfigError, match=r"other settings \(bind\)"):
+        with pytest.raises(ConfigError, match=r"different settings \(bind\)"):
             hosted(evolve(config, bind=f"127.0.0.1:{host.port}")).start()
         os.kill(killed := host.server_pid, signal.SIGKILL)
         wait_until("another server is ready", lambda: host.server_pid != killed and server.is_ready())

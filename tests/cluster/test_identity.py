@@ -68,7 +68,7 @@ def test_a_taken_name_is_refused_and_the_process_ends(cluster: Cluster) -> None:
     assert "the name s2 is taken by" in error
     assert "--name" in error
     assert "Traceback" not in namesake.log_text()
-    cluster.servers[0].wait_log("refused to let .* in: the name s2 is taken by")
+    cluster.servers[0].wait_log("refused to let .* join: the name s2 is taken by")
     cluster.servers.remove(namesake)
     cluster.agree()
     assert [member["status"] for member in cluster.servers[0].ask("members")] == ["alive"] * 3
@@ -112,7 +112,7 @@ def test_a_copy_of_a_live_server_ends(cluster: Cluster) -> None:
 
     assert copy.wait_exit() == 1
     (error,) = [line for line in copy.log_text().splitlines() if line.startswith("error: ")]
-    assert f"runs at {original.address} already" in error
+    assert f"has already been running at {original.address}" in error
     assert "Start the copy with an empty --data-dir" in error
     assert "Traceback" not in copy.log_text()
     original.wait_log(f"{copy.address} has the same id .* one data directory is a copy")

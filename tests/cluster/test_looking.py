@@ -104,7 +104,7 @@ def test_debug_bundle_without_a_server_exits_3(tmp_path: Path) -> None:
     """Exit code 3, one line, no file."""
     outcome = run("debug", "bundle", str(tmp_path / "b"), "--address", "127.0.0.1:1", "--timeout", "10")
     assert (outcome.code, list(tmp_path.iterdir())) == (3, [])
-    assert outcome.error.startswith("error: no server at 127.0.0.1:1 (connection refused): start one")
+    assert outcome.error.startswith("error: no server at 127.0.0.1:1 (connection refused): give the address")
 
 
 def test_a_bundle_without_a_key(tmp_path: Path) -> None:

@@ -195,6 +195,6 @@ def test_a_server_that_is_needed_may_not_leave(cluster: Cluster) -> None:
     refused = needed.cli("leave")
 
     assert refused.code == 4
-    assert f"the leader at {leader.address} did not take {needed.name} out" in refused.error
-    assert "only 1 of the 2 voters left would be up" in refused.error
+    assert f"the leader at {leader.address} did not remove {needed.name}" in refused.error
+    assert "only 1 of the 2 remaining voters would be up" in refused.error
     assert needed.is_running

@@ -50,7 +50,7 @@ async def test_a_program_sees_a_server_come_and_go(tmp_path):
         await until(statuses, lambda status: status.members[1].status != "alive")
 
     assert [status async for status in statuses] == []
-    with pytest.raises(Unreachable, match="does not run"):
+    with pytest.raises(Unreachable, match="is not running"):
         await first.members()
 
 

@@ -354,7 +354,7 @@ def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: 
         shown = " ".join(asked.cli("status").out.split())
         return all(line in shown for line in lines)
 
-    waits = f"upgrade level {LEVEL} waits for s0; it brings etcd's API"
+    waits = f"upgrade level {LEVEL} is waiting for s0; it adds etcd's API"
     wait_until("both releases show", lambda: shows(f"releases 0.1.0: s0; {__version__}: s1, s2", waits))
     assert "ask a server that runs 0.2.0 or later" in last.cli("status").out
 
@@ -397,4 +397,4 @@ def test_an_older_file_of_a_release_before_is_not_opened_with_a_newer_log(
     shutil.copy(copy, server.data_dir / "raft.db")
     checked = run("check", str(server.data_dir))
     assert checked.code == 1
-    assert checked.out.startswith("raft.db-wal: it does not belong to the raft.db beside it")
+    assert checked.out.startswith("raft.db-wal: it does not belong to the raft.db next to it")

@@ -85,7 +85,7 @@ def test_views_of_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
     assert line.endswith(" ms\n")
     assert 0 < one.cli("rtt", three.name, two.name, "--format", "json").json["rtt_ms"] < 1000
     unknown = one.cli("rtt", "nobody")
-    assert (unknown.code, unknown.error) == (1, "error: no member is called 'nobody'; 'members' lists them")
+    assert (unknown.code, unknown.error) == (1, "error: there is no member named 'nobody'; run 'members' to list them")
     unasked = one.cli("query", "load", "--node", "nobody")
     assert (unasked.code, unasked.error) == (unknown.code, unknown.error)
 

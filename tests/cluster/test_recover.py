@@ -82,7 +82,7 @@ def test_a_recovery_is_undone(cluster: Cluster) -> None:
     for file in copy.iterdir():
         shutil.copy(file, by_hand)
     checked = run("check", str(by_hand))
-    assert (checked.code, "does not belong to the raft.db beside it" in checked.out) == (1, True), checked
+    assert (checked.code, "does not belong to the raft.db next to it" in checked.out) == (1, True), checked
 
     assert run("recover", "--undo", "--server", "s0", "--data-dir", str(server.data_dir)).code == 2
     assert "--yes" in run("recover", "--undo", "--data-dir", str(server.data_dir)).error

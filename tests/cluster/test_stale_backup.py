@@ -46,7 +46,7 @@ def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, 
     assert not Path(file).exists()
     made = run("backup", file, *STALE, "--address", f"{lost.address},{survivor.address}")
     assert made.code == 0, made
-    assert "the copy of s0 alone, and may lack writes of the last" in made.err
+    assert "read from s0 alone, and may be missing the writes of the last" in made.err
     assert json.loads(run("check", file, "--format", "json").out)["stale"]["server"] == "s0"
 
     new = Server(tmp_path, "new", cluster.port(2))

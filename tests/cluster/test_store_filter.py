@@ -21,7 +21,7 @@ from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
 
-LINE = "runs Guests, another state machine than the key-value store"
+LINE = "runs the state machine Guests instead of the key-value store"
 LOOKALIKE = delete("ann")
 
 

@@ -156,11 +156,11 @@ def encrypted(pem):
         ("key", lambda _: OTHER_CA.private_key_pem.bytes(), "--tls-key .* does not match the first certificate"),
         ("key", encrypted, "--tls-key .* encrypted"),
         ("key", lambda pem: pem[:40] + pem[60:], "--tls-key .* damaged"),
-        ("key", lambda _: CA.cert_pem.bytes(), "--tls-key .* no whole PRIVATE KEY"),
+        ("key", lambda _: CA.cert_pem.bytes(), "--tls-key .* not contain a complete PRIVATE KEY"),
         ("cert", lambda pem: ssl.PEM_cert_to_DER_cert(pem.decode()), "--tls-cert .* converts DER"),
-        ("cert", lambda pem: pem[:300], "--tls-cert .* no whole CERTIFICATE"),
-        ("cert", lambda pem: pem + pem[:300], "--tls-cert .* cut off"),
-        ("ca", lambda _: b"", "--tls-client-ca .* no whole CERTIFICATE"),
+        ("cert", lambda pem: pem[:300], "--tls-cert .* not contain a complete CERTIFICATE"),
+        ("cert", lambda pem: pem + pem[:300], "--tls-cert .* truncated"),
+        ("ca", lambda _: b"", "--tls-client-ca .* not contain a complete CERTIFICATE"),
     ],
 )
 async def test_a_bad_file_ends_a_start_and_later_changes_nothing(tmp_path, name, spoil, line):

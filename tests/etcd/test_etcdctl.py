@@ -346,8 +346,8 @@ def test_a_server_without_the_extra_says_what_to_install(
     (server,) = form(cluster, count=1).servers
 
     for command in ("get k", "put k", "watch k", "member list"):
-        assert "install the grpc extra" in Etcdctl(server)(command, "v" * 200_000, fails=True)
-    server.wait_log("install the grpc extra")
+        assert "install the extra grpc" in Etcdctl(server)(command, "v" * 200_000, fails=True)
+    server.wait_log("install the extra grpc")
 
 
 @pytest.mark.long

@@ -96,6 +96,6 @@ def test_they_pass_every_port_a_snapshot_and_a_backup(cluster, level_2, tmp_path
     assert absent.get("large") == SECOND
     for other in made(tmp_path / "other"):
         old = start(other, level_2)
-        assert "needs a cluster at level 3" in old.cli("restore", backup).error
+        assert "a cluster at level 3" in old.cli("restore", backup).error
         assert "bytes, but the limit is 1,044,480" in run("move", endpoint(absent), endpoint(old)).error
         assert old.state() == {}

@@ -55,7 +55,7 @@ def test_check_tells_a_whole_backup_from_a_damaged_one_and_from_other_files(tmp_
     for content, code, why in [
         (whole[:-1], 1, "cut off"),
         (whole.replace(b"apples", b"applez"), 1, "checksum"),
-        (b"notes", 2, "is no backup"),
+        (b"notes", 2, "is not a backup"),
     ]:
         path.write_bytes(content)
         done = typed("check", str(path))

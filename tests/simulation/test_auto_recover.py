@@ -150,7 +150,7 @@ async def test_a_majority_that_reboots_gets_its_data_back_although_enough_others
     for server in down:
         server.host.switch_off()
     for _ in range(3):
-        await stays(others[0], "they get 125 s to return")
+        await stays(others[0], "they have 125 s to return")
     await come_back(world, [*others, *(server.host.start() for server in down)])
     assert {cluster_of(server.host) for server in world.servers} == {cluster}
 

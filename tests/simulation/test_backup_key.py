@@ -75,7 +75,7 @@ async def test_a_new_cluster_stores_nothing_plain_and_only_its_key_brings_it_bac
     before = dict(world.bucket.objects)
 
     assert "no --backup-key is given" in await refusal(world)
-    assert "give the right one" in await refusal(world, backup_key=new_key(world, "wrong"))
+    assert "give the right key" in await refusal(world, backup_key=new_key(world, "wrong"))
     assert world.bucket.objects == before
 
     await world.found(1, backup_key=key)

@@ -15,7 +15,7 @@ from tests.ports import free_ports
 from tests.support.command import environment
 from tests.support.waiting import wait_until
 
-STOPPED = "the server has ended: it was stopped"
+STOPPED = "the server has exited: it was stopped"
 HOLD = "import quorate, signal; quorate.hosted().start(); print('entered', flush=True); signal.pause()"
 
 

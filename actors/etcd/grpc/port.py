@@ -10,7 +10,7 @@ from actors.etcd.grpc.frames import ACK, END_HEADERS, END_STREAM, HEAD, HEAD_BYT
 from actors.http.limits import IDLE_S
 
 NO_EXTRA: Final = (
-    "this server only supports JSON. For gRPC, install the grpc extra (pip install hpack protobuf) and restart the "
+    "this server only supports JSON. For gRPC, install the extra grpc (pip install hpack protobuf) and restart the "
     "server"
 )
 

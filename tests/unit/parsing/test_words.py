@@ -76,7 +76,7 @@ def test_a_server_knows_itself_by_any_spelling() -> None:
         ("LocalHost:79", "127.0.0.1:79"),
     ):
         assert NodeConfig("d", bind=bind, peers=(peer,)).knows_only_itself, (bind, peer)
-    with pytest.raises(ConfigError, match="port 80 is for --bind and for HTTP"):
+    with pytest.raises(ConfigError, match="port 80 would be used for both --bind and HTTP"):
         NodeConfig("d", bind="[::1]:80", http="[0::1]:80").check()
 
 

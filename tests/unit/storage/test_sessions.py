@@ -168,7 +168,7 @@ def test_a_chunk_that_no_link_would_carry_is_refused() -> None:
     assert bench.restored().diary.lines == bench.diary.lines
 
     bench.diary.lines = [bytes((256 << 10) + 1)]
-    with pytest.raises(ValueError, match="a chunk of its snapshot has 262145 bytes, at most 262144 are allowed"):
+    with pytest.raises(ValueError, match="a chunk of its snapshot has 262145 bytes, and at most 262144 are allowed"):
         list(bench.machine.snapshot())
 
 

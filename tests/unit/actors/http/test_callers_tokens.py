@@ -183,7 +183,7 @@ def test_no_token_makes_its_file_too_large_to_be_read(tmp_path: Path) -> None:
     refused = typed("tokens", "generate", str(file), "--name", "second")
 
     assert (refused.code, refused.out) == (1, "")
-    assert f"larger than {FILE_BYTES_MAX} bytes, the limit" in refused.error
+    assert f"the limit of {FILE_BYTES_MAX} bytes" in refused.error
     assert [one.name for one in read_grants(file)] == ["first"]
 
 

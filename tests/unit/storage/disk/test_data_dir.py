@@ -80,7 +80,7 @@ class TestIdentity:
         data_dir.open_raft().write(turn(cluster_id="c1"))
 
         with pytest.raises(
-            OtherAppError, match="holds what the app Counter has made, and this server runs Carts"
+            OtherAppError, match="holds data of the app Counter, but this server runs Carts"
         ) as no:
             data_dir.identify("x", "Carts")
         assert no.value.exit_code == 2

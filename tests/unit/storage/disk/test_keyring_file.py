@@ -48,6 +48,6 @@ def test_a_draft_left_by_a_crash_is_no_ring(tmp_path: Path) -> None:
 def test_a_damaged_keyring_says_what_to_do(tmp_path: Path, content: bytes) -> None:
     """Never guessed at, and never shown: the line names the file and the way out."""
     (tmp_path / FILE_NAME).write_bytes(content)
-    with pytest.raises(StorageError, match=r"is not a keyring.*Move it away") as caught:
+    with pytest.raises(StorageError, match=r"is not a keyring.*move the file away") as caught:
         read_keyring(tmp_path)
     assert OLD.client.secret.decode() not in str(caught.value)

@@ -144,7 +144,7 @@ class TestUndoing:
                 return whole(self, target)
 
             monkeypatch.setattr(Path, "replace", fail)
-            with pytest.raises(StorageError, match="No space left on device; do it again"):
+            with pytest.raises(StorageError, match="No space left on device; run the command again"):
                 undo(folder)
         monkeypatch.setattr(Path, "replace", whole)
 

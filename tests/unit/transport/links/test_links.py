@@ -277,7 +277,7 @@ async def test_a_taken_port_is_a_clear_error() -> None:
     [
         ("192.0.2.1:7946", "is not an address of this machine"),
         ("no-such-host.invalid:7946", "is not a known host"),
-        ("7946", "port is missing"),
+        ("7946", "only a port"),
     ],
 )
 async def test_an_address_that_cannot_be_served_is_a_clear_error(bind: str, why: str) -> None:

@@ -139,7 +139,7 @@ def test_a_damaged_backup_ends_the_wait(target):
     host = host_of(target)
     with host.running(*BROKEN) as run:
         assert run.wait(DEADLINE_S) == 3
-    assert "move the file away" in host.log
+    assert "move the backup away" in host.log
 
 
 def test_a_living_owner_ends_the_wait(target):

@@ -206,5 +206,5 @@ def test_a_server_that_cannot_start_shows_why(cli: Tool) -> None:
 
     done = cli.run("up", "1", "--base-port", str(cli.base_port), expected=1)
 
-    assert "server-0 ended" in done.stderr
+    assert "server-0 exited" in done.stderr
     assert "is a file" in done.stderr

@@ -186,7 +186,10 @@ def test_writes_just_before_a_commit_keep_their_row_and_their_unique_value(serve
 
     monkeypatch.setattr(Store, "commit", late)
     done = attempt(server, "import", file)
-    assert f"skipped {SHOP}users/{1:020}, because {SHOP}users/{9:020} already has the same value of users.email\n" in done.err
+    assert (
+        f"skipped {SHOP}users/{1:020}, because {SHOP}users/{9:020} already has the same value of users.email\n"
+        in done.err
+    )
     assert shop.emails() == {2: "newer", 3: None, 4: None, 9: "ann"}
 
 
@@ -313,17 +316,19 @@ def test_limited_keys_are_obeyed(cluster, file, tmp_path):
         client.kv.put("secret", "1")
         client.kv.put(SHOP + "leased", "1", lease=client.kv.grant(600))
         assert counts(server, "export", file, key=reader)["rows"] == 2
-        assert "not for 'secret'" in attempt(server, "export", file, "--prefix=secret", key=reader).error
+        assert "not 'secret'" in attempt(server, "export", file, "--prefix=secret", key=reader).error
         counts(server, "export", file)
         delete_instance(shop)
         set_emails(shop, {9: "ann"})
-        assert "not for 'secret'" in attempt(server, "import", file, key=writer).error
+        assert "not 'secret'" in attempt(server, "import", file, key=writer).error
         own, other = (f"replicated/shop/{'tenant' * 20}/{field}/" for field in ("users", "notes"))
         refusal = attempt(server, "export", file, "--prefix", other, key=limited(cluster, "read", own)).error
         assert f"begin with '{own}', not '{other}'" in refusal
         line = "import", file, "--prefix", SHOP
         assert "may read, not write" in attempt(server, *line, key=reader).error
-        assert "may not read the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error
+        assert (
+            "may not read the indexes" in attempt(server, *line, key=limited(cluster, "write", SHOP + "users/")).error
+        )
         assert counts(server, *line, "--dry-run", key=reader) == {"added": 1, "taken": 1}
         assert counts(server, *line, key=writer) == {"added": 1, "taken": 1}
 
@@ -626,10 +631,10 @@ def test_plain_fields_that_stay_behind_or_go_back_are_named(server, client, file
     client.kv.put_many({SHOP + "last_id": "5", SHOP + "seats": "1", SHOP + "token": '"old"', SHOP + "same": "1"})
     counts(server, "export", file)
     client.kv.put_many({SHOP + "last_id": "1", SHOP + "seats": "9", SHOP + "token": '"new"'})
-    advice = "If you use it to generate ids, raise it to 5"
+    advice, reason = "If you use it to generate ids, raise it to 5", "because new rows would otherwise overwrite"
     assert [line for line in attempt(server, "import", file, "--dry-run").err.splitlines() if SHOP in line] == [
-        f"warning: {SHOP}last_id stays 1, and the file has 5; {advice}",
-        f"warning: {SHOP}seats stays 9, and the file has 1",
+        f"warning: {SHOP}last_id keeps its value 1, although the file has 5. {advice}, {reason} existing rows",
+        f"warning: {SHOP}seats keeps its value 9, although the file has 1",
         f"warning: {SHOP}token keeps its value, although the file has a different value",
     ]
     assert "seats goes back from 9 to 1" in attempt(server, "import", file, "--overwrite").err

@@ -104,7 +104,9 @@ def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monke
     )
     monkeypatch.setattr(os, "access", lambda *_, **__: False)
     monkeypatch.setenv("QUORATE_DATA_DIR", str(config.data_dir))
-    with pytest.raises(ConfigError, match=f"QUORATE_DATA_DIR.*cannot read {config.data_dir}, which belongs to {file.owner()}"):
+    with pytest.raises(
+        ConfigError, match=f"QUORATE_DATA_DIR.*cannot read {config.data_dir}, which belongs to {file.owner()}"
+    ):
         hosted().start()
 
 

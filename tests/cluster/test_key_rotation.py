@@ -203,7 +203,10 @@ def test_a_refused_rotation_says_why_and_does_no_harm(cluster: Cluster, tmp_path
     assert foreign.code == 3
     assert "is not that of its cluster" in foreign.error
     step = {"member": entry.status()["id"], "stage": "installed", "new": new.read_text(), "proof": "0" * 64}
-    with OneServerClient(entry.address, key=load(client)) as bare, pytest.raises(Refused, match="you need the cluster key"):
+    with (
+        OneServerClient(entry.address, key=load(client)) as bare,
+        pytest.raises(Refused, match="you need the cluster key"),
+    ):
         bare.call("keys.step", step)
     assert [row["holds"] for row in entry.ask("keys.list")] == [[load(old).fingerprint]] * 2
 

@@ -59,7 +59,7 @@ def test_a_key_file_allows_what_it_says(cluster: Cluster, tmp_path: Path) -> Non
         (reader, "lock job -- true", "this key file may read, not write"),
         (reader, "leave", "this key file may read, not operate"),
         (reader, "replicas keep s0", "this key file may read, not operate"),
-        (shop, "replicas diff", "this key file only allows keys that begin with 'shop/', not all keys: give one as"),
+        (shop, "replicas diff", "this key file is limited to keys that begin with 'shop/'. Give one of"),
         (shop, "monitor", "this key file may write, not operate"),
         (shop, "kv get lamp/a", "this key file only allows keys that begin with 'shop/', not 'lamp/a'"),
         (shop, f"backup {tmp_path}/no", "this key file only allows keys that begin with 'shop/', not all keys"),
@@ -117,5 +117,7 @@ def test_an_older_server_refuses_limited_keys_and_the_others_serve_them(
     assert "turned the connection away" in turned_away.error
     options = ["--address", new.address, "--key", str(shop)]
     by_old = subprocess.run([*old, "kv", "put", "shop/a", "v", *options], capture_output=True, check=False)
-    assert (by_old.returncode, b"the program's release of Quorate does not support" in by_old.stderr) == (1, True), by_old
+    assert (by_old.returncode, b"the program's release of Quorate does not support" in by_old.stderr) == (1, True), (
+        by_old
+    )
     assert [put(server, full, "lamp/a").code for server in (first, new)] == [0, 0]

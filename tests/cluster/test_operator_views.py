@@ -116,7 +116,7 @@ def test_views_of_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
         one.kill()
         wait_until("the monitor ends", lambda: log.process.poll() is not None)
         assert log.process.returncode == 3
-        assert log.err.splitlines()[-1].startswith(f"error: the server at {one.address} lost the connection")
+        assert log.err.splitlines()[-1].startswith(f"error: lost the connection to the server at {one.address}")
         wait_until("the watch tells", lambda: ("status", "s0", "failed") in watch.changes())
         one.start()
         cluster.agree()

@@ -72,7 +72,9 @@ def test_too_few_open_files_are_said_at_once(cluster: Cluster) -> None:
         _, said = process.communicate()
 
     assert process.returncode == 1
-    assert said == "error: this process may have only 64 files open, and a server needs 256: raise the limit (ulimit -n)\n"
+    assert (
+        said == "error: this process may have only 64 files open, and a server needs 256: raise the limit (ulimit -n)\n"
+    )
 
 
 def test_a_log_of_json_has_nothing_else(cluster: Cluster) -> None:

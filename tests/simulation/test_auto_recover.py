@@ -314,7 +314,7 @@ async def test_a_hidden_survivor_that_cannot_ship_holds_founders_back_and_then_j
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("actors.backups.shipper.ShipperActor._put", refuse)
         await stay_out(new := start(world, **AUTO))
-        assert "not shipped yet: uploads are refused" in str(await survivor.ask("health"))
+        assert "not been shipped yet: uploads are refused" in str(await survivor.ask("health"))
     await come_back(world, new)
     survivor.host.island = 0
     await come_back(world, [survivor, *new])

@@ -91,4 +91,4 @@ def test_too_few_file_descriptors(tmp_path: Path, what: str, error: str, needed:
             assert said[str(free)] == "ok", free
         else:
             assert said[str(free)].startswith(f"{error}: a "), free
-            assert f"takes {needed} file descriptors, but there is only room for {free} " in said[str(free)]
+            assert f"needs {needed} file descriptors, but there is only room for {free} " in said[str(free)]

@@ -79,9 +79,7 @@ class TestIdentity:
         data_dir.identify("x", "Counter")
         data_dir.open_raft().write(turn(cluster_id="c1"))
 
-        with pytest.raises(
-            OtherAppError, match="holds data of the app Counter, but this server runs Carts"
-        ) as no:
+        with pytest.raises(OtherAppError, match="holds data of the app Counter, but this server runs Carts") as no:
             data_dir.identify("x", "Carts")
         assert no.value.exit_code == 2
         assert data_dir.identify("x", "Counter").boot == 3

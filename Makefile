@@ -23,8 +23,9 @@ PLATFORM_SEEDS ?= 0-99
 MINUTES ?= 30
 LATE ?= 1
 DEPLOYMENTS := $(addprefix tests/operating/,test_systemd.py test_containers.py test_replica_recipes.py)
-# Tests that make laptops runs again, with Linux's own calls hidden.
-PRETEND := PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=
+WINDOWS := build/windows/python
+WINE := $(RUN) -m tests.laptops.wine
+# Tests that make laptops runs again under Wine, and with the calls hidden that macOS does not have.
 AS_BOTH := tests/unit/transport/client $(addprefix tests/unit/quorate/,test_memory.py test_sync_client.py test_watch.py)
 AS_MACOS := tests/unit/quorate/test_sync_client_threads.py tests/unit/transport/test_host_names.py tests/cluster/test_forks.py
 
@@ -111,7 +112,7 @@ figures:        ## Measure the published figures again (30 minutes, idle machine
 	test -z "$$failed" || { echo "some benchmarks have failed; to repeat them: make$$failed" >&2; exit 1; }
 
 ##@ Suites that CI runs too
-CI_SUITES := slow page recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
+CI_SUITES := slow page recipes etcd kubernetes buckets replicas operating package laptops workflow
 .PHONY: $(CI_SUITES)
 
 slow: $(READY) ## The tests that take too long for make test (15 minutes)
@@ -150,20 +151,15 @@ package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and
 	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package -n 2 --dist worksteal
 	@$(RUN) -m hatchling build --clean
 
-laptops: laptop-types laptop-tests ## Types and tests as on macOS and Windows, which are simulated
-
-# Servers do not run on Windows, so only what clients import is checked for it.
-laptop-types: $(READY)
+laptops: $(READY) $(WINDOWS)/.ready ## Clients in a Windows Python under Wine, and all as on macOS (micromamba; Debian: wine, wine64)
+	@$(RUN) -m bench.needs wine
 	@$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin actors commands quorate storage transport cli.py
-	@$(PRETEND)win32 $(RUN) -m tests.laptops.client_modules > $(VENV)/client-modules.txt
-	@$(RUN) -m mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent @$(VENV)/client-modules.txt
-
-laptop-tests: $(READY)
-	@$(RUN) -m pytest tests/laptops -m laptops -n 3 --dist loadfile
-	@$(PRETEND)darwin $(RUN) -m pytest $(AS_BOTH) $(AS_MACOS)
-	@mkdir -p build
-	@# Other suites install platformdirs, whose plugin cannot load on the pretended system.
-	@$(PRETEND)win32 $(RUN) -m pytest -p no:platformdirs $(AS_BOTH) --basetemp build/as-windows
+	@# Servers do not run on Windows, so only what clients import is checked for it.
+	@$(WINE) -m tests.laptops.client_modules > build/windows/client-modules.txt
+	@$(RUN) -m mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent @build/windows/client-modules.txt
+	@$(RUN) -m pytest tests/laptops -m laptops
+	@PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=darwin $(RUN) -m pytest $(AS_BOTH) $(AS_MACOS)
+	@$(WINE) -m pytest -p no:cacheprovider $(AS_BOTH)
 
 workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (micromamba)
 	@$(ACTIONLINT) .github/workflows/*.yml
@@ -368,6 +364,17 @@ $(PATRONI_READY): $(READY)
 
 $(DOCS_READY): $(READY)
 	@$(INSTALL) --editable . --group docs
+	@touch $@
+
+# Python 3.12 and later crash under Wine 8. Unlike pip, uv chooses the dependencies for another system.
+$(WINDOWS)/.ready: pyproject.toml constraints.txt tests/laptops/wine/sitecustomize.py | $(READY)
+	@rm -rf $(WINDOWS)
+	@micromamba create -qy -p "$(CURDIR)/$(WINDOWS)" --platform win-64 --override-channels -c conda-forge python=3.11
+	@$(INSTALL) uv
+	@$(RUN) -m uv pip install --quiet --target $(WINDOWS)/Lib/site-packages --python-platform windows \
+		--python-version 3.11 --constraint constraints.txt --requirement pyproject.toml --group windows-tests
+	@cp tests/laptops/wine/sitecustomize.py $(WINDOWS)/Lib/site-packages
+	@echo ../../../../.. > $(WINDOWS)/Lib/site-packages/checkout.pth
 	@touch $@
 
 $(WEED):

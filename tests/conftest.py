@@ -84,7 +84,7 @@ def _log_anew() -> None:
 
 # What a shell ignores for its background jobs, and nohup for all, servers and commands would ignore, too.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-if hasattr(signal, "SIGHUP"):  # make laptops runs tests as on Windows
+if hasattr(signal, "SIGHUP"):  # make laptops runs tests in a Windows Python
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 

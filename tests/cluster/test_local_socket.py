@@ -183,7 +183,7 @@ client.close()
 host.__exit__(None, None, None)
 """
     command = [sys.executable, "-c", source, f"{HOST}:{cluster.port(0)}", cluster.folder / ("long" * 40)]
-    name = subprocess.check_output(command, env=os.environ | laptops.pretending("darwin"), timeout=DEADLINE_S).strip()
+    name = subprocess.check_output(command, env=os.environ | laptops.AS_MACOS, timeout=DEADLINE_S).strip()
     assert os.path.isabs(name)
     wait_until("its file is removed", lambda: not os.path.exists(name))
 

@@ -1,4 +1,4 @@
-"""Prints the files that clients and their commands import, for `mypy --platform win32`.  Run it as on Windows."""
+"""Prints the files that clients and their commands import, for `mypy --platform win32`.  Run it under Wine."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def main() -> None:
     files = {Path(file) for module in sys.modules.values() if (file := getattr(module, "__file__", None))}
     files.update(ROOT.glob("transport/client/*.py"))  # Commands import some of them late.
     packages = [ROOT / name for name in ("actors", "commands", "quorate", "storage", "transport")]
-    sys.stdout.writelines(f"{file}\n" for file in sorted(files) if any(map(file.is_relative_to, packages)))
+    ours = (file.relative_to(ROOT) for file in sorted(files) if any(map(file.is_relative_to, packages)))
+    sys.stdout.writelines(f"{file.as_posix()}\n" for file in ours)
 
 
 if __name__ == "__main__":

@@ -1,27 +1,55 @@
-"""Programs and commands that run as on macOS or Windows."""
+"""Programs and commands that run as on macOS, which is simulated, or in a Windows Python under Wine."""
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.command import ROOT, Outcome, run
 
 SYSTEMS = ("darwin", "win32")
+AS_MACOS = {"PRETENDED_SYSTEM": "darwin", "PYTHONPATH": f"{Path(__file__).with_name('pretence')}:{ROOT}"}
+"""The variables that hide from a new Python process what macOS does not have."""
+
+_WINDOWS = ROOT / "build/windows"
+"""The Makefile installs Python here."""
+_IN_WINE = ("env", f"WINEPREFIX={_WINDOWS}/wine", "WINEDEBUG=-all", f"WINEPATH={_WINDOWS}/python/Library/bin")
+WINDOWS_PYTHON = (*_IN_WINE, "wine", f"{_WINDOWS}/python/python.exe")
 
 
-def pretending(system: str) -> dict[str, str]:
-    """The variables that make a new Python process lack what this system lacks."""
-    return {"PRETENDED_SYSTEM": system, "PYTHONPATH": f"{Path(__file__).with_name('pretence')}:{ROOT}"}
+@contextmanager
+def running_wine() -> Iterator[None]:
+    """Keep Wine's own processes running. If a program started them, they would keep that program's pipes open."""
+    quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+    os.makedirs(_WINDOWS / "wine", exist_ok=True)
+    subprocess.run([*_IN_WINE, "wineserver", "--persistent"], check=True, **quiet)
+    try:
+        subprocess.run([*_IN_WINE, "wine", "winecfg", "-v", "win10"], check=True, **quiet)
+        yield
+    finally:
+        subprocess.run([*_IN_WINE, "wineserver", "--kill"], check=False, **quiet)
+        subprocess.run([*_IN_WINE, "wineserver", "--wait"], check=False, **quiet)
 
 
-def command(system: str, *arguments: str, stdin: bytes = b"") -> Outcome:
+def python(system: str, *arguments: str) -> Outcome:
+    """Run the Python of a system to its end."""
+    if system == "darwin":
+        return run(*arguments[1:], env=AS_MACOS, program=(sys.executable, arguments[0]))
+    done = run(*arguments, program=WINDOWS_PYTHON)
+    return Outcome(done.code, done.out.replace("\r\n", "\n"), done.err.replace("\r\n", "\n"))
+
+
+def command(system: str, *arguments: str) -> Outcome:
     """Run a command line to its end."""
-    return run(*arguments, stdin=stdin, env=pretending(system))
+    return python(system, str(ROOT / "cli.py"), *arguments)
 
 
 def program(system: str, source: str, *arguments: str) -> str:
     """What a program prints.  It must end well, and neither warn nor log an error."""
-    done = run(source, *arguments, env=pretending(system), program=(sys.executable, "-c"))
+    done = python(system, "-c", source, *arguments)
     assert (done.code, done.err) == (0, ""), done.err or done.out[-2000:]
     return done.out

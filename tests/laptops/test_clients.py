@@ -1,11 +1,15 @@
-"""Programs as on macOS and Windows, with servers on Linux."""
+"""Programs as on macOS and under Wine, with servers on Linux."""
 
 from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from tests.laptops.harness import SYSTEMS, program
 from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.laptops
 on_both = pytest.mark.parametrize("system", SYSTEMS)
@@ -80,10 +84,14 @@ async def main():
             await client.kv.put(name, bytes(500_000))
     return total
 
-process = psutil.Process()
-idle = process.num_threads(), process.num_fds()
+def in_use():
+    # Wine does not count the handles of a process, and has threads of its own.
+    process = psutil.Process()
+    return threading.active_count() if os.name == "nt" else (process.num_threads(), process.num_fds())
+
+idle = in_use()
 print(asyncio.run(main()), asyncio.run(main()))
-while (process.num_threads(), process.num_fds()) != idle:
+while in_use() != idle:
     time.sleep(0.01)
 """
     assert program(system, SHOP + source, f"loop-{system}", *addresses(shared)) == "190 380\n"
@@ -101,7 +109,8 @@ def test_ctrl_c_ends_a_wait(system: str, shared: Cluster) -> None:
 with SyncClient(*addresses, timeout_s=60) as client:
     updates = iter(client.kv.watch("never"))
     try:
-        threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT)).start()
+        interrupt = signal.raise_signal if os.name == "nt" else lambda number: os.kill(os.getpid(), number)
+        threading.Timer(0.2, interrupt, [signal.SIGINT]).start()
         next(updates)
     except KeyboardInterrupt:
         print(client.kv.get("never"))
@@ -109,7 +118,7 @@ with SyncClient(*addresses, timeout_s=60) as client:
     assert program(system, SHOP + source, "interrupted", *addresses(shared)) == "None\n"
 
 
-def test_clients_go_on_beside_a_paused_leader_without_the_kernels_counts(cluster: Cluster) -> None:
+def test_clients_go_on_beside_a_paused_leader_without_the_kernels_counts(cluster: Cluster, tmp_path: Path) -> None:
     source = """
 async def main():
     async with Client(*addresses, timeout_s=60) as client:
@@ -118,15 +127,22 @@ async def main():
             other.kv.put("a", "2")
             changes = aiter(await client.kv.watch("b"))
             change = asyncio.ensure_future(anext(changes))
-            os.kill(int(name), 19)  # SIGSTOP
+            open(name, "x").close()  # The test removes this file when it has paused the leader.
+            while os.path.exists(name):
+                await asyncio.sleep(0.01)
             await asyncio.to_thread(other.kv.put, "b", "3")
             await client.kv.put("a", "4")
             print((await change).changes[0].key)
 
 asyncio.run(main())
 """
-    leader = cluster.form(3).leader()
-    assert program("win32", SHOP + source, str(leader.pid), *addresses(cluster)) == "b\n"
+    leader, sign = cluster.form(3).leader(), tmp_path / "sign"
+    with ThreadPoolExecutor() as pool:
+        printed = pool.submit(program, "win32", SHOP + source, str(sign), *addresses(cluster))
+        wait_until("the program watches", lambda: sign.exists() or (printed.done() and printed.result()))
+        leader.pause()
+        sign.unlink()
+        assert printed.result() == "b\n"
 
 
 def test_a_child_that_is_forked_in_a_coroutine_runs_its_copy_of_the_loop(shared: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""The command line as on macOS and Windows, with servers on Linux."""
+"""The command line as on macOS and under Wine, with servers on Linux."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate.hosting.manager import process_name
-from tests.laptops.harness import command, pretending, program
+from tests.laptops.harness import AS_MACOS, command, program
 from tests.ports import free_ports
 from tests.support.command import run
 from tests.support.hosting import HOLD, STOPPED, Host
@@ -26,7 +26,7 @@ FAMILY = "setsid sleep 600 & echo child $!; echo parent $$; exec sleep 600"
 @pytest.fixture
 def host(tmp_path: Path) -> Host:
     made = Host(tmp_path / "host")
-    made.variables |= pretending("darwin")
+    made.variables |= AS_MACOS
     return made
 
 
@@ -81,7 +81,7 @@ def test_a_started_server_serves_commands_and_a_killed_lock_ends_its_command(hos
             assert done.code == 0, done.err
         assert command("darwin", "lock", *address, "job", "--", "sh", "-c", "exit 7").code == 7
         holder = Host(host.folder / "holder")
-        holder.variables = pretending("darwin")
+        holder.variables = AS_MACOS
         with holder.running("-m", "quorate", "lock", *address, "job", "--", "sh", "-c", FAMILY) as lock:
             family = [printed_pid(holder, word) for word in ("child", "parent")]
             lock.kill()

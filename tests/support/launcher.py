@@ -22,7 +22,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-# What needs POSIX is imported where it is used: `make laptops` imports this file as on Windows.
+# What needs POSIX is imported where it is used: `make laptops` imports this file in a Windows Python.
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 

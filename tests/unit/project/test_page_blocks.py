@@ -54,7 +54,7 @@ MANY_ROWS = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_shop_ra
 CASCADE = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_user_is_deleted_without_a_scan"
 FROM_SQL = "unit/quorate/replicated/test_coming_from_sql.py::test_the_examples_do_what_the_page_says"
 SHOWN_SQL = "recipes/test_move_a_table_in.py::test_postgres_gives_the_answers_of_coming_from_sql"
-IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_files_or_linux"
+IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_or_files"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 

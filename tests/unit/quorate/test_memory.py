@@ -269,21 +269,8 @@ def test_what_it_cannot_do_is_refused_in_a_line(client: MemoryClient) -> None:
         Site.on(client).counts()
 
 
-WITHOUT_LINUX = """
-import asyncio, os, select, selectors, signal, socket, sys, time, unittest.mock, uuid, zmq
-for name in "fcntl termios resource pwd grp".split():
-    sys.modules[name] = None
-for module, names in {
-    os: "fork register_at_fork eventfd uname getuid geteuid O_CLOEXEC",
-    select: "epoll poll",
-    selectors: "EpollSelector PollSelector",
-    signal: "SIGKILL SIGHUP SIGALRM SIGUSR1 setitimer",
-    socket: "AF_UNIX TCP_INFO TCP_USER_TIMEOUT",
-    time: "clock_gettime CLOCK_BOOTTIME",
-    asyncio.selector_events.BaseSelectorEventLoop: "add_reader _add_reader",
-}.items():
-    for name in names.split():
-        delattr(module, name)
+WITHOUT_SOCKETS = """
+import os, sys
 sys.modules["pytest"] = None
 import test_logins, test_mail
 
@@ -299,12 +286,11 @@ test_mail.test_a_mail_is_sent_after_its_delay_and_retried()
 """
 
 
-def test_the_manuals_tests_pass_without_sockets_files_or_linux(tmp_path: Path) -> None:
-    """Python lacks what it lacks on Windows."""
+def test_the_manuals_tests_pass_without_sockets_or_files(tmp_path: Path) -> None:
     for name, text in re.findall(
         r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/application-tests.md").read_text(), re.DOTALL
     ):
         (tmp_path / name).write_text(text)
-    command = [sys.executable, "-B", "-c", WITHOUT_LINUX]
+    command = [sys.executable, "-B", "-c", WITHOUT_SOCKETS]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

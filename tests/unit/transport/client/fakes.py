@@ -113,7 +113,10 @@ class OtherProgram:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._listening.shutdown(socket.SHUT_RDWR)
+        with contextlib.suppress(
+            OSError
+        ):  # Linux needs this to end `accept`. Elsewhere it fails, and `close` does that.
+            self._listening.shutdown(socket.SHUT_RDWR)
         self._listening.close()
         self._thread.join()
 

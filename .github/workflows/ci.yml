@@ -16,12 +16,14 @@ jobs:
   linux:
     uses: ./.github/workflows/linux.yml
 
-  # The tests that make laptops runs on simulated systems.
+  # Tests that make laptops runs only under Wine and on a simulated macOS.
   laptops:
     strategy:
       fail-fast: false
       matrix:
-        system: [macos-15, windows-2025]
+        include:
+          - { system: macos-15, tools: dev }
+          - { system: windows-2025, tools: windows-tests }
     runs-on: ${{ matrix.system }}
     timeout-minutes: 30
     defaults:
@@ -37,14 +39,15 @@ jobs:
       - name: Install
         run: |
           python -m pip install --constraint constraints.txt pip
-          python -m pip install --constraint constraints.txt --group dev .
+          python -m pip install --constraint constraints.txt --group ${{ matrix.tools }} .
           quorate --version
       - name: Clients
         run: python -m pytest tests/unit/transport/client tests/unit/quorate/test_{memory,sync_client,watch}.py
+      # The tests of host names are left out, because they listen on 127.0.0.2 and up, which macOS does not have.
       - name: Servers
         if: runner.os == 'macOS'
         run: |
-          python -m pytest tests/unit/quorate/test_sync_client_threads.py tests/unit/transport/test_host_names.py tests/cluster/test_forks.py
+          python -m pytest tests/unit/quorate/test_sync_client_threads.py tests/cluster/test_forks.py
           quorate cluster up 3
           quorate kv put greeting hello
           quorate cluster down

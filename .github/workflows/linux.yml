@@ -14,7 +14,8 @@ permissions:
 jobs:
   linux:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.target && 300 || 90 }}
+    # On two cores, .ci/run takes about an hour. GitHub ends any job after 360 minutes.
+    timeout-minutes: ${{ inputs.target && 350 || 120 }}
     container:
       # The tests compare with Debian's etcd. They make network namespaces, and need a process 1 that reaps orphans.
       image: python:3.11-bookworm

@@ -237,13 +237,14 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/programs.md": {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
         "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
-    },
-    "docs/how-to/fastapi.md": {
-        "Serve with FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
         "FastAPI with a server in its event loop": [
             *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,
             RECIPES + "test_workers_share_the_prices_of_a_cluster",
         ],
+        "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
+    },
+    "docs/how-to/fastapi.md": {
+        "Serve with FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
     },
     "docs/how-to/django.md": {
         "Serve with Django": [GUNICORN] * 2,
@@ -251,7 +252,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/how-to/flask.md": {
         "Serve with Flask": [GUNICORN],
-        "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
     },
     "docs/how-to/celery.md": {
         "Call Quorate from Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,

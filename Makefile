@@ -248,7 +248,7 @@ kernel: $(READY) ## A full store on a real kernel with cgroups v2; LIMITS="memor
 ##@ Benchmarks, which rewrite their figures in docs/; with ROWS they only print those rows
 FIGURES := bench-calls bench-work bench-million bench-replicated bench-puts bench-etcd failover bench-backups \
 	bench-exports growth bench-large bench-stalls bench-bucket bench-serf
-BENCHMARKS := $(FIGURES) bench-capacity bench-before bench-work-before
+BENCHMARKS := $(FIGURES) bench-capacity bench-before
 PUBLISH := --out docs/results
 .PHONY: $(BENCHMARKS)
 
@@ -302,9 +302,6 @@ bench-serf: $(READY) ## Membership of ten servers beside Serf's (4 minutes; Debi
 ##@ Benchmarks that fail above 1.05 times the instructions of the release before
 bench-before: $(BENCH_READY) ## Calls, jobs and packed rows; ROWS="aio gRPC", or ROWS="--before COMMIT" (10 minutes; Debian: valgrind, gcc)
 	@$(RUN) -m bench.before $(ROWS)
-
-bench-work-before: $(BENCH_READY) ## Only its jobs and packed rows; USERS=10000 is the size of the table (7 minutes; Debian: valgrind, gcc)
-	@$(RUN) -m bench.before --work $(if $(USERS),--users $(USERS)) $(ROWS)
 
 # What the targets install.
 

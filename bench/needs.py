@@ -21,6 +21,7 @@ PACKAGES = {
     "serf": "serf",
     "spin": "spin",
     "valgrind": "valgrind",
+    "wine": "wine wine64",
 }
 """Debian's package of each program."""
 

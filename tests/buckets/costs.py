@@ -225,7 +225,8 @@ class Bench:
             runs = [(self._time_zero(old, day, changed), self._time_zero(old, {}, VALUE)) for _ in self._rounds]
         more = _spread([one - other for one, other in runs], " s")
         figure = f"{more} more than {median(other for _, other in runs):.1f} s"
-        return f"back from zero with a day of changes at 1 a second, beside the base of {DAY_S:,} keys alone", figure
+        load = "a restore after losing all disks, with a day of changes at 1 a second"
+        return f"{load}, beside the base of {DAY_S:,} keys alone", figure
 
     def _time_zero(self, old, log, value):
         with ExitStack() as stack:

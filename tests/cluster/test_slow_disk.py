@@ -80,7 +80,7 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_older", [False, True], ids=["this release", "the release before"])
+@pytest.mark.parametrize("is_older", [False, True], ids=["this release", "0.3.0"])
 def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
     cluster: Cluster, program: Path, level_3: tuple[str, str], is_older: bool
 ) -> None:

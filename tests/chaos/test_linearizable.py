@@ -31,6 +31,7 @@ def test_what_clients_were_told_is_linearizable(tmp_path: Path, seed: int) -> No
     assert (tmp_path / "run").exists() != account.held, "what held leaves nothing behind"
 
 
+@pytest.mark.slow
 def test_stale_reads_are_found_out(tmp_path: Path, seed: int, capsys: pytest.CaptureFixture[str]) -> None:
     """The same story with reads that promise less: it fails, says why, and leaves what one needs to look into it."""
     options = ["--rounds", "1", "--servers", "3", "--seconds", str(STALE_SECONDS), "--reads", "stale", "--no-etcd"]

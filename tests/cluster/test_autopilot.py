@@ -59,6 +59,7 @@ def test_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster, s
     check_state(cluster.same_state(), load)
 
 
+@pytest.mark.slow
 def test_a_dead_voter_of_three_stays(cluster: Cluster) -> None:
     """F6: fewer than --min-voters must not vote, and it is said; an operator may take it out all the same."""
     servers = formed(cluster, 3, "--dead-server-timeout", "1")

@@ -90,6 +90,7 @@ def test_a_backup_is_one_picture_and_goes_into_a_new_cluster(cluster: Cluster, t
         other.close()
 
 
+@pytest.mark.slow
 def test_a_file_that_cannot_be_written(shared: Cluster, tmp_path: Path) -> None:
     """One line, and nothing left behind."""
     outcome = shared.servers[0].cli("backup", str(tmp_path / "no" / "such" / "b"))

@@ -10,6 +10,7 @@ from tests.support.command import run
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_is_found_by_check_and_at_the_start(cluster: Cluster) -> None:
     """Sound after a kill, refused while it runs, and one changed byte of a value is named by both."""
     server = cluster.add()

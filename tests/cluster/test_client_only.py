@@ -123,6 +123,7 @@ def test_a_plain_client_of_staging_refuses_the_address_of_production(site, monke
     assert set(production.state()) == {"real"}
 
 
+@pytest.mark.slow
 def test_run_gives_a_task_its_peers_and_key_and_starts_no_server(site):
     server = site.start("one", 1)
     line = ["run", "--peer", server.address, "--key", str(site.key), "--", sys.executable, "-c", TASK]

@@ -98,6 +98,7 @@ def _if_ok(answer):
     return answer[1] if answer[0] == 200 else None
 
 
+@pytest.mark.slow
 def test_a_token_for_prometheus_reads_metrics_and_no_keys(cluster, terminal):
     """The page's files are served then, so that a person can give a token."""
     token = terminal.type(
@@ -169,6 +170,7 @@ def test_the_link_of_the_page_reads_until_its_command_ends(cluster, terminal):
     assert token not in server.log_text()
 
 
+@pytest.mark.slow
 def test_a_limited_key_keeps_its_limits_on_the_page(cluster, terminal):
     """The server needs no HTTP port for it."""
     closed_server(cluster, "--http", "off")

@@ -142,6 +142,7 @@ def test_a_killed_server_is_started_again(cli: Tool) -> None:
     assert len({(row["leader"], row["term"]) for row in rows}) == 1
 
 
+@pytest.mark.slow
 def test_a_paused_server_is_there_and_silent(cli: Tool) -> None:
     """`pause` and `resume` take a number or a name."""
     cli.up(1)

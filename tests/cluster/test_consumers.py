@@ -20,6 +20,7 @@ def server(cluster):
     return server
 
 
+@pytest.mark.slow
 def test_a_paused_consumer_loses_its_item_and_cannot_commit(server):
     """Another takes the item over."""
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client, consumer(server.address, "3") as paused:

@@ -85,6 +85,7 @@ def leading(cluster: Cluster, *options: str) -> Server:
     return server
 
 
+@pytest.mark.slow
 def test_broken_requests_leave_neither_secrets_nor_a_flood(cluster: Cluster, tmp_path: Path, seed: int) -> None:
     """Whatever is wrong with them.  What the server logged before is still in the bundle."""
     tokens = tmp_path / "tokens"
@@ -128,6 +129,7 @@ class Machine:
 """
 
 
+@pytest.mark.slow
 def test_what_an_app_raises_is_told_to_who_asked_alone(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

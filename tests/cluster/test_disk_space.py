@@ -8,6 +8,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_a_snapshot_at_a_follower_covers_what_the_leader_has_acknowledged(cluster):
     """Without a leader there is still a snapshot, and the answer says what it may lack."""
     leader = cluster.form(3).leader()

@@ -411,6 +411,7 @@ async def test_a_token_for_a_prefix_has_its_own_leases(secured):
     assert (await secured("auth/role/get", shop, role="shop/"))["perm"][0]["range_end"] == "c2hvcDA="
 
 
+@pytest.mark.slow
 async def test_a_watch_ends_when_its_token_is_taken_back(secured, tmp_path):
     """The next change is not sent."""
     async with await secured.post("watch", {"create_request": {"key": b"a"}}, "read") as stream:

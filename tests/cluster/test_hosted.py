@@ -110,6 +110,7 @@ def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monke
         hosted().start()
 
 
+@pytest.mark.slow
 def test_repeated_starts_share_one_set_of_connections(host: Host) -> None:
     """Streamlit runs its script again at each click.  A client that is closed leaves the others open."""
     program = """if True:

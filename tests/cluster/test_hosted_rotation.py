@@ -157,6 +157,7 @@ def test_a_limited_worker_is_not_ready_until_its_own_file_is_replaced(host, monk
                 client.kv.put("till", "")
 
 
+@pytest.mark.slow
 def test_a_client_whose_file_is_replaced_before_the_rotation_loses_no_write_or_update(host):
     with host.serving("-c", HOLD):
         host.mount_limited(host.old)

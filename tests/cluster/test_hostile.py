@@ -68,6 +68,7 @@ def works(shared: Cluster, server: Server) -> None:
     shared.agree()
 
 
+@pytest.mark.slow
 def test_random_bytes(shared: Cluster, server: Server, seed: int) -> None:
     """Connections that say anything at all are closed or ignored."""
     rng = random.Random(seed)
@@ -122,6 +123,7 @@ def test_http_on_the_servers_port(shared: Cluster, server: Server) -> None:
     works(shared, server)
 
 
+@pytest.mark.slow
 def test_a_client_at_a_port_that_is_no_quorate(shared: Cluster) -> None:
     """`--address` of a server's HTTP port, or of some program: exit code 3 and what it may be."""
     server = shared.servers[0]

@@ -147,6 +147,7 @@ def test_a_reused_address_belongs_to_the_newcomer(cluster: Cluster) -> None:
         assert sorted(peers.values()) == sorted([*(other.name for other in others), "new"])
 
 
+@pytest.mark.slow
 def test_who_has_joined_nobody_serves_nobodys_cluster(cluster: Cluster) -> None:
     """At the address of a dead voter, which its leader still sends to: it follows no one, and passes nothing on."""
     cluster.form(3)

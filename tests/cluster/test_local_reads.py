@@ -135,6 +135,7 @@ with Servers() as servers, SyncClient(*servers.addresses, timeout_s=240) as clie
 """
 
 
+@pytest.mark.slow
 def test_the_servers_span_is_below_that_of_the_query():
     said = subprocess.check_output([sys.executable, "-c", TRACED], env=environment({}), timeout=DEADLINE_S)
     assert said.split() == [b"leader", b"True"]

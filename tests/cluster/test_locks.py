@@ -110,6 +110,7 @@ async def queued(client: Client, name: str, number: int, order: list[int]) -> bo
     return number in order or any(item.value == str(number).encode() for item in page.items)
 
 
+@pytest.mark.slow
 async def test_a_lease_that_nobody_renews_takes_its_keys_along(shared: Cluster) -> None:
     """Not before its time, and on every server; also while nobody writes anything."""
     async with Client(*addresses(shared)) as client:
@@ -389,6 +390,7 @@ def test_a_terminal_has_a_command_under_a_lock_as_any_other(shared: Cluster) -> 
         terminal.close()
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_who_holds_the_lock_that_it_waits_for(shared: Cluster) -> None:
     """By process and machine, so that its user can go and look."""
     lock = [*PROGRAM, "lock", "busy", "--address", shared.servers[0].address]

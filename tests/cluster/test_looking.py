@@ -21,6 +21,7 @@ from tests.support.waiting import DEADLINE_S
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_top_on_a_terminal_ends_with_q(shared: Cluster) -> None:
     """It shows every server, and leaves the terminal as it was; in a pipe it is text, once."""
     one = shared.servers[0]

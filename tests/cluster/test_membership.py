@@ -56,6 +56,7 @@ def test_a_server_leaves_under_load(cluster: Cluster, seed: int, role: str) -> N
     check_state(cluster.same_state(), load)
 
 
+@pytest.mark.slow
 def test_a_dead_server_is_taken_out_by_hand(cluster: Cluster) -> None:
     """A killed server stays a voter, since it may come back; `force-leave` takes it out of members and voters."""
     cluster.form(3)

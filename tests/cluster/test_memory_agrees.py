@@ -243,6 +243,7 @@ def client() -> Iterator[SyncClient]:
         yield client
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("rounds", [4, pytest.param(60, marks=pytest.mark.long)])
 @pytest.mark.parametrize("has_clock", [True, False], ids=["MemoryClient", "in_memory"])
 def test_memory_and_a_cluster_agree(client: SyncClient, seed: int, has_clock: bool, rounds: int) -> None:

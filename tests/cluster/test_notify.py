@@ -15,6 +15,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_a_service_from_its_start_to_its_stop(cluster, tmp_path):
     """It is ready only with a quorum, feeds the watchdog without one, and reloads on both signals."""
     other, server = cluster.add(), cluster.add()

@@ -328,6 +328,7 @@ with quorate.SyncClient(sys.argv[1], timeout_s=60) as client:
 """
 
 
+@pytest.mark.slow
 def test_two_releases_of_the_library_share_a_replicated_object(cluster: Cluster, previous: tuple[str, str]) -> None:
     """Each reads what the other wrote."""
     (server,) = cluster.form(1).servers

@@ -79,6 +79,7 @@ def test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says(tmp_pat
     assert said(program.text, tmp_path) == "3\n"
 
 
+@pytest.mark.slow
 def test_three_servers_survive_a_killed_leader_and_a_killed_actor(shell: Terminals) -> None:
     """Every line of both sections, in its order."""
     starts, (put, peers), (kill, get, members) = (one.commands for one in blocks("README.md", "Three servers"))

@@ -8,6 +8,7 @@ from tests.ports import free_ports
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 async def test_the_first_stale_read_after_a_restart_has_the_last_write(tmp_path):
     """The commit index on disk does not cover that write."""
     config = NodeConfig(tmp_path, bind=f"127.0.0.1:{free_ports(1)}", http="off")

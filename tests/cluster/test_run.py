@@ -124,6 +124,7 @@ def _typed(host: Host, *arguments: str, cwd: Path | None = None) -> subprocess.C
     return subprocess.run(line, cwd=cwd or host.folder, env=variables, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_the_application_gets_each_signal_once_and_has_the_server_until_its_end(host: Host) -> None:
     """It has changed its directory, and `run` has options that it knows nothing of."""
     names = "SIGHUP", "SIGUSR1", "SIGTTIN", "SIGTTOU", "SIGWINCH", "SIGTERM"

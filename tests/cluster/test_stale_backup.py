@@ -110,6 +110,7 @@ def test_stale_backups_neither_remove_others_nor_count_for_the_alert(cluster: Cl
     assert sorted("stale" in path.name for path in folder.glob("*.backup")) == [False, True]
 
 
+@pytest.mark.slow
 def test_0_3_0_reads_a_stale_backup(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
     """It passes over the mark."""
     (server,) = cluster.form(1).servers

@@ -25,6 +25,7 @@ def stop(servers: list[Server], at_once: int = 5) -> None:
         assert set(pool.map(Server.stop, servers)) == {0}
 
 
+@pytest.mark.slow
 def test_health_warns_of_no_tolerance_and_fails_no_probe(cluster: Cluster) -> None:
     """The warning names the voter that is down, and ends when the cluster is meant to be small."""
     first, second, third = add(cluster, 3, "--leave-on-stop")

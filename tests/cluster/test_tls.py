@@ -74,6 +74,7 @@ def listen(port, context):
         connection.recv(1)
 
 
+@pytest.mark.slow
 async def test_a_swapped_link_renews_all_files_and_connections_stay(tmp_path):
     """As Kubernetes and certbot do it.  Without HTTP, etcd's actor has to watch the files."""
     live = tmp_path / "live"

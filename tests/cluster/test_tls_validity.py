@@ -110,6 +110,7 @@ def visit(port, context, session=None):
     return "refused", None
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("ending", ["certificate", "chain", "CRL"])
 async def test_a_session_is_not_resumed_after_its_end(tmp_path, monkeypatch, ending, version):

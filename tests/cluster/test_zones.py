@@ -10,6 +10,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_a_vote_follows_a_new_tag_and_the_cluster_survives_a_zone(cluster: Cluster) -> None:
     """Until then `health` names the zone that the quorum needs."""
     for zone in "aab":

@@ -29,6 +29,7 @@ def test_detection_of_a_silent_host_at_100_members() -> None:
     assert sum(one.false_deaths for one in found) == 0
 
 
+@pytest.mark.slow
 def test_the_load_of_a_member_does_not_depend_on_their_number() -> None:
     """SWIM, section 3. Everything known is exchanged where it differs only, and at rest it does not."""
     few, many = (load(1, size, 10.0) for size in (50, 300))
@@ -37,6 +38,7 @@ def test_the_load_of_a_member_does_not_depend_on_their_number() -> None:
         assert sum(of_many.values()) <= 1.2 * sum(of_few.values())
 
 
+@pytest.mark.slow
 def test_a_join_reaches_all_within_seconds() -> None:
     """SWIM, section 4.1: dissemination takes a time that grows with the logarithm of the members' number."""
     times = spread(1, 300)
@@ -44,6 +46,7 @@ def test_a_join_reaches_all_within_seconds() -> None:
     assert times[int(0.99 * len(times))] <= 2.0
 
 
+@pytest.mark.slow
 def test_lifeguard_3_slow_members_bring_down_no_healthy_one() -> None:
     """Lifeguard, section 3: a member that hears everything late accuses others; without Lifeguard they die of it."""
     with_lifeguard, without = (starved(1, 20, LATE, lifeguard=lifeguard) for lifeguard in (True, False))

@@ -21,6 +21,7 @@ def promises_without_a_disk() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 def test_held_seeds_are_summed_up(capsys: pytest.CaptureFixture[str]) -> None:
     """0, the faults by kind, a last line; nothing but that."""
     assert main(["--seeds", "0-3"]) == 0

@@ -83,6 +83,7 @@ def heals(simulation: Simulation, victim: Process) -> None:
     assert (why_not_the_same(simulation.servers), simulation.counts["store quarantined"]) == ("", 1)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("rank", "part"), [(0, "key"), (1, "lease"), (2, "session")])
 def test_a_damaged_store_is_resynced(simulation: Simulation, rank: int, part: str) -> None:
     """Under writes, be it the leader's or a follower's."""

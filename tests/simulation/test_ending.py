@@ -92,6 +92,7 @@ class Ending(Story):
             leader.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
     [

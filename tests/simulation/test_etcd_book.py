@@ -2,11 +2,14 @@
 
 from unittest import mock
 
+import pytest
+
 from storage.kv.state.records import next_record
 from tests.simulation.etcd_book import has_etcd
 from tests.simulation.runner import run_seeds
 
 
+@pytest.mark.slow
 def test_a_store_that_forgets_versions_is_found_out():
     """All servers make the same mistake, so only the model can tell."""
 

@@ -26,6 +26,7 @@ async def only_a_follower_is_left(life):
     life.app.fill()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", [1, 2, 100])
 def test_a_life_with_two_faults_holds(seed):
     outcome = run_seed(seed, scenario="life")

@@ -32,6 +32,7 @@ def _takes_somebody_out(
     return Decision(change, {}, look_again=True)
 
 
+@pytest.mark.slow
 def test_a_living_server_is_not_taken_out() -> None:
     """A plan that takes servers out without a cause is found out, and the real one is not, by the same seed."""
     assert run_seed(SEED).held

@@ -36,6 +36,7 @@ def unlisted(changes):
     }
 
 
+@pytest.mark.slow
 @story
 async def test_a_cluster_shares_only_what_is_listed_from_its_start_to_its_replacement(world):
     changes, key = watch_sharing(world.patch), world.folder / "key"

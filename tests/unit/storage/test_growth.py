@@ -72,6 +72,7 @@ def document(rng):
     return b'{"state":"shipped","lines":[%s]}' % b",".join(b'{"cents":%d}' % rng.randrange(9_999) for _ in range(30))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("value", [document, lambda rng: rng.randbytes(256), lambda rng: rng.randbytes(20_000)])
 def test_the_count_is_near_the_real_memory_and_follows_deletes(value, monkeypatch):
     monkeypatch.setattr(SortedMap, "budget", Budget(0))

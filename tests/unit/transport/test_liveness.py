@@ -84,6 +84,7 @@ async def test_a_watch_leaves_a_server_that_stands_still(monkeypatch: pytest.Mon
         await until(lambda: connection.is_up)
 
 
+@pytest.mark.slow
 async def test_a_watch_is_told_however_long_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     """What comes when the server was asked again already counts: the next answer would take as long."""
     monkeypatch.setattr(calls, "WATCH_S", 0.5)

@@ -106,6 +106,7 @@ class Leader:
         return [number for number, name in enumerate(self.bases, 1) if name in self.bucket.objects]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(4))
 @simulated
 async def test_merging_keeps_every_frame_through_failures_and_elections(seed):

@@ -135,6 +135,7 @@ async def test_tab_completes_an_actor(console: Telnet) -> None:
     await console.until("killed raft@2")
 
 
+@pytest.mark.slow
 async def test_a_busy_server_does_not_hang_the_console(console: Telnet, server: MadeUpServer) -> None:
     """The console gives up after its time limit and says how to find out more."""
     server.blocked = asyncio.Event()

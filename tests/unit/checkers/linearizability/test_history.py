@@ -31,6 +31,7 @@ OPERATIONS = st.builds(
 LINE = encode(ok("a", (0, 1), "write", "x"))
 
 
+@pytest.mark.slow
 @given(OPERATIONS)
 def test_an_operation_survives_its_line(operation: Operation) -> None:
     """Text, bytes and numbers, whatever is in them, and times to the last bit."""

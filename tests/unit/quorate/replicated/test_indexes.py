@@ -569,6 +569,7 @@ class Plain:
         self.users[key] = user
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("level", [3, 4, 5])
 async def test_calls_of_one_batch_agree_with_a_dict(level: int, seed: int) -> None:
     """Each sees its own writes, its changes in place, and the calls before it."""

@@ -191,6 +191,7 @@ def orders(rng):
     return Records([key.encode() for key in rows], [first_head(1) + value for value in rows.values()])
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("level", [6, 7])
 @pytest.mark.parametrize("mode", ["overwrite", "replace"])
 def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_server_starts(mode, level, monkeypatch):

@@ -49,6 +49,7 @@ def loaded(folder: Path) -> RaftLoaded | str:
 class TestFlippedBytes:
     """Every record carries a checksum of itself and its place; SQLite's pages are checked on opening."""
 
+    @pytest.mark.slow
     def test_in_the_file(self, tmp_path: Path, seed: int) -> None:
         source, copy = tmp_path / "source", tmp_path / "copy"
         source.mkdir()

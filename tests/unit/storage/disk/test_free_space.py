@@ -42,6 +42,7 @@ def tidy(db: RaftDb | SerfDb) -> None:
         db.prepare_shrink()()
 
 
+@pytest.mark.slow
 @story
 async def test_a_store_that_was_emptied_gets_small_without_a_write(tmp_path: Path) -> None:
     """The log behind the last snapshot is deleted, and the disk has its room again within minutes."""
@@ -60,6 +61,7 @@ async def test_a_store_that_was_emptied_gets_small_without_a_write(tmp_path: Pat
     assert (found.snapshot, found.entries) == (snapshot(41, 1, 41, 1), entries(42, 43))
 
 
+@pytest.mark.slow
 def test_writes_go_on_while_the_file_shrinks(tmp_path: Path) -> None:
     """What moves is still there, whichever page of the file it lay in."""
     db = new_journal(tmp_path)

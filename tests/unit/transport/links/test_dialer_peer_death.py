@@ -94,6 +94,7 @@ async def test_a_stopped_process_is_not_reported_dead() -> None:
         await _kill(process)
 
 
+@pytest.mark.slow
 async def test_a_large_frame_may_take_longer_than_a_silence() -> None:
     """On a slow link a megabyte is on its way for seconds: cut off in the middle, it would never arrive."""
     # No probe: its thread may connect at any time, and would count as a new link.
@@ -138,6 +139,7 @@ async def test_a_cut_link_gives_no_evidence() -> None:
         assert not server.dead
 
 
+@pytest.mark.slow
 async def test_a_port_that_is_no_server_has_a_reason_in_words() -> None:
     """Something listens, but no handshake comes through: said in words, and never as a death."""
     with socket.socket() as listener:

@@ -167,7 +167,7 @@ def partition(servers: str, one_way: bool, folder: Path) -> None:
             _set_fault(local, one, "fault.cut", {"address": other.address, "inbound": not one_way, "outbound": True})
             _set_fault(local, other, "fault.cut", {"address": one.address, "inbound": True, "outbound": not one_way})
     arrow = "->" if one_way else "<->"
-    say(f"cut {_names(sides[0])} {arrow} {_names(sides[1])}; 'cluster heal' restores the links", err=True)
+    say(f"cut {_names(sides[0])} {arrow} {_names(sides[1])}; '{PROGRAM} cluster heal' restores the links", err=True)
 
 
 @cluster.command()
@@ -197,13 +197,15 @@ def _signal(folder: Path, server: str, number: signal.Signals, done: str) -> Non
             local.signal(chosen, number)
     say(f"{done} {chosen.name}", err=True)
     if chosen.port == DEFAULT_PORT and chosen.state != "running" and local.running():
-        say(f"Commands ask this server by default. {local.advice_on_addresses()}", err=True)
+        say(f"Commands ask {chosen.address} by default, which was that server. {local.advice_on_addresses()}", err=True)
 
 
 def _server(local: LocalCluster, text: str) -> LocalServer:
     """The server with this number, name or address, or the present leader for "leader"."""
     if text != "leader":
         return local.server(text)
+    if not local.running():
+        raise LocalClusterError(f"there is no leader. {local.advice_on_addresses()}")
     # A leader that is cut off may not know yet that it has been replaced, so the highest term counts.
     leaders = [row for row in rows(local, StatusReader(_key_of(local))) if row["role"] == "leader"]
     if not leaders:

@@ -12,6 +12,7 @@ from commands.common.remote import Remote, remote_command
 from quorate.settings.environment import Setting, environment
 from transport.address import parse_address
 from transport.errors import QuorateError, UnreachableError
+from transport.util.program_name import PROGRAM
 
 CONSOLE_HOST: Final = "127.0.0.1"
 
@@ -34,8 +35,8 @@ def console(remote: Remote, monitor_port: int | None) -> None:
     if not port:
         raise QuorateError(
             f"the server at {remote.address} has no console. Start the server again with --monitor-port "
-            f"{parse_address(remote.address).port + 2}, or a local cluster with 'cluster down' and "
-            "'cluster up --monitor'. The console uses that port and the next two"
+            f"{parse_address(remote.address).port + 2}, or a local cluster with '{PROGRAM} cluster down' and "
+            f"'{PROGRAM} cluster up --monitor'. The console uses that port and the next two"
         )
     try:
         # The second port: on the first, the server prints a traceback when a connection closes at once.
@@ -48,7 +49,8 @@ def console(remote: Remote, monitor_port: int | None) -> None:
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         # aiomonitor's client would wait for ever for the size of the terminal.
         raise QuorateError(
-            "the console needs a terminal. In a script, use the commands 'actors', 'members' and 'raft' instead"
+            "the console needs a terminal. In a script, use the commands 'actors list', 'members' and 'raft peers' "
+            "instead"
         )
     from aiomonitor.cli import monitor_client
 

@@ -189,7 +189,7 @@ class LocalCluster:
         servers = self._plan(count, settings)
         stopped = [server for server in servers if server.state == "stopped"]
         for server in stopped:
-            _check_ports(server, monitor=settings.monitor, etcd=settings.etcd)
+            _check_ports(server, monitor=settings.monitor, etcd=settings.etcd, is_new=not self.servers)
         self.settings, self.servers = settings, servers
         self._save()
         for server in stopped:
@@ -238,7 +238,8 @@ class LocalCluster:
             )
         if settings != self.settings and any(server.state != "stopped" for server in self.servers):
             raise LocalClusterError(
-                f"the cluster in {self.folder} is running with different options. Run 'cluster down' first, or leave "
+                f"the cluster in {self.folder} is running with different options. Run '{PROGRAM} cluster down' first, "
+                "or leave "
                 "the options out"
             )
         if self.servers and settings.base_port != self.settings.base_port:
@@ -294,14 +295,16 @@ class LocalCluster:
             ) from None
 
 
-def _check_ports(server: LocalServer, *, monitor: bool, etcd: bool) -> None:
+def _check_ports(server: LocalServer, *, monitor: bool, etcd: bool, is_new: bool) -> None:
+    # An existing cluster keeps its ports.
+    other = "choose other ports with" if is_new else "start a second cluster with --data-dir DIR and"
     ports = [*range(server.port, server.port + 2 + (CONSOLE_PORTS if monitor else 0))]
     for port in [*ports, server.monitor_port + CONSOLE_PORTS] if etcd else ports:
         error = why_not_free(Address(HOST, port))
         if error is not None:
             raise PortTakenError(
                 f"port {HOST}:{port}, which {server.name} needs, cannot be used ({error.strerror}): "
-                "stop the program that uses it, or choose other ports with --base-port P"
+                f"stop the program that uses it, or {other} --base-port P"
             )
 
 

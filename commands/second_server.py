@@ -35,13 +35,20 @@ def with_advice(error: QuorateError, config: NodeConfig, arguments: Sequence[str
         changes["--bind"] = format_address(own.host, second_port(config))
         if not config.peers:
             changes["--peer"] = config.advertised
-    elif not (config.peers and isinstance(error, InUseError)):
+    elif not isinstance(error, InUseError):
         return error
+    elif not config.peers:
+        # Without a peer, the server would start a cluster of its own.
+        return _with_line(error, "give it a new --data-dir, and the running server's address as --peer")
     if is_own_peer:
         changes["--data-dir"] = str(config.data_dir)
         error = ConfigError(f"another server already listens on {own}, which this server would use too")
     command = shlex.join(_changed(arguments, changes))
-    error.args = (f"{error}\nTo start one more server on this machine, run: {PROGRAM} start {command}",)
+    return _with_line(error, f"run: {PROGRAM} start {command}")
+
+
+def _with_line(error: QuorateError, advice: str) -> QuorateError:
+    error.args = (f"{error}\nTo start one more server on this machine, {advice}",)
     return error
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -191,6 +192,17 @@ def test_a_slip_of_the_fingers_is_one_clear_line(cli: Tool, arguments: tuple[str
     cli.up(1)
 
     assert words in cli.run(*arguments, expected=code).stderr
+
+
+@pytest.mark.slow
+def test_a_stopped_cluster_gets_advice_that_fits_it(cli: Tool) -> None:
+    """It has no election, and it cannot move to other ports."""
+    cli.up(1)
+    cli.run("down")
+
+    assert "cluster up" in cli.run("kill", "leader", expected=1).stderr
+    with socket.create_server(("127.0.0.1", cli.base_port)):
+        assert "--data-dir DIR and --base-port" in cli.run("up", expected=1).stderr
 
 
 def test_there_is_nothing_to_stop_where_nothing_was_started(cli: Tool) -> None:

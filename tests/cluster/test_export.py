@@ -700,7 +700,7 @@ def test_long_lists_are_deleted_imported_and_restored(cluster, tmp_path):
         for options in (["--dry-run"], []):
             done = attempt(server, "import", file, *options)
             assert (done.json["added"], done.json["taken"]) == (24, 1)
-            assert "codes has over 1,000 items" in str(done)
+            assert "codes has more than 1,000 items" in str(done)
         assert [market.with_code(code) for code in ("C24.999", "c3.500", "c3.0")] == [[24], [99], []]
         counts(server, "restore", backup, "--replace")
         assert market.with_code("C3.500") == [3]

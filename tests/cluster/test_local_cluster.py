@@ -59,7 +59,7 @@ def test_cluster_commands_start_kill_pause_and_stop_servers(do: Do, ports: int) 
     assert [row["state"] for row in rows(do)] == ["stopped", "running", "running"]
     again = do("kill", "server-0")
     assert again.code == 1
-    assert "cluster up 3" in again.error
+    assert "cluster up" in again.error
     assert do("up", "3").code == 0
     assert run("kv", "get", "k", "--address", f"127.0.0.1:{ports}").out == "v"
 

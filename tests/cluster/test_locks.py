@@ -281,7 +281,7 @@ def test_a_command_ends_when_its_machine_has_slept_the_lock_away(shared: Cluster
             one.cli("lease", "revoke", str(int(held["key"].rpartition("/")[2], 16)))
             machine.sleep(80_000)
             _, err = holder.communicate(timeout=DEADLINE_S)
-            assert (holder.returncode, err.decode().count("lock slept was lost, and sh was ended")) == (1, 1)
+            assert (holder.returncode, err.decode().count("lock slept was lost, and sh was stopped")) == (1, 1)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(holder.pid, signal.SIGKILL)
@@ -302,7 +302,7 @@ def test_a_revoked_lease_ends_the_command_hours_before_its_renewal(shared, verb)
             _, err = holder.communicate(timeout=DEADLINE_S)
         finally:
             holder.kill()
-    assert (holder.returncode, err.count(b"lock revoked was lost, and sh was ended")) == (1, 1)
+    assert (holder.returncode, err.count(b"lock revoked was lost, and sh was stopped")) == (1, 1)
 
 
 def test_what_a_command_leaves_running_goes_on(shared: Cluster) -> None:

@@ -184,7 +184,7 @@ async def test_a_bad_request_is_told_why_and_its_connection_goes_on(scene):
         ("Put", b"", 3, "before a complete request"),
         ("Put", request("Put", key=b"k")[:-1], 3, "before a complete request"),
         ("Watch", b"\0\0", 3, "before a complete request"),
-        ("Put", framed(b"\xff"), 3, "no PutRequest"),
+        ("Put", framed(b"\xff"), 3, "not a valid PutRequest"),
         ("Put", b"\1\0\0\0\0", 12, "compressed"),
         ("Put", b"\0" + (limits.MESSAGE_BYTES_MAX + 1).to_bytes(4), 3, "too large"),
         ("Authenticate", b"\0\0\1\0\0", 3, "too large"),

@@ -254,9 +254,9 @@ def test_mistakes_change_nothing(roomy_etcd, quorate):
     call(etcd, "kv/put", key=b"k" * (KEY_BYTES_MAX + 1))
 
     line = run("move", etcd, quorate).error
-    assert "has 2,049 bytes as text, over 2,048; the value of 'large' has 1,572,865 bytes" in line
+    assert "has 2,049 bytes as text, but the limit is 2,048; the value of 'large' has 1,572,865 bytes" in line
     assert "same cluster" in run("move", etcd, etcd, "--replace").error
-    assert "swapped" in run("move", quorate, etcd, "--replace").error
+    assert "Did you swap" in run("move", quorate, etcd, "--replace").error
     assert run("move", f"127.0.0.1:{free_ports(1)}", quorate).code == 3
     assert (len(keys(etcd)), leases(etcd), keys(quorate)) == (2, {}, [])
 
@@ -279,7 +279,7 @@ def test_a_killed_move_cannot_be_run_the_wrong_way_round(etcd, quorate):
         pass
     call(etcd, "kv/put", key=b"not copied")
 
-    assert "swapped" in run("move", quorate, etcd, "--replace").error
+    assert "Did you swap" in run("move", quorate, etcd, "--replace").error
     assert "has not finished" in run("move", etcd, quorate).error
     assert moved(etcd, quorate, "--replace")["keys"] == 2
     assert keys(quorate) == keys(etcd)

@@ -165,7 +165,7 @@ def test_a_hardened_service_serves_and_reloads(boot):
 
     assert one.run("systemctl start quorate").code != 0
     one.becomes("ActiveState", "failed")
-    assert re.search("tokens.toml is not readable.*chgrp", one.journal())
+    assert re.search("cannot read .*tokens.toml.*chgrp", one.journal())
     one.sh("chgrp quorate /etc/quorate/*; chmod 640 /etc/quorate/*; systemctl start quorate; quorate event send hello")
     seen = one.files / "var/lib/quorate/seen"
     wait_until("the handler has run", lambda: "Seccomp:\t2" in seen.read_text())

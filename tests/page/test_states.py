@@ -98,7 +98,7 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
     assert seen["level"] == "bad"
     browser.wait(
         "how many live",
-        lambda seen: "1 of 3 voters can be reached and a quorum takes 2" in seen["verdict"],
+        lambda seen: "1 of 3 voters can be reached, but a quorum needs 2" in seen["verdict"],
     )
     assert [row[:2] for row in seen["keys"]] == [["k", "v"]]
 

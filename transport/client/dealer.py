@@ -170,5 +170,6 @@ def handshake_error(address: Address, key: ClusterKey | None) -> str:
         )
     return (
         f"{address} turned the connection away: the key {key.fingerprint} is not that of its cluster "
-        "(was it rotated?), the server runs without a key, or it is not a Quorate server"
+        "(was it rotated?), the server runs without a key, or it is not a Quorate server. Give the cluster's current "
+        "key, or no key if the server has none"
     )

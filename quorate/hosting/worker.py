@@ -101,7 +101,8 @@ class Worker:
                 self._hold = self._folder.reopen_locks(locks)
                 self._locks = self._folder.reopen_locks(locks)
         except OSError as error:
-            reason = f"cannot use data directory {config.data_dir}: {error.strerror}; choose another directory with --data-dir"
+            advice = "choose another directory with --data-dir"
+            reason = f"cannot use data directory {config.data_dir}: {error.strerror}; {advice}"
             raise QuorateError(advise(DataDirError(reason), config)) from None
         except DataDirError as error:
             raise DataDirError(advise(error, config)) from None

@@ -208,7 +208,7 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
         application = _pid(host, "listening")
         with hosted(NodeConfig(host.data_dir, max_voters=7), timeout_s=60):
             assert "does not have (max_voters)" in caplog.text
-        with pytest.raises(ConfigError, match=r"lacks \(peers\)"):
+        with pytest.raises(ConfigError, match=r"does not have \(peers\)"):
             hosted(NodeConfig(host.data_dir, peers=host.address)).start()
         with pytest.raises(ConfigError, match=r"lacks \(cluster_name\)"):
             hosted(NodeConfig(host.data_dir, cluster_name="staging")).start()

@@ -325,7 +325,7 @@ async def test_bad_requests_get_one_line(api):
         ("kv/put", b"[]", "expected an object"),
         ("kv/put", b'{"key": "\xff"}', "not a valid PutRequest"),
         ("kv/range", b'{"sort_order": []}', "NONE, ASCEND, DESCEND"),
-        ("kv/txn", deep, "no TxnRequest"),
+        ("kv/txn", deep, "not a valid TxnRequest"),
         ("watch", b'{"create_request":', "before a complete WatchRequest"),
         ("watch", b"{" * 20_000, "too large"),
         ("auth/authenticate", b" " * 20_000, "too large"),

@@ -210,7 +210,7 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
             assert "does not have (max_voters)" in caplog.text
         with pytest.raises(ConfigError, match=r"does not have \(peers\)"):
             hosted(NodeConfig(host.data_dir, peers=host.address)).start()
-        with pytest.raises(ConfigError, match=r"lacks \(cluster_name\)"):
+        with pytest.raises(ConfigError, match=r"does not have \(cluster_name\)"):
             hosted(NodeConfig(host.data_dir, cluster_name="staging")).start()
         assert "another `quorate run` is already using" in _typed(host, *RUN, "true").stderr
 

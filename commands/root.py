@@ -106,7 +106,7 @@ _ADDRESS_OPTIONS = {
     "--peer": ("--address",),
     "--bind": ("--address",),
 }
-"""What people type for an address, and the options that they may mean.  The first one that a command has is advised."""
+"""Options that people guess for an address, and what they may mean. The advice names the first that a command has."""
 
 
 class CommandTree(Group):

@@ -510,7 +510,7 @@ class Cell:
         return now
 
     def _handle(self, life: Life, frame: bytes, began: float) -> float:
-        """Handle one frame from this time on, and return the time afterwards."""
+        """Handle one frame, and return the time at which its handler finished. `began` is the present time."""
         ask, size = read_prefix(frame)
         body_at = PREFIX_BYTES + size
         head = frame[PREFIX_BYTES:body_at]

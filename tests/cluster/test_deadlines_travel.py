@@ -214,7 +214,7 @@ def test_0_3_0_refuses_deadlines_and_takes_all_else(cluster, earlier, tmp_path):
 
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         site = Site.on(client)
-        with pytest.raises(Refused, match="a cluster of level 4"):
+        with pytest.raises(Refused, match="need a cluster of level 4"):
             site.log_in(60)
         assert not server.state()
         with pytest.raises(Refused, match="level 4"):

@@ -188,8 +188,8 @@ if sys.version_info < (3, 14):
         with running(UNWINDS, tmp_path, port) as program:
             said, _ = program.communicate()
 
-            assert said.startswith("this node runs in the parent process")
-            assert said.endswith("connect to it with a Client\n7 200\n")
+            refusal = "this node runs in the parent process, and cannot be used after a fork"
+            assert said == f"{refusal}: connect to it with a Client\n7 200\n"
             assert await value_of(tmp_path, port, "c") == b"99"
 
 

@@ -118,7 +118,10 @@ class CompressedPage(Struct, array_like=True, eq=False, gc=False):
 
 @lru_cache(_CACHED_PAGES)
 def _cached(page: CompressedPage) -> Columns:
-    """Decode the map as an array of twice as many items, because most readers want one pair and a dict hashes all."""
+    """Decode the page's map as an array of keys and values.
+
+    Most readers want only one pair, and building a dict would hash every key of the page.
+    """
     page.check()
     encoded = this_thread.decompress(page.data)
     items = _decode(_ARRAY_HEAD.pack(_ARRAY, 2 * page.count) + encoded[_MAP_HEAD_BYTES.get(encoded[0], 1) :])

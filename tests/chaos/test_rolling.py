@@ -146,8 +146,7 @@ def equal_without_alarm(cluster: Cluster) -> None:
     """At this release's level `verify` finds the replicas equal, and no server has said otherwise before."""
     for server in cluster.servers:
         server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
-    verified = cluster.leader().cli("verify")
-    assert verified.code == 0, verified
+    cluster.leader().check_replicas_agree()
     cluster.check_no_alarm()
 
 

@@ -130,5 +130,5 @@ def test_deleting_a_tenant_causes_no_election_and_fails_no_call(cluster: Cluster
     for server in cluster.servers:
         wait_until(f"{server} has caught up", partial(has_applied, server, applied), PATIENCE_S)
     cluster.agree()
-    assert leader.cli("verify").code == 0
+    leader.check_replicas_agree()
     cluster.check_no_alarm()

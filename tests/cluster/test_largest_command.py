@@ -65,4 +65,4 @@ def test_the_largest_command_causes_no_election(cluster: Cluster) -> None:
     for server in cluster.servers:
         assert "is failed" not in server.log_text()
         assert "counts as failed" not in server.log_text()
-    assert cluster.leader().cli("verify").code == 0
+    cluster.leader().check_replicas_agree()

@@ -100,7 +100,7 @@ def test_founders_and_then_two_survivors_share_a_history(cluster: Cluster) -> No
     revision = survivors[0].put("k", "v")
     assert revision > 2**32
     assert cluster.same_state(survivors) == {"k": (b"v", revision)}
-    assert survivors[0].cli("verify").code == 0
+    survivors[0].check_replicas_agree()
 
 
 @pytest.mark.long

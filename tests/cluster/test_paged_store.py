@@ -94,7 +94,7 @@ def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, earlier):
         server.wait_log(f"restored the snapshot at index {index} ")
         cluster.agree()
         cluster.same_state()
-        wait_until("the replicas agree", lambda: new.cli("verify").code == 0)
+        new.check_replicas_agree()
 
     index = new.ask("raft.snapshot")["index"]
     cluster.program = earlier
@@ -133,7 +133,7 @@ def test_a_restore_beside_0_5_0_leaves_equal_rows_and_indexes(cluster, earlier, 
         assert shop.orders_of(7) == [7, 107, 207]
         wait_until("it leads", lambda: new.cli("raft", "transfer", new.name).code == 0 or cluster.leader() is new)
         assert shop.orders_of(7) == [7, 107, 207]
-    wait_until("the replicas agree", lambda: old.cli("verify").code == 0)
+    old.check_replicas_agree()
     cluster.check_no_alarm()
 
 

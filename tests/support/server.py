@@ -121,6 +121,19 @@ class Server(Process):
         key = ["--key", str(self.key)] if self.key else []
         return run(*arguments, "--address", self.address, *key, stdin=stdin)
 
+    def check_replicas_agree(self) -> None:
+        """Run `verify` until it has compared all servers, and fail at once if replicas differ.
+
+        The leader leaves out a server that is too busy to answer, for example while it applies a large command.
+        """
+
+        def has_compared_all() -> bool:
+            outcome = self.cli("verify")
+            assert outcome.code != 5, outcome
+            return outcome.code == 0
+
+        wait_until("`verify` compares all servers", has_compared_all)
+
     def refuses(self, code: int, *arguments: str) -> Outcome:
         """Type a command until it ends with this code, and return how.
 

@@ -247,7 +247,7 @@ def _spread(figures, unit=""):
 
 def _time_stop(replicas):
     def tails():
-        return sum(one.log_text().count("the last changes are shipped") for one in replicas.servers)
+        return sum(one.log_text().count("shipped the last changes") for one in replicas.servers)
 
     if not replicas.cluster.running:
         replicas.start()

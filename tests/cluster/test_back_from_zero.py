@@ -235,7 +235,7 @@ def backup_gone(target: Path):
 def other_key(target: Path):
     """The ownership lease is of a cluster with a key."""
     leave_behind(target, 2, [("seat", b"ann")], keys=("feedfacefeedface",))
-    return "with key feedfacefeedface, and this server has no key", (target / NAME).unlink
+    return "with key feedfacefeedface, but this server has no key", (target / NAME).unlink
 
 
 def in_doubt(target: Path):

@@ -277,7 +277,7 @@ def test_the_next_leader_makes_the_final_backup_of_one_that_has_died(cluster: Cl
         with hanging(cluster):
             for server in followers:
                 server.signal(signal.SIGTERM)
-            leader.wait_log("the cluster is sealed")
+            leader.wait_log("about to lose its quorum, so it is now sealed")
             leader.kill()
         assert [server.wait_exit() for server in followers] == [0, 0]
 

@@ -171,7 +171,7 @@ def test_servers_that_missed_a_rotation_come_back(cluster: Cluster, tmp_path: Pa
 
     listed = keys(entry, "list", key=old)
     assert listed.code == 1
-    assert f"{off.name} does not say (it is failed)" in listed.error
+    assert f"{off.name} did not report its keys (it is failed)" in listed.error
     held_back = keys(entry, "rotate", "--finish", key=new)
     assert held_back.code == 1
     assert f"{off.name} may only have the old key" in held_back.error

@@ -254,7 +254,7 @@ def test_a_restore_keeps_the_unshipped_writes_before_its_time_or_refuses(cluster
     away = target.rename(target.with_name("away"))
     refused = restore_to_after("Bob", away)
     assert (refused.code, server.get("seat")) == (1, b"Bob"), refused
-    advised = refused.err.partition("use --at ")[2].partition(";")[0]
+    advised = refused.err.partition("use --at ")[2].partition("\n")[0]
     done = server.cli("restore", str(away), "--at", advised, "--replace", "--timeout", "3")
     assert (done.code, server.get("seat")) == (0, b"Ann")
     away.rename(target)

@@ -66,7 +66,7 @@ def test_tenants_share_a_schedule_which_outlasts_their_instance(cluster, tmp_pat
         check_ticks(one, began)
         delete_instance(Tally.on(one))
         check_ticks(one, began)
-    assert caplog.text.count("a schedule of replicated/tally/b/jobs/ waits") == 1
+    assert caplog.text.count("a request from a schedule of replicated/tally/b/jobs/ failed") == 1
 
 
 @pytest.mark.parametrize("off_s", [YEAR_S, -YEAR_S])

@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 FAULTS = ["kill caller", "pause caller", "kill leader", "pause leader"] * 2 + ["kill all servers", "restore"]
 
 
+@pytest.mark.slow
 def test_threads_and_tasks(seed: int) -> None:
     """They share clients, and conflict with each other."""
     history: list[Call] = []

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.cluster
 APP = ("--app", "examples.counter:Counter")
 
 
+@pytest.mark.slow
 def test_a_counter_of_three_servers(cluster: Cluster) -> None:
     """Every server applies every command; a server with another app is not let in, and changes nothing."""
     first, second, third = (cluster.add(*APP) for _ in range(3))

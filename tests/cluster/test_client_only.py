@@ -68,6 +68,7 @@ async def put_through(opened, key):
         await client.kv.put(key, "1")
 
 
+@pytest.mark.slow
 def test_the_environment_leads_clients_to_its_server_and_hosted_makes_no_second_store(site, monkeypatch):
     server = site.start("one", 1)
     monkeypatch.delenv("QUORATE_CLIENT_ONLY")
@@ -104,6 +105,7 @@ def test_a_misspelt_switch_is_a_config_error(site, monkeypatch):
             connect()
 
 
+@pytest.mark.slow
 def test_a_plain_client_of_staging_refuses_the_address_of_production(site, monkeypatch):
     production = site.start("one", 1, "--cluster-name", "production")
     monkeypatch.delenv("QUORATE_CLIENT_ONLY")

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.cluster
 PROMPT = r"s0 >>> "
 
 
+@pytest.mark.slow
 async def test_a_console_is_attached_to(cluster: Cluster) -> None:
     """members, raft and actors answer at the prompt, and kill-actor restarts an actor; status names the port."""
     port = cluster.port(0) + 2

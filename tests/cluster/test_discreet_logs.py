@@ -102,6 +102,7 @@ def test_broken_requests_leave_neither_secrets_nor_a_flood(cluster: Cluster, tmp
     assert 0 < log.count("the request is not valid HTTP") < 10
 
 
+@pytest.mark.slow
 def test_a_failing_handler_and_a_finer_log_tell_no_payload(cluster: Cluster, tmp_path: Path) -> None:
     """Neither its arguments, nor what it was given and repeats on stderr."""
     handler = f"user:deploy=sh -c 'cat >&2; exit 3' --password={SECRET}"

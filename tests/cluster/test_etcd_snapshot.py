@@ -78,6 +78,7 @@ async def backed_up_at(server):
     return (await ask(server, "metrics", {}))["backup_timestamp_seconds"][0][1]
 
 
+@pytest.mark.slow_after(1)
 async def test_a_snapshot_is_a_backup_of_one_revision(server, reader, monkeypatch):
     """All is deleted and compacted meanwhile.  It ends as etcd's clients expect, and counts as a backup."""
     writer, file, held = await server.connect(Json, "writer"), bytearray(), []
@@ -103,6 +104,7 @@ async def test_a_snapshot_is_a_backup_of_one_revision(server, reader, monkeypatc
     assert await backed_up_at(server)
 
 
+@pytest.mark.slow_after(1)
 async def test_a_snapshot_that_loses_its_view_fails(server, reader, monkeypatch):
     """Newer backups push it out.  What has arrived passes neither for a backup nor with etcdctl."""
     file = bytearray()

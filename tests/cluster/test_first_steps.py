@@ -11,6 +11,7 @@ from tests.support.process import Process
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mistake",
     [

@@ -158,6 +158,7 @@ def test_the_server_outlasts_the_link_to_its_data(host: Host, config: NodeConfig
         assert client.kv.get("seat").value == b"ann"
 
 
+@pytest.mark.slow
 def test_sigterm_stops_the_server_before_the_container_ends(host: Host) -> None:
     """The program is process 1, and has no handler.  Its forked child dies of the signal as before."""
     program = """if True:

@@ -227,6 +227,7 @@ def test_no_command_obeys_what_others_wrote(
         assert forged(shown) == forged(piped) == []
 
 
+@pytest.mark.slow
 def test_a_value_is_piped_byte_for_byte(server: Server) -> None:
     """And JSON means what was stored, though no reader takes a part of it for a line."""
     assert server.cli("kv", "get", f"k{HOSTILE}").out == f"v{HOSTILE}"

@@ -19,6 +19,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_a_server_that_moves_keeps_its_vote(cluster: Cluster) -> None:
     """Stopped and started with another --bind: the same member and voter at the new address, and no election."""
     cluster.program = PATIENT
@@ -55,6 +56,7 @@ def test_a_server_that_moves_keeps_its_vote(cluster: Cluster) -> None:
     assert moved.get("meanwhile") == b"written"
 
 
+@pytest.mark.slow
 def test_a_taken_name_is_refused_and_the_process_ends(cluster: Cluster) -> None:
     """S39: one clear line and exit code 1 for the newcomer, the same line at the member it asked, nothing changed."""
     cluster.form(3)

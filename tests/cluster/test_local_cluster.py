@@ -96,6 +96,7 @@ def test_a_partitioned_leader_steps_down_and_healing_restores_agreement(do: Do, 
     assert "A,B" in wrong.err
 
 
+@pytest.mark.slow
 def test_cluster_commands_report_usage_errors(do: Do, ports: int, tmp_path: Path) -> None:
     """No cluster, a taken port, an unknown server, other options: one line each, and nothing was started."""
     nothing = do("status")

@@ -174,6 +174,7 @@ async def test_a_lock_that_is_taken_away_ends_the_work_under_it(shared: Cluster)
         assert await client.kv.get("guarded/taken") is None
 
 
+@pytest.mark.slow
 def test_a_job_that_starts_on_three_machines_runs_on_one(shared: Cluster) -> None:
     """Cron mails what a job says, so those that give up say nothing: their exit code tells it."""
     begun = [

@@ -28,6 +28,7 @@ def server(cluster: Cluster) -> Server:
     return one
 
 
+@pytest.mark.slow
 def test_the_script_works_although_one_server_is_missing(server: Server, tmp_path: Path) -> None:
     """It knows several servers, of which one is not there."""
     program = one_with("docs/how-to/programs.md", "client.lock")

@@ -95,6 +95,7 @@ def test_a_leader_that_leaves_loses_no_write(cluster: Cluster) -> None:
     assert writers.lost == []
 
 
+@pytest.mark.slow
 def test_servers_that_stop_together_stop_soon(cluster: Cluster) -> None:
     """There is nobody to hand over to in the end.  A watcher is told to come again, and keeps none of them up."""
     cluster.form(3)

@@ -106,6 +106,7 @@ def test_a_handler_gets_the_limits_that_the_server_was_started_with(cluster, pat
         wait_until("it says why", lambda: "cannot be run" in str(server.cli("query", "lost")))
 
 
+@pytest.mark.slow
 def test_an_accented_name_is_escaped_where_the_output_is_ascii(cluster, monkeypatch):
     """The lines of the log stay valid JSON."""
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")

@@ -21,6 +21,7 @@ def recover(server: Server, *options: str) -> str:
     return done.out
 
 
+@pytest.mark.slow
 def test_one_of_three_is_left(cluster: Cluster) -> None:
     """Q3: two are destroyed: the third goes on alone with everything, two new ones join, the destroyed stay outside."""
     cluster.form(3)

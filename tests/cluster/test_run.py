@@ -172,6 +172,7 @@ def test_a_grandchild_learns_what_is_left_of_the_applications_grace(host, is_cli
     assert not os.path.lexists(said["notice"])
 
 
+@pytest.mark.slow
 def test_a_server_that_cannot_start_means_no_application(host: Host) -> None:
     """One line says why, in the log's format."""
     with socket.create_server(("127.0.0.1", host.port + 1)):

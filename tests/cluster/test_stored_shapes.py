@@ -73,7 +73,7 @@ def program(address, caplog, monkeypatch):
     return Program(address, caplog)
 
 
-@pytest.mark.slow_after(4)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("change", [one for one in CHANGES if one != "2 name"])
 def test_new_code_is_warned_once_and_old_code_stays_quiet(program, change):
     """No call is refused."""

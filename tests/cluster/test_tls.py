@@ -151,6 +151,7 @@ def encrypted(pem):
     return serialization.load_pem_private_key(pem, None).private_bytes(*how)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("name", "spoil", "line"),
     [

@@ -53,6 +53,7 @@ def intermediate(expires, curve=ec.SECP256R1):
     return made.sign(ROOT_KEY, hashes.SHA256()).public_bytes(PEM), secret
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("file", "pem", "what"),
     [
@@ -76,6 +77,7 @@ async def test_status_and_metrics_show_the_earliest_end(tmp_path, monkeypatch, f
             assert f"\nquorate_tls_failing {failing}" in metrics
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("reason", ["revoked", "has expired"])
 async def test_connections_end_with_their_certificate(tmp_path, monkeypatch, reason):
     """A watch and an idle connection end.  That of another client stays."""
@@ -110,7 +112,7 @@ def visit(port, context, session=None):
     return "refused", None
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("ending", ["certificate", "chain", "CRL"])
 async def test_a_session_is_not_resumed_after_its_end(tmp_path, monkeypatch, ending, version):
@@ -145,6 +147,7 @@ def test_a_key_that_no_handshake_can_use_is_refused(tmp_path):
         load(tmp_path)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_asked_for", [True, False])
 async def test_a_common_name_stands_for_a_token(tmp_path, is_asked_for):
     """Only with --tls-client-names.  A token in the request comes first."""

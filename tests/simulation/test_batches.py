@@ -34,6 +34,7 @@ def in_two_halves(store: KeyValueStore, batch: PutMany) -> KvResult:
     return [whole(store, PutMany(batch.keys[half], batch.values[half])) for half in halves][-1]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("torn", [one_by_one, all_but_the_last, in_two_halves])
 def test_a_torn_batch_is_found_out(torn: object) -> None:
     """Who lists the keys sees a state that no whole batch made."""

@@ -4,6 +4,7 @@ import asyncio
 import os
 from itertools import count
 
+import pytest
 from attrs import evolve
 
 from actors import config
@@ -111,6 +112,7 @@ async def small_server(world, free, *, leads=False):
     return small
 
 
+@pytest.mark.slow
 @story
 async def test_a_follower_takes_little_while_it_writes_a_snapshot(world):
     small = await small_server(world, free=40 * ROW_BYTES)
@@ -122,6 +124,7 @@ async def test_a_follower_takes_little_while_it_writes_a_snapshot(world):
     await small.catch_up()
 
 
+@pytest.mark.slow
 @story
 async def test_a_follower_takes_little_while_it_loads_a_snapshot(world):
     small = await small_server(world, free=0)

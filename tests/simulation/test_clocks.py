@@ -76,6 +76,7 @@ def test_a_wrong_clock_decides_nothing_when_its_server_takes_over(error_ms: int,
         assert_keeps_time(cluster)
 
 
+@pytest.mark.slow_after(1)
 @ERRORS
 @pytest.mark.parametrize(("started", "wrong"), [(3, 0), (2, 0), (2, 1)])
 def test_a_wrong_clock_decides_nothing_after_all_servers_were_down(error_ms: int, started: int, wrong: int) -> None:
@@ -102,6 +103,7 @@ def test_late_answers_do_not_look_like_clocks_that_are_behind() -> None:
         assert clocks.time_ms() == pytest.approx(cluster.true_ms, abs=300)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("late_s", [0.3, 1.5, 30])
 def test_a_leader_that_last_heard_a_late_heartbeat_dates_no_change_too_early(late_s: float) -> None:
     """The answers to its first question are just as late, so they do not disprove the heartbeat's time."""

@@ -80,6 +80,7 @@ def after_a_followers_commit(cluster: Cluster, how: str) -> bool:
 STORIES = after_an_outage, after_a_pause, at_a_follower, in_a_mass_expiry, after_a_followers_commit
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("how", [LINEARIZABLE, ATTESTED])
 @pytest.mark.parametrize("story", STORIES)
 def test_no_read_shows_an_overdue_key(story: Callable[[Cluster, str], bool], how: str) -> None:

@@ -27,6 +27,7 @@ async def complaints(server):
     return [*health["alarms"], *health["warnings"]]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("apart_s", [0.0, 0.4, -0.4])
 def test_a_stop_right_after_the_leaders_death_is_quick_and_clean(apart_s, monkeypatch):
     """The dead leader acknowledges no leave, and the next one does not stay for long."""

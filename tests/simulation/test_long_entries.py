@@ -86,7 +86,7 @@ def serving(seed: int, *, has_callers: bool = False) -> Iterator[BusyRun]:
         yield run
 
 
-@pytest.mark.slow_after(8)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("has_callers", [False, True], ids=["told", "followers commit"])
 @pytest.mark.parametrize("takes_s", [(3, 3, 3), (3, 1, 1), (1, 3, 3), (2, 1, 3)], ids=str)
 @pytest.mark.parametrize("count", [1, 6])
@@ -117,6 +117,7 @@ def test_a_leader_that_freezes_after_a_long_entry_gets_no_extra_time(seed: int) 
         assert run.until_replaced_s(leader) < USUAL_FAILOVER_S
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leader_that_freezes_under_a_steady_load_gets_no_extra_time(seed: int) -> None:
     """The followers spend all their time on a backlog of entries, but none of these entries is long."""

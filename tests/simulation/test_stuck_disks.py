@@ -50,6 +50,7 @@ def serving() -> Iterator[CalmRun]:
         run._check_history()
 
 
+@pytest.mark.slow
 def test_a_stall_keeps_the_leader_and_a_stuck_disk_does_not() -> None:
     """Writes go on under the successor while the disk still hangs."""
     with serving() as run:

@@ -45,9 +45,12 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     yield from made(tmp_path / "cluster")
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three servers for tests that leave them as they were: all three running, nothing cut, the leader as it is."""
+    """Three servers for tests that leave them as they were: all three running, nothing cut, the leader as it is.
+
+    They end with the test file, because idle servers would take processor time from all later tests.
+    """
     for cluster in made(tmp_path_factory.mktemp("shared") / "cluster"):
         cluster.program = PATIENT
         yield cluster.form(3)

@@ -304,6 +304,7 @@ async def test_a_refused_serf_write_is_reported_until_it_is_made_up_for(tmp_path
         assert (built.error, disk.commits) == ("", 1)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("file", ["raft.db", "serf.db"])
 @story
 async def test_a_failed_checkpoint_of_an_idle_server_is_reported_and_repeated(tmp_path: Path, file: str) -> None:

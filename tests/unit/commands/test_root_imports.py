@@ -16,7 +16,7 @@ from tests.unit.project.sources import ROOT
 HEAVY = ("aiohttp", "aiomonitor", "asyncio", "multiprocessing", "pysyncobj", "rich", "sqlite3", "tenacity")
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("command", ["members", "status", "kv get a", "raft peers", "actors list"])
 def test_a_command_imports_nothing_heavy(command: str) -> None:
     """All the way to the connection that is refused."""

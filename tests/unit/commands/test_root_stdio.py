@@ -48,6 +48,7 @@ def test_a_full_disk_behind_stdout(command: str, buffering: str) -> None:
     assert (done.returncode, done.stderr) == (1, "error: cannot write the output: No space left on device\n")
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_seen_enough() -> None:
     """`| head` is no error to speak of."""
     done = shell("$Q --help | true")

@@ -17,6 +17,7 @@ def test_a_script_for_each_shell(shell: str) -> None:
     assert "quorate" in outcome.out
 
 
+@pytest.mark.slow
 def test_a_shell_gets_commands_and_options() -> None:
     """As the scripts ask; commands are imported when they are needed, and completed all the same."""
     asked = {"_CLI_PY_COMPLETE": "fish_complete", "COMP_WORDS": "cli.py kv ", "COMP_CWORD": ""}

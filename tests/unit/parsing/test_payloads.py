@@ -102,6 +102,7 @@ def test_what_is_encoded_decodes_to_the_same(seed: int, form: Form) -> None:
         assert form.decode(form.encode(value)) == value
 
 
+@pytest.mark.slow_after(10)
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 def test_any_bytes_are_a_value_or_the_error(seed: int, form: Form) -> None:
     """Bytes that were damaged on the way, and bytes that never were any of this."""

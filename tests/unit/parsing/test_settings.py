@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -78,6 +79,7 @@ def parsed(arguments: list[str], told: dict[str, str]) -> dict[str, Any]:
         return start.make_context("start", arguments).params
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(GIVEN)
 def test_options_say_the_same_wherever_they_are_given(given_: dict[str, Any]) -> None:

@@ -47,7 +47,7 @@ def name(path: Path) -> str:
 
 def imports(path: Path, *, for_types: bool = False) -> Iterator[tuple[str, int]]:
     """Every absolute import, as (dotted name, line).  for_types: also those that only type checkers follow."""
-    for node in (ast.walk if for_types else _runtime_nodes)(tree(path)):
+    for node in _statements(tree(path), for_types=for_types):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield alias.name, node.lineno
@@ -57,9 +57,10 @@ def imports(path: Path, *, for_types: bool = False) -> Iterator[tuple[str, int]]
                 yield f"{node.module}.{alias.name}", node.lineno
 
 
-def _runtime_nodes(node: ast.AST) -> Iterator[ast.AST]:
+def _statements(node: ast.AST, *, for_types: bool) -> Iterator[ast.AST]:
+    """The statements at any depth. Expressions are not searched, because they are most of a tree and hold no import."""
     for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.If) and isinstance(child.test, ast.Name) and child.test.id == "TYPE_CHECKING":
-            continue
-        yield child
-        yield from _runtime_nodes(child)
+        is_for_types = isinstance(child, ast.If) and getattr(child.test, "id", "") == "TYPE_CHECKING"
+        if not isinstance(child, ast.expr) and (for_types or not is_for_types):
+            yield child
+            yield from _statements(child, for_types=for_types)

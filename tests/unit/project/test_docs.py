@@ -186,6 +186,7 @@ def test_the_names_that_pages_import_from_quorate_are_there(tmp_path: Path) -> N
     said("\n".join(lines), tmp_path)
 
 
+@pytest.mark.slow
 def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) -> None:
     """It is whole, and it finds its state again."""
     program = one_with("docs/how-to/state-machines.md", "visitors-data")

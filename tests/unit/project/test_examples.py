@@ -25,6 +25,7 @@ shop 0: {'apples': 2, 'bread': 1, 'cheese': 1}
 """
 
 
+@pytest.mark.slow
 def test_the_counter_counts_and_remembers(tmp_path: Path) -> None:
     """A server with a state machine of its own, which finds its state again."""
     counter = (EXAMPLES / "counter.py").read_text("utf-8").replace("7976", str(free_ports(1)))

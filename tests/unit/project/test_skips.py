@@ -22,6 +22,7 @@ FILES = {
 }
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("ci", "code", "summary"), [("", 0, "5 skipped"), ("true", 1, "1 failed, 4 errors")])
 def test_a_skip_fails_only_in_ci(ci, code, summary, tmp_path) -> None:
     """By a mark, in a test, of a whole file, or in a shared fixture that finds no earlier release."""

@@ -107,6 +107,7 @@ class Reformatted(Guests):
         self.names = list(chunks)[1:]
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("machine", "words"),
     [
@@ -138,6 +139,7 @@ def test_a_class_that_disagrees_with_the_deployed_one(machine, words):
         check_state_machine(machine, NAMES, [b""], previous=Guests)
 
 
+@pytest.mark.slow
 def test_sound_classes_pass():
     """The order within a snapshot may depend on the hash seed, and the log's clock may be used."""
     check_state_machine(Sorted, NAMES, [b""], previous=Sorted, hash_seeds=2)

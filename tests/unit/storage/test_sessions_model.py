@@ -7,6 +7,7 @@ that was restored from its snapshot.  Every command is its own name, and the app
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -135,5 +136,5 @@ class SessionLife(RuleBasedStateMachine):
         assert self.bench.machine.session_count == len(self.order)
 
 
-TestSessionLife = SessionLife.TestCase
+TestSessionLife = pytest.mark.slow(SessionLife.TestCase)
 TestSessionLife.settings = settings(max_examples=60, stateful_step_count=40, deadline=None, print_blob=True)

@@ -102,6 +102,7 @@ async def five_rounds_of_a_new_leader(target):
     leader.need_base.assert_not_called()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("work", [restore, export_of_two_days_ago, changes_of_three_hours, five_rounds_of_a_new_leader])
 def test_a_year_adds_no_request(work):
     young, old = OldTarget(10, Counter()), OldTarget(365, Counter())

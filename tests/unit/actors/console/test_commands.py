@@ -92,6 +92,7 @@ async def console(server: MadeUpServer) -> AsyncIterator[Telnet]:
     await in_thread(monitor.close, timeout_s=10.0)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

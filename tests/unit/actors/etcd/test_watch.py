@@ -108,7 +108,7 @@ SPANS = [(b"a", b""), (b"b", b""), (b"a", b"c"), (b"b", b"\0"), (b"quiet", b"")]
 FILTERS = [[], [], [FilterType.NOPUT], [FilterType.NODELETE]]
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(12))
 async def test_any_mix_of_watchers_gets_each_change_once_and_true_progress(server, monkeypatch, seed):
     """Clients read at their own pace, the feed keeps little, memory is short, and the gateway is late at times."""

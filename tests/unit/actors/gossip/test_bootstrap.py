@@ -302,6 +302,7 @@ WORDS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(WORDS, max_size=30))
 def test_whatever_is_said_nothing_is_founded_without_a_word_for_this_very_set(words: list[BootstrapStatus]) -> None:
     """Nobody else can know the id of the set, and nothing that a message holds makes the core raise."""

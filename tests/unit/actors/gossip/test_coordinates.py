@@ -67,6 +67,7 @@ def errors(matrix: list[list[float]], hosts: list[Coordinates]) -> list[float]:
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(seed=st.integers(0, 2**32), nodes=st.integers(3, NODES_MAX))
 def test_the_estimates_converge(seed: int, nodes: int) -> None:
@@ -153,6 +154,7 @@ def test_no_bytes_and_no_time_break_it(answers: list[tuple[bytes, float]]) -> No
         assert unpack(pack(coordinates.own)) is not None
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(places, st.floats(0, RTT_MAX_S)), max_size=40))
 def test_no_rogue_place_breaks_it(answers: list[tuple[Coordinate, float]]) -> None:
     """Places at the limits, in any order: the own one stays finite, or begins anew and counts that."""

@@ -118,6 +118,7 @@ def test_an_unsound_record_is_dropped_and_said_once() -> None:
     assert lone.core.report.status(lone.now)["counters"]["unsound claims"] == 10
 
 
+@pytest.mark.slow
 def test_a_flood_of_members_ends_at_the_limit() -> None:
     """A flood of invented members ends at the limit, and the log says so."""
     lone = Lone("b")

@@ -55,6 +55,7 @@ def test_a_member_that_knows_anything_else_is_told_everything_and_asked_for_it(n
     assert {told.id for told in sync.records} == {ME, "id-a", "id-b"}
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(MANY, max_size=6))
 def test_the_digest_says_what_is_known_whatever_was_heard(told: list[list[MemberRecord]]) -> None:

@@ -176,6 +176,7 @@ def test_a_member_that_comes_back_under_a_taken_name(seed: int) -> None:
     assert hosts[1].is_up
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("left", "right", "stays"), [(3, 2, "n1"), (2, 3, "twin"), (2, 2, "tie")])
 def test_a_healed_partition_with_two_namesakes(left: int, right: int, stays: str, seed: int) -> None:
     """The old bearer is on the left, a new one came on the right: whom more members know stays, on a tie the lower id.

@@ -204,6 +204,7 @@ async def test_a_loopback_address_answers_to_its_own_names(http: Http, host: str
     assert (body.get("error") == "misdirected_request") == (status == 421)
 
 
+@pytest.mark.slow_after(7)
 @pytest.mark.parametrize("method", ["GET", "PUT", "POST", "DELETE"])
 @pytest.mark.parametrize(
     ("headers", "is_foreign"),

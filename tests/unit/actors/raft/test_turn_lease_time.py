@@ -45,6 +45,7 @@ def log_s(stage: Stage) -> float:
     return stage[leader(stage)].log_clock._now_ms(stage.now) / 1000
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("led_s", [0.9, 7.8])
 @pytest.mark.parametrize("how", ["transfer", "kill", "restart"])
 def test_a_change_of_leader_loses_only_the_time_after_the_last_heartbeat(how: str, led_s: float) -> None:

@@ -115,7 +115,7 @@ def test_a_standby_beyond_the_leaders_maximum_is_admitted_for_good() -> None:
     assert why_wait(stage, late) == ""
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kills_first", [False, True])
 @pytest.mark.parametrize(("voters", "voters_max"), [("abc", 5), ("abc", 3), ("abcde", 5)])
 def test_replacements_that_wait_for_readiness_keep_the_quorum(voters: str, voters_max: int, kills_first: bool) -> None:

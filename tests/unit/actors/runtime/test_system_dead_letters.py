@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import suppress
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Struct
@@ -37,6 +38,7 @@ steps = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(plan=st.lists(steps, max_size=40), strategy=st.sampled_from(Strategy))
 def test_no_message_vanishes(plan: list[Step], strategy: Strategy) -> None:
     """In any schedule: good ones are handled exactly once, in order within a lane; bad ones end as dead letters."""

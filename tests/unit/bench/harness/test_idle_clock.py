@@ -32,6 +32,7 @@ def test_work_takes_no_time(tmp_path: Path) -> None:
     assert 0 < seconds_seen(tmp_path, "sum(range(10_000_000))") < 0.001
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "wait", ["time.sleep(0.05)", "threading.Event().wait(0.05)", "select.epoll().poll(0.05)", "select.poll().poll(50)"]
 )

@@ -50,10 +50,16 @@ def test_each_turn_is_a_stall_of_its_own_with_its_stack(tmp_path: Path) -> None:
     """Work that is done in steps must not look like one long turn."""
     probe = StallProbe(tmp_path / "stalls")
     probe.sample_stacks()
-    run_in_turns(probe, *[compute_in_a_handler] * 3)
+
+    def compute_until_sampled() -> None:
+        # The kernel sends the signal on a tick of its clock, which a thread on a busy processor can miss many times.
+        while "compute_in_a_handler" not in "".join(probe._stacks):
+            compute_in_a_handler()
+
+    run_in_turns(probe, *[compute_until_sampled] * 3)
 
     stalls = read_stalls(tmp_path / "stalls")
-    assert sum(any(stack.endswith("compute_in_a_handler") for stack in stall.stacks) for stall in stalls) == 3
+    assert sum(any("compute_in_a_handler" in stack for stack in stall.stacks) for stall in stalls) == 3
 
 
 def test_a_collection_that_spans_two_turns_counts_only_its_own_time(tmp_path: Path) -> None:

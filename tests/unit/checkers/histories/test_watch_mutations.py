@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
@@ -139,12 +140,14 @@ def check(events: list[Operation]) -> list[str]:
     return list(map(str, check_watches(tell(*events))))
 
 
+@pytest.mark.slow
 @given(kept_histories())
 def test_what_a_sound_store_does_is_accepted(events: list[Operation]) -> None:
     """However watchers break off, whatever outcomes nobody knows."""
     assert check(events) == []
 
 
+@pytest.mark.slow
 @given(kept_histories(), st.sampled_from(MUTATIONS), st.data())
 def test_one_changed_event_is_found_out(events: list[Operation], mutation: Mutation, data: st.DataObject) -> None:
     """Whichever, in whichever way."""

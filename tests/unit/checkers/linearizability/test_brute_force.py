@@ -27,6 +27,7 @@ class Plain(Register):
     simplify = Model.simplify
 
 
+@pytest.mark.slow
 @MANY
 @given(small_histories())
 def test_the_answer_is_that_of_brute_force(operations: list[Operation]) -> None:
@@ -36,6 +37,7 @@ def test_the_answer_is_that_of_brute_force(operations: list[Operation]) -> None:
     assert (judgement.answer is Answer.YES) == has_order(operations, Register())
 
 
+@pytest.mark.slow
 @MANY
 @given(small_histories())
 def test_the_order_given_is_one(operations: list[Operation]) -> None:

@@ -42,6 +42,7 @@ def with_floating(operations: Sequence[Operation], kept: Collection[int]) -> lis
     return [operation if operation.number in kept else operation.floating() for operation in operations]
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(small_histories())
 def test_an_explanation_is_true_and_small(operations: list[Operation]) -> None:

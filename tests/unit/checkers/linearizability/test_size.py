@@ -35,7 +35,7 @@ MIXES = {
 }
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("mix", MIXES)
 def test_2000_operations_of_50_clients_are_accepted_soon(mix: str) -> None:
     """All on one key and nearly all 50 at once, which is the worst, or on a few keys.

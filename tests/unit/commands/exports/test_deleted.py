@@ -39,6 +39,7 @@ def deleted(*arguments):
     return {row["key"]: str(row["value"]) for row in map(json.loads, done.out.splitlines())}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_each_span_of_a_log_with_restores_and_successors_has_its_deleted_rows(tmp_path, seed):
     rng, log, deletions = random.Random(seed), Shipped(tmp_path), []

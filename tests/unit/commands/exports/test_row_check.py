@@ -114,6 +114,7 @@ def row_with(value):
     return json.dumps({"it": value}).encode()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("record", RECORDS)
 def test_no_readable_row_is_refused_and_no_unreadable_one_passes_in_silence(record):
     for kind in (*PLAIN, *OPEN, Tree | Chain | str | date if record == "model" else Cat | Dog):

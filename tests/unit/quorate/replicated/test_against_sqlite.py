@@ -14,6 +14,7 @@ from tests.unit.quorate.replicated.sites import Local
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_commands_queries_watches_and_stale_queries_in_memory(seed):
     with closing(Twin(seed)) as twin, MemoryClient() as client:

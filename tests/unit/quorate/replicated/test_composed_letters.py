@@ -59,6 +59,7 @@ async def test_rows_that_collide_after_the_rise_stay_usable_and_are_reported(cap
     assert await site.ask.aio(duplicates) == []
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("level", "may_write"), [(6, True), (6, False), (7, True), (7, False)])
 async def test_the_index_of_level_6_serves_until_the_new_one_is_ready(level: int, may_write: bool) -> None:
     """No time passes, so a call that waited for the build would never end. A scan would take more requests."""

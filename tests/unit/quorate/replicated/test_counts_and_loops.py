@@ -156,7 +156,7 @@ class Busy(Local):
         return await super().read(query)
 
 
-@pytest.mark.slow_after(4)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("loop", LOOPS)
 async def test_a_loop_takes_few_requests_while_the_store_moves_on(loop):
     blog, plain = Blog.on(Busy(level=5)), Blog.in_memory()

@@ -124,6 +124,7 @@ async def test_a_large_table_takes_no_unchecked_value_below_level_6() -> None:
         await type(site).on(Local(client.store, 6)).change.aio(put, -1, Post(title="T7"))
 
 
+@pytest.mark.slow
 async def test_a_command_that_scans_too_much_names_the_index() -> None:
     def count(state):
         state.users[-1] = Post(title=str(state.users.by("price").count()))
@@ -177,6 +178,7 @@ def test_too_many_items_are_refused_and_change_rows_divides_its_work() -> None:
     assert site.ask(ranged, "tags", {}) == []
 
 
+@pytest.mark.slow
 async def test_batches_builds_and_expiry_go_by_items() -> None:
     """A few rows with long lists take several steps, and a snapshot between them leads to the same state."""
     client = Local(level=6)

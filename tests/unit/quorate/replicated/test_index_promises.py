@@ -136,6 +136,7 @@ async def compare_with_a_dict(row, values, rng, client):
     assert await site.ask.aio(missing, "value") == []
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("record", RECORDS)
 async def test_each_written_row_is_found_by_its_value_and_refuses_a_duplicate(record, seed):
     rng = Random(seed)
@@ -143,6 +144,7 @@ async def test_each_written_row_is_found_by_its_value_and_refuses_a_duplicate(re
         await compare_with_a_dict(RECORDS[record](kind | None, rng.choice([None, *values])), values, rng, Local())
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.filterwarnings("ignore:`json_encoders` is deprecated")
 @pytest.mark.parametrize("form", FORMS)
 async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
@@ -183,6 +185,7 @@ def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(
     assert "by('value') misses rows" in caplog.text
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("form", ["float", "list", "offset"])
 async def test_a_large_table_takes_writes_at_level_4_and_no_duplicate_from_the_rise_on(form, caplog):
     (old, during, new, *_), _, make = FORMS[form]
@@ -326,6 +329,7 @@ def test_an_old_row_whose_value_no_index_can_hold_is_still_read():
         assert site_of(Huge, unique=["number"]).on(client).change(read_all) == 1
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("left_behind", [0, 30])
 async def test_a_default_that_changes_at_each_start_never_crowds_out_an_index(left_behind, caplog):
     store, table, name = Local().store, "replicated/site/default/users/", f"started_{left_behind}"

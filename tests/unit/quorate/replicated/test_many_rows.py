@@ -120,6 +120,7 @@ def test_the_manuals_user_is_deleted_without_a_scan():
     assert steps == [(True, ([7, 8], 1_901)), (True, ([7, 8], 1_401)), (True, ([7, 8], 1_201)), (False, ([8], 1_201))]
 
 
+@pytest.mark.slow
 def test_a_purge_that_is_too_large_names_the_function_that_makes_it(client, club):
     for first in (0, 3_000):
         club.do(lambda club, first=first: club.pages.update(dict.fromkeys(range(first, first + 3_000), "")))
@@ -130,6 +131,7 @@ def test_a_purge_that_is_too_large_names_the_function_that_makes_it(client, club
     assert not client.kv.list("replicated/club/default/~changes/").items
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("sizes", "factor"),
     [([4_000] * 500, 1), ([1_000_000] * 4, 1), ([1] * 300 + [700_000, 1_000_000] * 2 + [1] * 50, 1), ([1] * 9, 10**6)],
@@ -280,6 +282,7 @@ HASHED = {hashed(token): user for token, user in TOKENS.items()}
 CHANGES = "replicated/club/default/~changes/"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("name", ["move", None])
 @pytest.mark.parametrize("new_key", [hashed, lambda _: uuid4().hex, lambda token: hashed(token).ljust(2_015, "x")])
 async def test_rows_that_get_new_keys_are_changed_once_in_few_requests(name, new_key):
@@ -294,6 +297,7 @@ async def test_rows_that_get_new_keys_are_changed_once_in_few_requests(name, new
     assert await club.do.aio(lambda club: sorted(club.logins.values())) == [*range(1_000, 1_600)]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize(("name", "error"), [("move", EOFError), ("move", OutcomeUnknown), (None, OutcomeUnknown)])
 async def test_moved_rows_are_skipped_after_any_commit_has_failed(name, error, is_applied):
@@ -408,6 +412,7 @@ async def test_a_backfill_of_a_unique_field_from_another_table_takes_few_request
     assert await club.do.aio(lambda club: {user.email[-1] for user in club.users.values()}) == {"y"}
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("call", "advice"),
     [

@@ -186,6 +186,7 @@ async def test_an_equal_answer_is_skipped_while_the_head_stays() -> None:
     assert await second == "b"
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("field", ["outbox", "table", "plain"])
 @pytest.mark.parametrize("wrap", [lambda call: call, asyncio.shield, asyncio.gather], ids=["bare", "shield", "gather"])
 async def test_a_loop_gets_equal_jobs_however_it_awaits_its_command(

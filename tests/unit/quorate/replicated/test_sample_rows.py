@@ -68,6 +68,7 @@ def as_0_5_0_wrote(file, version):
     file.write_text(json.dumps({key: one for key, one in json.loads(file.read_text()).items() if key != "samples"}))
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("base", ["Enum", "Flag"])
 @pytest.mark.parametrize(
     ("line", "table"),
@@ -267,6 +268,7 @@ def secret(monkeypatch):
     return text
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "line",
     [

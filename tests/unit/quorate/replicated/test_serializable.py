@@ -63,6 +63,7 @@ async def test_calls_are_strictly_serializable(seed: int) -> None:
     await run_and_check(*range(seed, seed + 5))
 
 
+@pytest.mark.slow
 async def test_calls_are_strictly_serializable_beside_lagging_replicas(seed: int) -> None:
     """Each client reads at a server that is behind, cut off or silent."""
     await run_and_check(*range(seed, seed + 5), lags=LAGS)
@@ -186,6 +187,7 @@ async def test_an_answer_from_an_old_revision_is_found(monkeypatch: pytest.Monke
         await run_and_check(*range(100))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("answer", "anomaly"), [(Retry(), "applied twice|applied after an error"), (Changed(1), "lost|torn read")]
 )

@@ -42,6 +42,7 @@ def findings(file, old, new):
     return set()
 
 
+@pytest.mark.slow_after(22)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("change", CHANGES)
 def test_each_change_is_named_with_its_harm(file, change, kind):
@@ -74,6 +75,7 @@ def test_what_is_not_stored_leaves_the_file_as_it_is(file, monkeypatch, kind):
     check_shape(release(edits | options('stored_as={"wallets": "accounts"}'), kind).Vault, file)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("old", "new", "harms"),
     [

@@ -248,6 +248,7 @@ def test_sizes_are_read_with_decimal_and_binary_units() -> None:
             Size()(text)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("words", "is_optional"),
     [

@@ -51,6 +51,7 @@ async def test_only_the_present_version_is_replaced(bucket, target):
     assert len(bucket.requests) == 1
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("service", SERVICES)
 async def test_a_file_of_several_parts_is_stored_listed_and_deleted(target, monkeypatch):
     monkeypatch.setattr(bucket_target, "PART_BYTES", 1000)

@@ -27,6 +27,7 @@ def log(tmp_path):
     return log
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_each_moment_of_a_random_log_comes_back_though_memory_holds_few_changes(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(overlay, "HELD_BYTES_MAX", 2000)

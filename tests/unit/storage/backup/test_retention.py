@@ -81,7 +81,7 @@ def numbers(parts):
     return {number for one in parts for number in range(one.first, one.last + 1)}
 
 
-@pytest.mark.slow_after(6)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(24))
 def test_no_retained_moment_is_lost(seed):
     """With gaps, takeovers, late and doubtful bases, lost segments, idleness, a wrong clock and failing requests."""

@@ -76,6 +76,7 @@ class TestTornWrites:
         db.close()
         return states
 
+    @pytest.mark.slow
     def test_a_torn_end_falls_back_to_the_last_whole_write(
         self, tmp_path: Path, history: list[tuple[int, RaftLoaded]]
     ) -> None:

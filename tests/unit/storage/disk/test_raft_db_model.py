@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -170,4 +171,4 @@ class JournalLife(RuleBasedStateMachine):
 
 
 JournalLife.TestCase.settings = settings(max_examples=40, stateful_step_count=25)
-TestJournalLife = JournalLife.TestCase
+TestJournalLife = pytest.mark.slow(JournalLife.TestCase)

@@ -177,6 +177,7 @@ AFTER_A_KILL: dict[str, tuple[Callable[[Path, Path], object], str]] = {
 class TestAfterAKill:
     """The log holds what was acknowledged last, and SQLite would open any file with any log, or without."""
 
+    @pytest.mark.slow_after(1)
     @pytest.mark.parametrize("what", AFTER_A_KILL)
     def test_a_file_and_a_log_that_do_not_match_are_refused(
         self, tmp_path: Path, journal: RaftDb, older: Path, what: str

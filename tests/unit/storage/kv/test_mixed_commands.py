@@ -235,6 +235,7 @@ class Replicas:
                 self.seen["lookup"] += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
 def test_replicas_agree_under_all_commands(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The limits are so low that expiries, builds and deletes take many steps, and meet."""

@@ -50,7 +50,7 @@ def some_command(rng):
     return rng.choice([put(keys[0], value), put_many(dict.fromkeys(keys, value))])
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("level", [1, 2])
 @pytest.mark.parametrize("limits", [None, SessionLimits(sequences_max=30), SessionLimits(session_bytes_max=2_000)])
 def test_batched_puts_give_the_results_and_state_of_single_ones(level, limits):

@@ -40,6 +40,7 @@ def running(code: str, pipe: FullPipe) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("blocks", [True, False])
 def test_a_late_reader_gets_the_audit_the_newest_lines_and_a_count_of_the_rest(blocks: bool) -> None:
     code = """

@@ -45,6 +45,7 @@ def test_no_frame_ends_within_a_large_delete_that_it_does_not_name():
     assert [frame.revision for frame in Tap(float, list).cut(keys, ASKED)] == [1, 2, 6, 7]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("deletes", [False, True])
 def test_a_burst_asks_for_cuts_so_that_none_is_large(deletes):
     """A cut takes one turn of the event loop, and a server makes over 100,000 changes between two regular cuts."""

@@ -97,6 +97,7 @@ async def test_a_queue_drains_quickly_once_its_processes_are_done(monkeypatch: p
     assert sum(late_s) / len(late_s) < 0.115
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("level", [3, 4])
 @story
 async def test_single_calls_do_not_wait_for_runs_that_never_come(level: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -89,6 +89,7 @@ def filled(client: SyncClient | None, rows: int = 40) -> Shop:
     return shop
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "work",
     [Shop.visit, lambda shop: shop.restock("tea"), lambda shop: shop.walk(3), lambda shop: shop.walk(40), Shop.total],
@@ -322,6 +323,7 @@ print(json.dumps([json.loads(span.to_json()) for span in spans.get_finished_span
 """
 
 
+@pytest.mark.slow
 def test_each_call_has_a_span_under_its_own_caller(servers: Servers) -> None:
     """Tasks and threads share requests, and each call has those that it waited for. Only a loser names a key."""
     command = [sys.executable, "-c", TRACED, *servers.addresses, SECRET]

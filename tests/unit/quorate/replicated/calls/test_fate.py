@@ -439,6 +439,7 @@ os.wait()
 """
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("caller", ["thread", "task"])
 def test_a_call_that_a_fork_has_copied_commits_in_the_parent_only(
     caller: str, address: str, client: SyncClient

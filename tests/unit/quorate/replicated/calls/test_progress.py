@@ -58,6 +58,7 @@ SCANS = {
 }
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("scan", SCANS)
 @story
 async def test_a_slow_call_gets_the_first_row_of_a_scan_beside_a_quick_rival(scan, monkeypatch):

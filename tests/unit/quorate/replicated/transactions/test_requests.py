@@ -114,6 +114,7 @@ KEYS = Random(1).sample(range(3_000), 50)
 TOTAL = 10 * sum(KEYS)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("read", "argument", "answer", "fetches"),
     [
@@ -235,6 +236,7 @@ def insert_if_free(self) -> None:
     self.names[code] = "new"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "insert",
     [
@@ -292,6 +294,7 @@ def overflow(self, draw) -> str:
     return "old"
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("item", [0, 1], ids=["on the cache", "after a fetch"])
 @pytest.mark.parametrize("is_batched", [False, True])
 @pytest.mark.parametrize("method", [claim, look, insist, overflow])

@@ -113,6 +113,7 @@ def count(client):
     return New.on(client).count()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 @pytest.mark.parametrize("is_job", [True, False])
 def test_a_pool_that_forks_inside_the_work_serves_it_and_later_callers(quorate_servers, is_job):

@@ -197,6 +197,7 @@ def test_an_object_in_memory_follows_the_real_clock():
         assert made.get(timeout=60) == "sales"
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("tz", ["Europe/Berlin", "America/New_York", "America/Santiago", "Australia/Lord_Howe"])
 @pytest.mark.parametrize("cron", ["15 2 * * *", "45 1 * * *", "@daily", "30 23 * * *", "20 15 2 * * *"])
 def test_summer_time_neither_doubles_nor_drops_a_day(cron, tz):

@@ -28,6 +28,7 @@ def update(chance):
     return etcd.TxnRequest([compare], [then], chance.choice([[], [read]]))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("level", [2, 3])
 def test_answers_and_snapshots_are_the_same(monkeypatch, level):
     """Servers of an earlier release have only the general way, and replicas compare their bytes."""

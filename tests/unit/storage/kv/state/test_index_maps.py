@@ -50,6 +50,7 @@ def compared(store):
     return b"".join(store.compared_state())
 
 
+@pytest.mark.slow
 def test_idle_indexes_leave_the_garbage_collector_nothing_to_visit():
     def tracked():
         gc.collect()

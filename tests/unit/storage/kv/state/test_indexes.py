@@ -230,6 +230,7 @@ def test_a_large_table_is_indexed_in_steps_and_no_commit_relies_on_it_before() -
     assert store.next_end_ms is None
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("writes", ["none", "anywhere", "deletes ahead"])
 def test_a_build_follows_writes_and_leaves_no_work_to_its_last_step(
     writes: str, monkeypatch: pytest.MonkeyPatch
@@ -471,6 +472,7 @@ def delete_table(store):
     return store.apply(encode(etcd.DeleteRangeRequest(TABLE.encode(), TABLE.encode() + b"\xff")))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.parametrize(("level", "steps"), [(6, [800]), (7, [171, 171, 171, 171, 116])])
 def test_a_step_of_a_delete_counts_index_entries_from_level_7_on(level, steps, packed, monkeypatch):
@@ -513,6 +515,7 @@ def test_a_step_of_expiry_counts_index_entries_from_level_7_on(level, removed):
     assert before - len(store) == removed
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("level", "items"), [(6, 1_000), (7, 1_000), (7, 1)])
 def test_a_restarted_server_shows_no_half_deleted_table_however_few_rows_a_step_had(level, items):
     store = store_with(0, EACH, PLAN, BOTH, level=level)

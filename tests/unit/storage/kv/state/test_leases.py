@@ -143,6 +143,7 @@ def crowded() -> KeyValueStore:
     return made
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_revoked", [False, True])
 def test_a_lease_with_many_keys_ends_in_steps(crowded: KeyValueStore, *, is_revoked: bool) -> None:
     """Each entry of the log takes some of them.  The lease itself is gone at once, and what is put meanwhile stays."""

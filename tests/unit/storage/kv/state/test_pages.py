@@ -25,7 +25,7 @@ def budget(monkeypatch):
     return SortedMap.budget
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(8))
 def test_a_map_with_tiny_pages_and_its_copies_behave_as_dicts(monkeypatch, seed):
     rng = random.Random(seed)

@@ -62,6 +62,7 @@ def in_turns(deadlines: dict[bytes, int], wall_ms: int) -> list[bytes]:
     return [key for _, _, key in sorted(ranked)]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_the_choice_follows_from_the_deadlines_alone(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The order of the changes does not matter, and a copy is not affected by later ones."""

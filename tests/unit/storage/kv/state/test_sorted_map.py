@@ -86,7 +86,7 @@ class MapLife(RuleBasedStateMachine):
 
 
 MapLife.TestCase.settings = settings(max_examples=40, stateful_step_count=30)
-TestMapLife = MapLife.TestCase
+TestMapLife = pytest.mark.slow(MapLife.TestCase)
 
 
 def test_a_change_says_what_was_there() -> None:

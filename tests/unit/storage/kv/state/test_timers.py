@@ -245,6 +245,7 @@ def calls_of(action: Callable[[], object]) -> int:
     return events.count("call") + events.count("c_call")
 
 
+@pytest.mark.slow
 def test_a_mass_expiry_costs_a_step_and_a_read_no_call_for_each_row() -> None:
     """They pass over whole blocks."""
     costs = []

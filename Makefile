@@ -115,7 +115,7 @@ figures:        ## Measure the published figures again (30 minutes, idle machine
 CI_SUITES := slow page recipes etcd kubernetes buckets replicas operating package laptops workflow
 .PHONY: $(CI_SUITES)
 
-slow: $(READY) ## The tests that take too long for make test (15 minutes)
+slow: $(READY) ## The tests that take too long for make test (20 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
 
 page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes

@@ -39,11 +39,6 @@ def async_client(client: AnyClient) -> Client:
     return client._thread().client if isinstance(client, SyncClient) else client
 
 
-def thread_of(client: SyncClient) -> ClientThread[Client]:
-    """What runs a SyncClient in this process.  Do not keep it beyond one request: a fork or a close ends it."""
-    return client._thread()
-
-
 def timeout_of(client: AnyClient) -> float:
     """The seconds that a call may take, unless it has a timeout of its own."""
     return client._timeout_s

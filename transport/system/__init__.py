@@ -28,7 +28,6 @@ from typing import Final
 from transport.errors import QuorateError
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
-IS_MACOS: Final[bool] = sys.platform == "darwin"
 IS_WINDOWS: Final[bool] = not hasattr(os, "fork")
 """Windows is told by what it lacks.  Clients work there, and servers do not."""
 

@@ -28,10 +28,11 @@ def test_a_skip_fails_only_in_ci(ci, code, summary, tmp_path) -> None:
     """By a mark, in a test, of a whole file, or in a shared fixture that finds no earlier release."""
     for name, text in FILES.items():
         (tmp_path / name).write_text(f"import pytest\n{text}\n")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "tests.conftest", "--continue-on-collection-errors"],
         cwd=tmp_path,
-        env=os.environ | {"CI": ci, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=inherited | {"CI": ci, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         check=False,

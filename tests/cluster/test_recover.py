@@ -109,7 +109,7 @@ def test_all_three_have_moved(cluster: Cluster) -> None:
     options = [option for one in moved for option in ("--server", one)]
 
     for server in cluster.servers:
-        assert "before you start any of them" in recover(server, *options)
+        assert "Before you start any of the servers" in recover(server, *options)
         server.port += 5
         server.address = f"127.0.0.1:{server.port}"
         server.http = f"127.0.0.1:{server.port + 1}"

@@ -148,8 +148,8 @@ class ShipperActor(Actor):
             cut = await self._ask_store(self._core.revision)
             self._core.cut(self.context.boot_now(), cut)
 
-    async def _ask_store(self, after: int | None, *, is_recall: bool = False) -> Cut:
-        request = CutRequest(after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall)
+    async def _ask_store(self, after: int | None, *, is_recall: bool = False, until: int = 0) -> Cut:
+        request = CutRequest(after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall, until)
         cut: Cut = (await self.context.ref("raft").ask(request, timeout_s=ASK_TIMEOUT_S)).value
         return cut
 
@@ -210,9 +210,9 @@ class ShipperActor(Actor):
                 end = await self._find(number, stored)
                 await self._cut()
                 self._core.found(began, end)
-            case Recall(after):
+            case Recall(after, until):
                 async with self._cutting:
-                    self._core.recalled(await self._ask_store(after, is_recall=True))
+                    self._core.recalled(await self._ask_store(after, is_recall=True, until=until))
             case Confirm(why):
                 await self._confirm(why)
             case Segment():

@@ -56,9 +56,13 @@ class Find:
 
 @frozen
 class Recall:
-    """Cut one frame after a revision from the store's history, for `recalled`."""
+    """Cut one frame after a revision from the store's history, for `recalled`.
+
+    until: the revision from which the backlog leads on, or 0. A frame that went further would hide the backlog's times.
+    """
 
     after: int
+    until: int
 
 
 @frozen
@@ -145,6 +149,11 @@ class Backlog:
         """A time of day by which the store had a revision; inf if no frame tells."""
         frames = (one.frame for one in self._waiting)
         return next((one.at for one in frames if one.kind == "changes" and one.revision >= revision), inf)
+
+    def resumes_at(self, revision: int) -> int:
+        """The first revision after this one from which a frame has the changes; 0 if there is none."""
+        frames = (one.frame for one in self._waiting)
+        return next((one.after for one in frames if one.kind == "changes" and one.after > revision), 0)
 
     def add(self, frame: Frame, now: float) -> None:
         """Add the next frame."""
@@ -307,7 +316,7 @@ class Shipping:
                 )
                 return self._sending
             if self._recalled is None:
-                return Recall(end.revision)
+                return Recall(end.revision, self.backlog.resumes_at(end.revision))
             why = "the store was restored, or there were too many unshipped changes to keep"
         # A sealed cluster may have released the ownership lease. Its final backup needs no gap.
         return Confirm(why) if server.leads and not server.is_sealed else None

@@ -34,12 +34,14 @@ class CutRequest(Struct, frozen=True):
 
     frame_bytes: a frame ends once it has this size. bytes_max: a gap stands for the changes beyond this size.
     is_recall: only the first frame is wanted, and the next cut begins where it would have.
+    until: the recalled frame ends as soon as it can from this revision on; 0 if it may reach to the present.
     """
 
     after: int | None
     frame_bytes: int
     bytes_max: int
     is_recall: bool = False
+    until: int = 0
 
 
 class Cut(Struct, frozen=True):
@@ -114,15 +116,16 @@ class Tap:
             frame_bytes = min(frame_bytes, LOOKED_UP_BYTES)
         elif not keys.history.is_held:
             room = min(room, LOOKED_UP_BYTES)  # the past of a snapshot is mostly shipped, and the rest is recalled
-        for revision, step in keys.history.steps(known, keys.records, frame_bytes // 2):
+        for revision, step in keys.history.steps(known, keys.records, frame_bytes // 2, asked.until):
             again = step.keys() & changes.keys()
             size += size_of(step, step.values()) - size_of(again, map(changes.get, again))
             changes |= step
             if size > room:
                 yield Frame(at, known, keys.revision, kind="break")
                 return
+            is_complete = size >= frame_bytes or 0 < asked.until <= revision
             # A restore must complete a large delete, and only the present tells exactly what is left of one.
-            if size >= frame_bytes and revision < keys.revision and not keys.doomed(revision):
+            if is_complete and revision < keys.revision and not keys.doomed(revision):
                 yield Frame(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
                 known, changes, size, room = revision, {}, 0, room - size
         if known < keys.revision:

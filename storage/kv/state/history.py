@@ -355,10 +355,13 @@ class History:
         """The earliest revision that `steps` takes."""
         return min(self.floor, self._held_after)
 
-    def steps(self, revision: int, records: SortedMap, size: int) -> Iterator[tuple[int, dict[bytes, bytes | None]]]:
+    def steps(
+        self, revision: int, records: SortedMap, size: int, boundary: int = 0
+    ) -> Iterator[tuple[int, dict[bytes, bytes | None]]]:
         """The changes after a revision, in steps of one revision or of at most `size` bytes of records.
 
-        A step is its last revision, and the records of its keys as of then; None for a key that was removed.
+        A step is its last revision, and the records of its keys as of then; None for a key that was removed. No step
+        joins changes up to the revision `boundary` with later changes.
         """
         held = ((block, bisect_right(block.revisions, revision)) for block in self._held)
         blocks = deque(chain(held, self._since(revision)))
@@ -368,7 +371,10 @@ class History:
             is_shed = ELSEWHERE in rest
             is_one_step = not is_shed and sum(map(len, filter(None, rest))) <= size
             while first < len(block.keys):
-                end = len(block.keys) if is_one_step else bisect_right(block.revisions, block.revisions[first], first)
+                last = block.revisions[-1 if is_one_step else first]
+                if block.revisions[first] <= boundary:
+                    last = min(last, boundary)
+                end = bisect_right(block.revisions, last, first)
                 after = block.after[first:end]
                 if is_shed:
                     after = [_record_after(block, place, blocks, records) for place in range(first, end)]

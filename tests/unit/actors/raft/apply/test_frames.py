@@ -36,6 +36,16 @@ def test_each_frame_of_a_burst_is_small_and_leads_to_the_state_of_its_revision(m
     assert reached == keys.revision
 
 
+@pytest.mark.parametrize(("until", "end"), [(0, 9), (3, 3), (6, 6), (9, 9)])
+def test_a_recalled_frame_ends_where_the_frames_with_known_times_begin(until, end):
+    keys = KeyValueStore().keyspace
+    for revision in range(1, 10):
+        keys.put(revision, b"%d" % revision, b"", 0)
+    (frame,) = Tap(float, list).cut(keys, CutRequest(2, 1 << 20, 1 << 20, is_recall=True, until=until))
+    assert (frame.after, frame.revision) == (2, end)
+    assert list(frame.changes) == [b"%d" % revision for revision in range(3, end + 1)]
+
+
 def test_no_frame_ends_within_a_large_delete_that_it_does_not_name():
     keys = KeyValueStore().keyspace
     for revision in range(1, 8):

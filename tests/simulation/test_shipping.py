@@ -185,7 +185,7 @@ async def test_an_outage_that_outgrows_the_backlog_is_repaired_by_a_base_even_if
     await world.found()
     await asyncio.sleep(2)
     world.bucket.outage, before, upload = Fate.REFUSED, dict(world.written), Target.upload
-    for number in range(5):
+    for number in range(7):  # What the backlog drops must also be too large to be recalled from the history.
         await world.write(str(number), bytes(20_000))
         await asyncio.sleep(1)
     world.patch(Target, "upload", refuse)

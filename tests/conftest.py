@@ -16,6 +16,9 @@ from hypothesis import settings
 from tests.support.launcher import end_launchers
 from transport.telemetry.logs import Rules
 
+LONG_TIMEOUT_S = 1_800
+"""Some long tests compute for minutes, and take several times as long on a busy machine."""
+
 # A test run says the same thing twice: examples are derived from the test itself, and a slow machine is no failure.
 settings.register_profile("quorate", derandomize=True, deadline=None, print_blob=True)
 settings.load_profile("quorate")
@@ -47,11 +50,13 @@ def _fail_a_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Generator[None, object, object]:
-    """Of a test with `slow_after(N)`, the cases after the first N are slow."""
+    """Of a test with `slow_after(N)`, the cases after the first N are slow. A long test gets a longer timeout."""
     cases = yield
     for number, case in enumerate(cases if isinstance(cases, list) else ()):
         if (mark := case.get_closest_marker("slow_after")) and number >= mark.args[0]:
             case.add_marker("slow")
+        if case.get_closest_marker("long") and not case.get_closest_marker("timeout"):
+            case.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
     return cases
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.command import PROGRAM
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def kill_the_old_half(cluster, previous, folder, old_survivors):

@@ -133,7 +133,7 @@ def test_the_check_of_the_releases_asks_only_about_the_new_member(tmp_path, monk
     "rows",
     [
         pytest.param(3_000, marks=pytest.mark.slow),
-        pytest.param(200_000, marks=[pytest.mark.long, pytest.mark.timeout(1_800)]),
+        pytest.param(200_000, marks=pytest.mark.long),
     ],
 )
 def test_no_request_fails_and_no_write_is_lost_while_the_data_is_reshaped_erased_and_undone(tmp_path, rows):

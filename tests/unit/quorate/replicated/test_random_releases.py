@@ -300,7 +300,7 @@ def outcomes(seed, file):
     "seeds",
     [
         pytest.param(range(16), marks=pytest.mark.slow, id="few"),
-        pytest.param(range(16, 200), marks=[pytest.mark.long, pytest.mark.timeout(1800)], id="many"),
+        pytest.param(range(16, 200), marks=pytest.mark.long, id="many"),
     ],
 )
 def test_a_row_that_reads_differently_has_had_its_field_named(tmp_path, monkeypatch, seeds):

@@ -81,7 +81,6 @@ async def test_no_commit_is_built_on_a_replica_that_lacks_the_last_write() -> No
 
 @pytest.mark.long
 @pytest.mark.chaos
-@pytest.mark.timeout(900)
 async def test_calls_are_strictly_serializable_with_many_seeds(seed: int) -> None:
     """The same holds in rarer orders."""
     await run_and_check(*range(seed, seed + 300))

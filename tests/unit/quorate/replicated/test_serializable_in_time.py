@@ -39,7 +39,7 @@ def test_all_kinds_of_calls_are_strictly_serializable(seed: int) -> None:
     play(EVERYTHING, range(seed, seed + 2))
 
 
-@pytest.mark.parametrize("seeds", [1, pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("seeds", [1, pytest.param(100, marks=pytest.mark.long)])
 def test_direct_calls_are_strictly_serializable(seed: int, seeds: int) -> None:
     """Their methods wait for each row, at replicas that lag or fall silent in mid-run."""
     play(EVERYTHING, range(seed, seed + seeds), is_direct=True)
@@ -48,7 +48,6 @@ def test_direct_calls_are_strictly_serializable(seed: int, seeds: int) -> None:
 @pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.parametrize("operations", [*KINDS.values(), EVERYTHING], ids=[*KINDS, "everything"])
-@pytest.mark.timeout(900)
 def test_each_kind_is_strictly_serializable(operations: list[Operation], seed: int) -> None:
     """Calls of one kind meet more often."""
     play(operations, range(seed, seed + 100))

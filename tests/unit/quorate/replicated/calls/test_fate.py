@@ -101,7 +101,7 @@ class Slow(Client):
     [
         pytest.param("threads", 23, marks=pytest.mark.slow),
         pytest.param("tasks", 23, marks=pytest.mark.slow),
-        *(pytest.param(kind, 1, marks=[pytest.mark.long, pytest.mark.timeout(900)]) for kind in ("threads", "tasks")),
+        *(pytest.param(kind, 1, marks=pytest.mark.long) for kind in ("threads", "tasks")),
     ],
 )
 def test_calls_survive_an_interrupt_at_any_line(kind: str, stride: int, address: str, seed: int) -> None:

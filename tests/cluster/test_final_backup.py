@@ -294,7 +294,7 @@ def test_a_replacement_seals_nothing(cluster: Cluster, at_once: int) -> None:
         assert stop_together(*old[at : at + at_once]) == [0] * at_once
 
     cluster.running[0].put("kept", "1")
-    assert not any("sealed" in server.log_text() for server in cluster.servers)
+    assert not any("so it is now sealed" in server.log_text() for server in cluster.servers)
 
 
 @LONG

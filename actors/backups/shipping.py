@@ -58,7 +58,8 @@ class Find:
 class Recall:
     """Cut one frame after a revision from the store's history, for `recalled`.
 
-    until: the revision from which the backlog leads on, or 0. A frame that went further would hide the backlog's times.
+    until: the revision after which the backlog has the changes, or 0 if it has none. The frame should end there,
+        because a recalled frame has no timestamps and the backlog's frames do.
     """
 
     after: int
@@ -151,7 +152,7 @@ class Backlog:
         return next((one.at for one in frames if one.kind == "changes" and one.revision >= revision), inf)
 
     def resumes_at(self, revision: int) -> int:
-        """The first revision after this one from which a frame has the changes; 0 if there is none."""
+        """The revision at which the first frame of changes beyond `revision` begins; 0 if there is no such frame."""
         frames = (one.frame for one in self._waiting)
         return next((one.after for one in frames if one.kind == "changes" and one.after > revision), 0)
 

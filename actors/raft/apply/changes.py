@@ -34,7 +34,7 @@ class CutRequest(Struct, frozen=True):
 
     frame_bytes: a frame ends once it has this size. bytes_max: a gap stands for the changes beyond this size.
     is_recall: only the first frame is wanted, and the next cut begins where it would have.
-    until: the recalled frame ends as soon as it can from this revision on; 0 if it may reach to the present.
+    until: a recalled frame ends at this revision, or after a large delete that is in progress there. 0 sets no limit.
     """
 
     after: int | None

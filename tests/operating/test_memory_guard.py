@@ -5,6 +5,7 @@ import os
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -89,6 +90,11 @@ def burst(server, mib):
     return asyncio.run(put_all())
 
 
+def mapped_files_mb(pid):
+    """The resident pages of programs and libraries. At a limit the kernel drops them, so they cause no kill."""
+    return int(Path(f"/proc/{pid}/status").read_text().split("RssFile:")[1].split()[0]) / 1024
+
+
 def wait_full(*servers, is_full=True):
     for server in servers:
         server.wait_status(f"full is {is_full}", lambda now: bool(now["store_full"]) == is_full and not now["starting"])
@@ -155,8 +161,9 @@ def test_values_that_compress_worse_than_those_they_replace_are_refused_before_t
         with pytest.raises(StoreFull):
             overwrite(os.urandom)
         client.kv.put(batches[0][0], os.urandom(8_000))
-    assert server.status()["store_budget_ratio"] < 1.1
-    assert peak_rss_mb(server.pid) < 160
+    # A snapshot in progress holds the old values, which lowers the budget until the snapshot is written.
+    server.wait_status("the data is within a tenth of its budget", lambda now: now["store_budget_ratio"] < 1.1)
+    assert peak_rss_mb(server.pid) - mapped_files_mb(server.pid) < 160
 
 
 def test_an_index_an_import_and_a_restore_are_refused_if_they_do_not_fit(cluster, limit, tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.command import Outcome
 from tests.support.load import Load
 from tests.support.server import Server
 from tests.support.verdict import check_state
@@ -32,6 +33,16 @@ def roles(server: Server) -> dict[str, str]:
 def reasons(server: Server) -> dict[str, str]:
     """Name to reason."""
     return {peer["name"]: peer["reason"] for peer in server.ask("raft.peers")}
+
+
+def remove(server: Server, name: str) -> Outcome:
+    """How `raft remove` ends once the leader decides on it. A leader that was just elected says to try again."""
+
+    def decided() -> Outcome | None:
+        outcome = server.cli("raft", "remove", name)
+        return None if "try again soon" in outcome.err else outcome
+
+    return wait_until(f"the leader decides on the removal of {name}", decided)
 
 
 @pytest.mark.long
@@ -73,7 +84,7 @@ def test_a_dead_voter_of_three_stays(cluster: Cluster) -> None:
     expected = "dead: kept, because only 3 servers vote and removing it would leave too few (--min-voters 3)"
     wait_until("it is said why the dead one stays", lambda: reasons(leader)[gone.name] == expected)
     assert sorted(leader.status()["voters"]) == ["s0", "s1", "s2"]
-    refused = leader.cli("raft", "remove", leader.name)
+    refused = remove(leader, leader.name)
     assert (refused.code, "run `leave` on that server instead" in refused.error) == (1, True)
-    assert leader.cli("raft", "remove", gone.name).code == 0, "an operator may"
+    assert remove(leader, gone.name).code == 0, "an operator may"
     wait_until("it is out", lambda: sorted(leader.status()["voters"]) == sorted(s.name for s in others))

@@ -96,4 +96,6 @@ def test_founders_of_two_releases_with_a_backup_target_found_one_cluster(cluster
     cluster.agree()
     assert servers[1].cli("kv", "put", "k", "v").code == 0
     level = level_of(PREVIOUS)
+    for server in servers:
+        server.wait_status("the level rises", lambda status: status["level"] >= level)
     assert [(server.get("k") is not None, server.status()["level"]) for server in servers] == [(True, level)] * 3

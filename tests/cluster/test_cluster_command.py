@@ -16,6 +16,7 @@ import pytest
 
 from storage.kv.messages.protocol import put
 from tests.ports import free_ports
+from tests.support.waiting import wait_until
 from tests.unit.project.sources import ROOT
 from transport.client.errors import OutcomeUnknown
 from transport.client.one_server import OneServerClient
@@ -153,7 +154,8 @@ def test_a_paused_server_is_there_and_silent(cli: Tool) -> None:
 
     cli.run("resume", "0")
 
-    (row,) = cli.status()
+    # `status` gives a server only a second to answer.
+    (row,) = wait_until("it answers again", lambda: [row for row in cli.status() if row["role"]])
     assert (row["state"], row["role"]) == ("running", "leader")
 
 

@@ -215,7 +215,9 @@ def test_no_command_obeys_what_others_wrote(
     (tmp_path / "rows.jsonl").write_text(json.dumps({"key": "k", HOSTILE: 1}))
     (tmp_path / "cluster.key").write_text(generate())
     at = server.address if command in DIRECT else address
-    line = [*command.split(), "--address", at, "--timeout", "2", *ARGUMENTS.get(command, [])]
+    # Some commands wait out their timeout, but an endless command must get its answer, also from a busy server.
+    timeout_s = DEADLINE_S if [*command.split(), "--address"][:2] in ENDLESS else 2
+    line = [*command.split(), "--address", at, "--timeout", f"{timeout_s:g}", *ARGUMENTS.get(command, [])]
 
     shown = written(line, to_terminal=True)
     piped = written(line, to_terminal=False)

@@ -77,7 +77,7 @@ def test_cluster_commands_start_kill_pause_and_stop_servers(do: Do, ports: int) 
 def test_a_partitioned_leader_steps_down_and_healing_restores_agreement(do: Do, ports: int) -> None:
     """A leader cut off from both others steps down; healed, all agree again. One way cuts one way."""
     assert do("up", "3", "--base-port", str(ports)).code == 0
-    old = next(row for row in rows(do) if row["role"] == "leader")
+    old = wait_until("a server leads", lambda: next((row for row in rows(do) if row["role"] == "leader"), None))
     others = "+".join(str(row["index"]) for row in rows(do) if row is not old and row["index"] != old["index"])
 
     assert do("partition", f"{old['index']},{others}").code == 0

@@ -141,7 +141,9 @@ def test_the_servers_span_is_below_that_of_the_query():
     assert said.split() == [b"leader", b"True"]
 
 
-def test_a_query_runs_twice_only_when_it_first_outgrows_one_fetch():
+def test_a_query_runs_twice_only_when_it_first_outgrows_one_fetch(monkeypatch):
+    # After a late answer the client does without the local socket, and then queries take another path.
+    monkeypatch.setattr("transport.client.own_server.PATIENCE_S", DEADLINE_S)
     runs = []
 
     class Chain(Replicated, name="chain"):

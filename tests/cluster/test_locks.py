@@ -206,6 +206,7 @@ def test_a_lock_is_left_although_no_server_answers(cluster: Cluster) -> None:
     """`lock` tries for --timeout.  It would try for an hour if it did so for as long as the lease lasts."""
     one = cluster.add()
     one.start()
+    cluster.agree()
     command = ["lock", "left", "--address", one.address, "--ttl", "3600", "--timeout", "5", "--"]
     done = run(*command, "sh", "-c", f"kill -9 {one.pid}; exit 7")
     assert (done.code, done.err) == (7, "")

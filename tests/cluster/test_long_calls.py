@@ -99,9 +99,12 @@ def test_a_follower_reads_beside_0_3_0(cluster: Cluster, level_3: tuple[str, str
     old, _, new = cluster.servers
 
     for leader, value in ((old, b"ann"), (new, b"bob")):
-        if cluster.leader() is not leader:
-            assert cluster.leader().cli("raft", "transfer", leader.name).code == 0
-            cluster.agree()
+        # A leader gives a transfer up after one election timeout, which a busy machine may exceed.
+        wait_until(
+            f"{leader} leads",
+            lambda to=leader: (now := cluster.leader()) is to or now.cli("raft", "transfer", to.name).code == 0,
+        )
+        cluster.agree()
         leader.put("seat", value)
         assert {server.get("seat") for server in cluster.servers} == {value}
         wait_until("a local read", lambda value=value: read_locally(new) == value)

@@ -193,6 +193,7 @@ def test_one_endpoint_leads_to_all(shared: Cluster) -> None:
     ctl = Etcdctl(shared.servers[2])
     urls = {one.name: [f"http://{endpoint(one)}"] for one in shared.servers}
     revision = ctl.revision("put hashed 1")
+    shared.same_state()  # A server that lags refuses to hash a revision that it does not have yet.
 
     assert {one["name"]: one["clientURLs"] for one in ctl.json("member list")["members"]} == urls
     assert [one["health"] for one in ctl.json("endpoint health --cluster")] == [True] * 3

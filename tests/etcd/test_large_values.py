@@ -14,6 +14,7 @@ from tests.etcd.servers import PORT_OFFSET, call, endpoint, post, wait_serving
 from tests.etcd.wires import Grpc, Json
 from tests.support.command import environment, run
 from tests.support.fixtures import level_2, made  # noqa: F401
+from tests.support.patient import PATIENT
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S
 
@@ -23,10 +24,10 @@ FIRST, SECOND = os.urandom(VALUE_BYTES_MAX), os.urandom(VALUE_BYTES_MAX - 100)
 
 
 def start(cluster, program=None):
-    """One more server, with etcd's API."""
+    """One more server, with etcd's API. It is patient, because the tests depend on which server leads."""
     port = cluster.port(len(cluster.servers))
     server = cluster.add("--etcd", f"{HOST}:{port + PORT_OFFSET}")
-    server.program = program or server.program
+    server.program = program or PATIENT
     server.start()
     wait_serving(endpoint(server))
     return server

@@ -38,6 +38,7 @@ def test_a_command_is_logged_once_by_the_server_that_takes_it(cluster, tmp_path,
 
     server.cli("tags", "set", "zone=secret-tag")
     who = {"who": "key:all", "via": "port", "user": "ops", **HERE}
+    logged(server, "tags", "ok")
     assert audit(server) == [{"action": "tags", "outcome": "ok", "put": "1", **who}]
     server.cli("raft", "transfer", "nobody")
     logged(server, "raft.transfer", "refused", name="nobody")
@@ -99,6 +100,7 @@ async def test_etcds_api_the_console_and_files_leave_audit_lines(cluster, tmp_pa
     etcdctl("alarm", "list")
     etcdctl("defrag")
     who = {"who": "token:admin", "via": "etcd", "certificate": "laptop", **HERE}
+    logged(server, "Maintenance/Defragment", "ok")
     assert audit(server) == [{"action": "Maintenance/Defragment", "outcome": "ok", **who}]
     etcdctl("compact", "99")
     logged(server, "KV/Compact", "refused", revision="99", **who)

@@ -48,7 +48,7 @@ def test_a_server_with_tls(terminal):
     start, curl = commands("docs/how-to/tls.md", "Turn on TLS")
     make_certificates(terminal)
     with terminal.serving(start):
-        assert json.loads(terminal.succeeds(curl))["healthy"]
+        wait_until("the server is healthy", lambda: json.loads(terminal.succeeds(curl))["healthy"])
 
 
 def test_a_backup_by_etcdctl_is_restored(terminal, cluster):

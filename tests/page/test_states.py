@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from typing import Any
 
@@ -80,9 +81,12 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
     browser.wait("a healthy cluster", lambda seen: seen["title"] == "Healthy")
 
     one.kill()
-    seen = browser.wait("the killed server as failed", lambda seen: seen["title"] == "Degraded")
+    # A server that is only suspect makes the cluster degraded too.
+    seen = browser.wait(
+        "the killed server as failed",
+        lambda seen: seen["title"] == "Degraded" and f"{one.name} is failed" in seen["verdict"],
+    )
     assert (statuses(seen)[one.name], seen["level"]) == ("failed", "warn")
-    assert f"{one.name} is failed" in seen["verdict"]
     assert "If one more voter fails, writes stop" in seen["verdict"]
     browser.wait("the event", lambda seen: [e for e in seen["events"] if f"member-failed {one.name}" in e])
     [seen_at] = [e["time"] for e in events(watched) if (e["event"], e["member"]["name"]) == ("member-failed", one.name)]
@@ -104,8 +108,10 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
 
     one.start()
     two.start()
-    browser.wait("a healthy cluster again", lambda seen: seen["title"] == "Healthy")
-    assert set(statuses(browser.seen()).values()) == {"alive"}
+    browser.wait(
+        "a healthy cluster again",
+        lambda seen: seen["title"] == "Healthy" and set(statuses(seen).values()) == {"alive"},
+    )
 
 
 def test_an_empty_replacement_says_what_it_waits_for(browser: Browser, cluster: Cluster) -> None:
@@ -134,7 +140,8 @@ def test_the_server_of_the_page_is_gone(browser: Browser, cluster: Cluster, how:
     assert seen["title"] == f"No answer from {server.name}"
     assert seen["verdict"].startswith("since ")
     assert seen["servers"] == before["servers"]
-    browser.wait("for how long", lambda seen: seen["since"] == "4 s so far.")
+    # The page counts only when a request fails, so the count may skip any one number.
+    browser.wait("4 s or more", lambda seen: re.fullmatch(r"([4-9]|[1-5]\d) s so far\.", seen["since"]))
     assert float(browser.run("return getComputedStyle(document.querySelector('main')).opacity")) < 1
     assert browser.run("return document.title").startswith("No answer")
 
@@ -142,7 +149,7 @@ def test_the_server_of_the_page_is_gone(browser: Browser, cluster: Cluster, how:
     seen = browser.wait("that it is back", lambda seen: seen["title"] == "Healthy")
     assert (seen["state"], seen["since"]) == ("live", "")
     assert f"{server.name} answers again after" in seen["events"][0] + seen["events"][1] + seen["events"][2]
-    assert seen["keys"] == before["keys"]
+    browser.wait("the same keys", lambda seen: seen["keys"] == before["keys"])
 
 
 def test_an_actor_that_was_restarted(browser: Browser, cluster: Cluster) -> None:

@@ -32,4 +32,4 @@ def test_the_link_shows_a_closed_server_live_and_through_its_restart(browser, cl
         server.start()
         browser.wait("that it is back", lambda seen: seen["title"] == "Healthy")
         server.put("seat", "bob")
-        browser.wait("the change", lambda seen: seen["keys"][0][1] == "bob")
+        browser.wait("the change", lambda seen: [row[:2] for row in seen["keys"]] == [["seat", "bob"]])

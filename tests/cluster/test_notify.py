@@ -56,8 +56,8 @@ def test_a_service_from_its_start_to_its_stop(cluster, tmp_path):
         assert "WATCHDOG_USEC" not in seen.read_text()
 
         assert "reloaded the" not in log.read_text()
-        reload("max-voters = 7", signal.SIGHUP, "reloaded the")
-        assert "restart this server to change --max-voters\n" in log.read_text()
+        reload("max-voters = 7", signal.SIGHUP, "restart this server to change --max-voters\n")
+        assert "reloaded the" in log.read_text()
         hear("RELOADING=1\nMONOTONIC_USEC=")
         hear("READY=1")
 

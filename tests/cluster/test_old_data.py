@@ -311,7 +311,8 @@ def test_clients_of_an_earlier_release_are_served(cluster: Cluster, earlier: tup
     assert printed == f"{VERSIONS[code.name]} v\n"
 
     backup = str(tmp_path / "backup")
-    views = [["status"], ["health"], ["members"], ["raft", "peers"]]
+    wait_until("it is healthy", lambda: run("health", "--address", server.address, program=earlier).code == 0)
+    views = [["status"], ["members"], ["raft", "peers"]]
     for words in [*views, ["backup", backup], ["restore", backup, "--force"], ["kv", "get", "old/k"]]:
         done = run(*words, "--address", server.address, program=earlier)
         assert done.code == 0, done

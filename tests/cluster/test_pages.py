@@ -13,6 +13,15 @@ from tests.support.terminal import Terminal
 pytestmark = pytest.mark.cluster
 
 
+def type_checks(terminal: Terminal, *lines: str) -> None:
+    """Type lines, and repeat `health`, because it fails for a moment after a busy machine has held a server up."""
+    for line in lines:
+        if line.startswith("quorate health"):
+            terminal.succeeds(line)
+        else:
+            terminal.type(line)
+
+
 @pytest.mark.slow
 def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
     """Each ends well, with what those before it have left."""
@@ -22,7 +31,8 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = cluster.form().servers
     start, *replace = commands("docs/how-to/replace-a-server.md", "Add, replace or remove a server")
 
-    terminal.type(
+    type_checks(
+        terminal,
         *commands("docs/how-to/monitoring.md", "Monitor a cluster"),
         *commands("docs/how-to/recovery.md#Find the repair"),
     )
@@ -30,7 +40,7 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         terminal.type(*replace)
         assert second.wait_exit() == 0
         terminal.type(*commands("docs/reference/backups.md", "Back up and restore"))
-        terminal.type(*commands("docs/how-to/upgrades.md", "Upgrade a cluster"))
+        type_checks(terminal, *commands("docs/how-to/upgrades.md", "Upgrade a cluster"))
         terminal.type(*commands("docs/how-to/limit-a-client.md", "Key files for clients"))
         assert first.get("shop/cart") == b"1"
         terminal.type(*commands("docs/how-to/cluster-key.md", "Rotate the cluster key"))

@@ -101,8 +101,8 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
     assert [server.get("seat") for server in keyed.servers] == [b"ann"] * 3
     assert replaced[0].status()["cluster_id"] != old
     assert "action=recover.begin outcome=ok who=key:operate" in survivor.log_text()
-    assert "action=recover outcome=ok" in survivor.log_text()
-    assert "action=recover.follow outcome=ok" in replaced[0].log_text()
+    survivor.wait_log("action=recover outcome=ok")
+    replaced[0].wait_log(r"action=recover\.follow outcome=ok")
     assert [server.ask("health")["other_clusters"] for server in keyed.servers] == [[]] * 3
     survivor.kill()
     replaced[0].put("seat", "bob")
@@ -158,7 +158,7 @@ def test_a_recovery_that_fails_leaves_the_server_running(cluster: Cluster) -> No
     assert "s0 was not recovered: the store in" in recover(survivor.address).error
 
     assert survivor.status()["cluster_id"] == old
-    assert "action=recover outcome=refused" in survivor.log_text()
+    survivor.wait_log("action=recover outcome=refused")
 
 
 def test_a_survivor_with_damaged_files_keeps_its_memory(cluster: Cluster, tmp_path: Path) -> None:

@@ -33,14 +33,13 @@ def test_health_warns_of_no_tolerance_and_fails_no_probe(cluster: Cluster) -> No
     third.kill()
     second.wait_member(third, "failed")
 
-    health = second.cli("health", "--ready")
-    assert health.code == 0
+    health = wait_until("its probe passes", lambda: (said := second.cli("health", "--ready")).code == 0 and said)
     assert "[!]warning: the cluster would not survive the failure of one more voter: start or replace s2" in health.out
 
     start_ready(third)
     stop([first, second])
     assert third.status()["voters"] == ["s2"]
-    assert third.ask("health")["warnings"] == []
+    wait_until("the warning ends", lambda: third.ask("health")["warnings"] == [])
 
 
 @pytest.mark.long

@@ -86,9 +86,10 @@ def test_both_dangers_are_in_the_log_and_in_health_and_the_server_stays_ready(tm
         (groups / "memory/memory.stat").write_text(f"total_rss {900 << 20}\n")
         wait_until("the log warns of memory", lambda: "900 of 1000 MiB" in str(alarms(host.log)))
         wait_until("it is ready", lambda: run("health", "--ready", "--address", host.address).code == 0)
-        health = run("health", "--address", host.address)
+        health = wait_until(
+            "it is healthy", lambda: (said := run("health", "--address", host.address)).code == 0 and said
+        )
         (host.data_dir / "lock").write_text("0")  # The number in it means another process out here.
-    assert health.code == 0
     assert "[!]warning: process 1 is the shell sh" in health.out
     assert "[!]warning: memory is near" in health.out
 

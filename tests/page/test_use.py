@@ -153,6 +153,22 @@ def test_the_keys_follow_the_store(browser: Browser, shared: Cluster) -> None:
     browser.wait("that it is gone", lambda seen: seen["about"] == "This key no longer exists.")
 
 
+def test_the_keys_catch_up_when_a_hidden_tab_is_shown_again(browser: Browser, shared: Cluster) -> None:
+    """A hidden tab watches nothing, so its next watch begins after the write."""
+    server = shared.servers[0]
+    server.put("page/tab/a", "1")
+    browser.open(server)
+    browser.run("document.getElementById('prefix').focus()")
+    browser.press("page/tab/")
+    browser.wait("the key", lambda seen: [row[:2] for row in seen["keys"]] == [["page/tab/a", "1"]])
+    hide = "Object.defineProperty(document, 'hidden', {value: %s, configurable: true});"
+    announce = "document.dispatchEvent(new Event('visibilitychange'))"
+    browser.run(hide % "true" + announce)
+    server.put("page/tab/a", "2")
+    browser.run(hide % "false" + announce)
+    browser.wait("the new value", lambda seen: [row[1] for row in seen["keys"]] == ["2"])
+
+
 def test_what_hostile_people_chose_stays_text(browser: Browser, shared: Cluster) -> None:
     """Keys, values, tags and events that are markup, or turn the reading direction, are shown as what they are."""
     server = shared.servers[2]

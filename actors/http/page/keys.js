@@ -18,6 +18,7 @@ const next = byId("keys-next");
 
 let start = "";
 let following = ""; // Where the next page starts, "" if this is the last.
+let shownRevision = 0;
 let chosen = null;
 let asked = 0; // Counts loads: of answers that overtake each other only the last one's is shown.
 let typing = 0;
@@ -64,6 +65,7 @@ async function load() {
 
 function show(page) {
   following = page.next ?? "";
+  shownRevision = page.revision;
   // A button that is switched off loses the focus, and so does a key that goes: it moves to where the new keys are.
   const focus = document.activeElement;
   const wasHere = focus === first || focus === next || body.contains(focus);
@@ -184,8 +186,11 @@ function watch() {
 async function follow(signal) {
   while (!signal.aborted) {
     try {
+      let isFirst = true;
       for await (const event of events("v1/watch", { prefix: prefix.value }, signal)) {
-        if (event.event === "update") reloadSoon();
+        // A watch does not report writes from before it began, such as those made while the tab was hidden.
+        if (event.event === "update" || (isFirst && Number(event.id) > shownRevision)) reloadSoon();
+        isFirst = false;
       }
     } catch (error) {
       // The server has no key-value store, or the token does not allow this.

@@ -105,7 +105,7 @@ bench: NAME = puts
 bench:          ## Run one: make bench NAME=calls, or make bench-calls
 	@$(MAKE) $(or $(filter $(NAME) bench-$(NAME),$(BENCHMARKS)),$(call unknown,benchmark,$(NAME),list))
 
-figures:        ## Measure the published figures again (30 minutes, idle machine)
+figures:        ## Measure the published figures again (90 minutes, idle machine)
 	@failed=; for one in $(FIGURES) $(if $(CGROUP),bench-capacity); do \
 		echo "$$(date +%T) make $$one"; $(MAKE) $$one || failed="$$failed $$one"; \
 	done; \

@@ -156,15 +156,15 @@ def test_the_keys_follow_the_store(browser: Browser, shared: Cluster) -> None:
 def test_the_keys_catch_up_when_a_hidden_tab_is_shown_again(browser: Browser, shared: Cluster) -> None:
     """A hidden tab watches nothing, so its next watch begins after the write."""
     server = shared.servers[0]
-    server.put("page/tab/a", "1")
+    server.put("page/away/a", "1")
     browser.open(server)
     browser.run("document.getElementById('prefix').focus()")
-    browser.press("page/tab/")
-    browser.wait("the key", lambda seen: [row[:2] for row in seen["keys"]] == [["page/tab/a", "1"]])
+    browser.press("page/away/")
+    browser.wait("the key", lambda seen: [row[:2] for row in seen["keys"]] == [["page/away/a", "1"]])
     hide = "Object.defineProperty(document, 'hidden', {value: %s, configurable: true});"
     announce = "document.dispatchEvent(new Event('visibilitychange'))"
     browser.run(hide % "true" + announce)
-    server.put("page/tab/a", "2")
+    server.put("page/away/a", "2")
     browser.run(hide % "false" + announce)
     browser.wait("the new value", lambda seen: [row[1] for row in seen["keys"]] == ["2"])
 

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 
 
 def type_checks(terminal: Terminal, *lines: str) -> None:
-    """Type lines, and repeat `health`, because it fails for a moment after a busy machine has held a server up."""
+    """Type the lines. Repeat `health`, because a server reports itself unhealthy for a moment after a stall."""
     for line in lines:
         if line.startswith("quorate health"):
             terminal.succeeds(line)

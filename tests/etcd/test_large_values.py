@@ -24,7 +24,7 @@ FIRST, SECOND = os.urandom(VALUE_BYTES_MAX), os.urandom(VALUE_BYTES_MAX - 100)
 
 
 def start(cluster, program=None):
-    """One more server, with etcd's API. It is patient, because the tests depend on which server leads."""
+    """One more server, with etcd's API and long election timeouts, because the tests depend on which server leads."""
     port = cluster.port(len(cluster.servers))
     server = cluster.add("--etcd", f"{HOST}:{port + PORT_OFFSET}")
     server.program = program or PATIENT

@@ -154,7 +154,7 @@ def test_the_keys_follow_the_store(browser: Browser, shared: Cluster) -> None:
 
 
 def test_the_keys_catch_up_when_a_hidden_tab_is_shown_again(browser: Browser, shared: Cluster) -> None:
-    """A hidden tab watches nothing, so its next watch begins after the write."""
+    """The page stops watching while its tab is hidden, so no watch reports a write from that time."""
     server = shared.servers[0]
     server.put("page/away/a", "1")
     browser.open(server)

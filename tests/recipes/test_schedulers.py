@@ -114,7 +114,7 @@ def test_a_paused_scheduler_does_not_go_on(cluster: Cluster, tmp_path: Path, mac
     one.start()
     changes = {
         "7946": str(one.port),
-        "ttl_s=10": f"ttl_s={2 * TTL_S}",  # The second must keep the lock through a stall of a busy machine.
+        "ttl_s=10": f"ttl_s={2 * TTL_S}",  # The second scheduler must keep its lock if the machine stalls.
         "import threading": "import os, threading",
         'print("report",': 'print(f"by {os.getsid(0)}:",',
         "scheduler.shutdown()": 'scheduler.shutdown(); print(f"{os.getsid(0)} has shut down")',

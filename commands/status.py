@@ -44,7 +44,7 @@ def health(remote: Remote, ready: bool) -> None:
     remote.show(report, health_view)
     if not report["ready" if ready else "healthy"]:
         failed = ", ".join(check["name"] for check in report["checks"] if not check["ok"])
-        raise UnhealthyError(f"{report['node']} is unhealthy: {failed}")
+        raise UnhealthyError(f"{report['node']} is {'not ready' if report['healthy'] else 'unhealthy'}: {failed}")
     if report.get("differences") and not ready:
         raise UnhealthyError(f"{report['node']} is unhealthy: replicas")
     if report.get("other_clusters") and not ready:

@@ -204,6 +204,8 @@ def health_view(health: Row) -> str:
     """The verdict, and the checks with their results."""
     is_healthy = health["healthy"] and not health.get("differences") and not health.get("other_clusters")
     head = f"{health['node']} is {'healthy' if is_healthy else 'UNHEALTHY'}"
+    if is_healthy and not health["ready"]:
+        head += ", but not ready"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
     lines += [f"[i]backups: {_shipping(health['unshipped_s'])}"] if "unshipped_s" in health else []
     lines += [f"[-]replicas: {line}" for line in health.get("differences", ())]

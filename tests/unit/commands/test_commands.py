@@ -129,6 +129,17 @@ def test_health_has_its_own_exit_code(play: Play) -> None:
     assert result.stderr == "error: one is unhealthy: leader\n"
 
 
+def test_health_tells_a_server_that_is_not_ready_from_an_unhealthy_one(play: Play) -> None:
+    """The first line and the error agree, so that nobody stops the next server of an upgrade too early."""
+    check = {"name": "applied", "ok": False, "detail": "it is behind"}
+    play.answers["health"] = {"node": "one", "healthy": True, "ready": False, "checks": [check]}
+    report = "one is healthy, but not ready\n[-]applied: it is behind\n"
+    result = play.run("health", "--ready")
+
+    assert play.text("health") == report
+    assert (result.exit_code, result.stdout, result.stderr) == (5, report, "error: one is not ready: applied\n")
+
+
 def test_join(play: Play) -> None:
     """One joined peer is a success; none is exit code 1 with each reason."""
     play.answers["join"] = {"joined": ["a:1"], "failed": {"b:2": "refused"}}

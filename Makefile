@@ -169,7 +169,7 @@ LONG_SUITES := long long-extras live simulate mutate linearizable chaos platform
 	gossip-scale soak fuzz beat patroni deployments containers kernel
 .PHONY: $(LONG_SUITES)
 
-long: $(RECIPES_READY) ## The tests that take too long for CI (about two hours)
+long: $(RECIPES_READY) ## The tests that take too long for CI (80 minutes)
 	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
 
 long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long tests that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)

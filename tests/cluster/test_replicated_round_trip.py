@@ -22,9 +22,13 @@ from tests.support.command import ROOT
 pytestmark = pytest.mark.cluster
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def address() -> Iterator[str]:
-    """One server."""
+    """A server for one test.
+
+    Each story stores two versions of the same class, and a client compares each new version with all stored versions.
+    On a shared server, those comparisons would grow from test to test, until they delayed a call for minutes.
+    """
     with Servers() as servers:
         yield servers.addresses[0]
 

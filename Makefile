@@ -116,7 +116,8 @@ CI_SUITES := slow page recipes etcd kubernetes buckets replicas operating packag
 .PHONY: $(CI_SUITES)
 
 slow: $(READY) ## The tests that take too long for make test (20 minutes)
-	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
+	@$(RUN) -m pytest -m "slow and not long and not alone" -n $$(($$(nproc) + 1)) --dist worksteal
+	@$(RUN) -m pytest tests/cluster -m alone
 
 page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
 	@$(RUN) -m tests.page.needs

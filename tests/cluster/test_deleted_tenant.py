@@ -10,13 +10,14 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from signal import SIGKILL
 from threading import Event
 
 import pytest
 
 from quorate import Replicated, SyncClient, Table, command, delete_instance, list_instances, query
 from tests.support.cluster import Cluster
-from tests.support.packing import PACKING
+from tests.support.killed_in_deletion import kill_below, killable
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -25,7 +26,7 @@ BATCH = 500
 PATIENCE_S = DEADLINE_S + ROWS / 200
 """For all that takes longer with more rows."""
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(5 * PATIENCE_S)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(5 * PATIENCE_S)]
 
 
 @dataclass
@@ -67,11 +68,6 @@ def keep_calling(site: Site, written: list[int], is_over: Event) -> None:
         assert site.user(key) == user(key)
 
 
-def stored_keys(server: Server) -> int:
-    keys: int = server.status()["store_keys"]
-    return keys
-
-
 def has_applied(server: Server, index: int) -> bool:
     status = server.look()
     return status is not None and status["applied_index"] >= index
@@ -80,8 +76,8 @@ def has_applied(server: Server, index: int) -> bool:
 @pytest.mark.parametrize("kills_leader", [False, True], ids=["calm", "killed"])
 def test_deleting_a_tenant_causes_no_election_and_fails_no_call(cluster: Cluster, kills_leader: bool) -> None:
     """The other tenant's client has the default timeout. Only the killed leader may cause an election."""
-    if ROWS < 200_000:  # A larger store is packed anyway.
-        cluster.program = PACKING
+    # A larger store is packed anyway.
+    cluster.program = killable("tests.support.packing" if ROWS < 200_000 else "cli")
     cluster.form(3)
     written, is_over = list[int](), Event()
     with (
@@ -103,12 +99,12 @@ def test_deleting_a_tenant_causes_no_election_and_fails_no_call(cluster: Cluster
         try:
             wait_until("the calls have begun", lambda: written or calls.done())
             before = len(written)
+            if kills_leader:
+                kill_below(leader.data_dir, ROWS // 2)
             deletion = threads.submit(delete_instance, large)
             if kills_leader:
-                wait_until("half is deleted", lambda: stored_keys(leader) < ROWS / 2 + len(written), PATIENCE_S)
-                assert leader.status()["term"] == term
-                leader.kill()
-                assert not deletion.done(), "the deletion was over before the leader was killed"
+                assert leader.wait_exit(PATIENCE_S) == -SIGKILL
+                assert max(logged for logged, _ in leader.leaders_logged()) == term
                 leader = cluster.leader()
                 term = leader.status()["term"]
             deletion.result()

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster
 from tests.support.packing import PACKING
 from tests.support.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.alone]
 
 INDEXES = [(first, second) for first in "abcd" for second in "efgh"]
 

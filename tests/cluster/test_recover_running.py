@@ -22,6 +22,7 @@ from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.guests import APP, Guests
 from tests.support.pages import commands
+from tests.support.patient import PATIENT
 from tests.support.server import HOST, Server
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -123,7 +124,10 @@ def test_a_living_majority_forbids_it(cluster: Cluster) -> None:
 
 def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
     """Its last entry was never committed, and is kept.  The other survivor's data is left alone."""
-    cluster.form(4)
+    founder = cluster.add()
+    founder.program = PATIENT  # It leads, and has to accept the last entry after its followers have stopped.
+    founder.start()
+    cluster.form(3)
     best, (behind, *lost) = cluster.leader(), cluster.followers()
     cluster.isolate(behind)
     best.put("acknowledged", "1")

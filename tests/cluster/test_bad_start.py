@@ -38,6 +38,7 @@ def test_a_port_that_is_taken_by_a_server(cluster: Cluster) -> None:
     assert first.cli("kv", "put", "k", "v").code == 0
 
 
+@pytest.mark.slow
 def test_a_port_that_is_taken_by_another_program(cluster: Cluster) -> None:
     """So does one whose HTTP port, or whose own, a stranger has."""
     for offset, option in ((0, "--bind"), (1, "--http")):

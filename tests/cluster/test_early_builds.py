@@ -121,6 +121,7 @@ def test_a_script_that_exits_at_once_leaves_its_index(
     assert defined(client, "script") == 1
 
 
+@pytest.mark.slow
 def test_a_reader_is_told_why_it_scans(
     keyed: Cluster,
     client: SyncClient,

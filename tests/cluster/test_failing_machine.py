@@ -109,6 +109,7 @@ async def test_health_warns_while_snapshots_fail(config: NodeConfig, monkeypatch
         assert "snapshots" not in str((await node.health())["warnings"])
 
 
+@pytest.mark.slow
 async def test_code_that_blocks_the_loop_is_named(
     config: NodeConfig, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

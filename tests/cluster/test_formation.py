@@ -26,6 +26,7 @@ def test_one_server_is_a_cluster(cluster: Cluster) -> None:
     assert server.stop() == 0
 
 
+@pytest.mark.slow
 def test_three_servers_agree(cluster: Cluster) -> None:
     """Each of three lists three alive members and three voters; on a quiet machine 2 s after the last start."""
     cluster.program = PATIENT

@@ -271,6 +271,7 @@ def test_three_hosts_outlast_a_frozen_program_and_a_killed_one(host: Host, confi
             assert client.kv.get("seat").value == b"ann"
 
 
+@pytest.mark.slow
 def test_a_hosted_server_sends_its_last_spans_when_it_stops(
     config: NodeConfig, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -136,6 +136,7 @@ def test_a_client_at_a_port_that_is_no_quorate(shared: Cluster) -> None:
     works(shared, server)
 
 
+@pytest.mark.slow
 def test_a_peer_of_another_cluster(cluster: Cluster) -> None:
     """Two clusters never merge: a server that has one is refused by the other, is told so, and goes on alone."""
     one, other = cluster.add(), cluster.add()

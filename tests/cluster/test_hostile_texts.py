@@ -205,7 +205,18 @@ def forged(text: str) -> list[str]:
     return [line for line in text.splitlines() if line.startswith("FORGED")]
 
 
-@pytest.mark.parametrize("command", [*remote_commands(), "members --watch"])
+def is_endless(command: str) -> bool:
+    """Whether it runs until it is interrupted, and so needs a process of its own."""
+    return [*command.split(), "--address"][:2] in ENDLESS
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(command, marks=[pytest.mark.slow] if is_endless(command) else [])
+        for command in (*remote_commands(), "members --watch")
+    ],
+)
 def test_no_command_obeys_what_others_wrote(
     command: str, server: Server, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,7 +227,7 @@ def test_no_command_obeys_what_others_wrote(
     (tmp_path / "cluster.key").write_text(generate())
     at = server.address if command in DIRECT else address
     # Some commands wait out their timeout, but an endless command must get its answer, also from a busy server.
-    timeout_s = DEADLINE_S if [*command.split(), "--address"][:2] in ENDLESS else 2
+    timeout_s = DEADLINE_S if is_endless(command) else 2
     line = [*command.split(), "--address", at, "--timeout", f"{timeout_s:g}", *ARGUMENTS.get(command, [])]
 
     shown = written(line, to_terminal=True)

@@ -225,7 +225,7 @@ WORKING = "setsid sleep 600 & sleep 600 & echo at work; wait"
         ("SIGKILL", -9, "", False),
     ],
 )
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_a_command_does_not_outlive_the_lock_it_runs_under(
     shared: Cluster, how: str, code: int, said: str, *, is_free: bool
 ) -> None:

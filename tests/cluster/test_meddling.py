@@ -61,6 +61,7 @@ def test_a_log_removed_after_a_kill_is_no_older_state_to_go_on_with(server: Serv
     assert "--peer" in server.log_text()
 
 
+@pytest.mark.slow
 def test_a_server_whose_directory_is_moved_ends_and_goes_on_when_it_is_put_back(
     cluster: Cluster, server: Server
 ) -> None:

@@ -120,6 +120,7 @@ def test_a_user_reads_the_past(shared: Cluster) -> None:
     assert "not reached" in future.error
 
 
+@pytest.mark.slow
 def test_an_oversized_value_is_refused(shared: Cluster) -> None:
     """The largest value is stored; one byte more is one clear line on the command line, and changes nothing."""
     server = shared.followers()[0]

@@ -265,6 +265,7 @@ async def waiter_in_an_outage(shop: Shop, timeout_s: float | None = None) -> asy
     return waiter
 
 
+@pytest.mark.slow
 async def test_a_waiter_queues_again_after_an_outage() -> None:
     """It does not wait for its own old key, whose lease never ends in this store."""
     shop = Shop()

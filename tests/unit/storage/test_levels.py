@@ -32,8 +32,8 @@ def kept(level: int) -> tuple[list[tuple[int, bytes, bytes]], bytes]:
     return steps, snapshot
 
 
-@pytest.mark.slow_after(1)
-@pytest.mark.parametrize("level", LEVELS[::-1])
+@pytest.mark.slow
+@pytest.mark.parametrize("level", LEVELS)
 def test_a_command_does_what_it_did(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has the same result, and all of them leave the same state, byte by byte.
 

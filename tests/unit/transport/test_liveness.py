@@ -68,6 +68,7 @@ def test_a_connection_that_was_closed_meanwhile_is_not_called_silent() -> None:
     assert progress.silent_s(0.1) == 0.0
 
 
+@pytest.mark.slow
 async def test_a_watch_leaves_a_server_that_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its kernel goes on taking what is sent there; that nothing comes back, not even a heartbeat's answer, tells."""
     monkeypatch.setattr(link, "SILENCE_MS", 1_500)

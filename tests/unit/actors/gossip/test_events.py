@@ -43,7 +43,7 @@ def fire(host: Host, name: str, payload: bytes = b"") -> None:
     host.call(lambda now: host.core.send_event(now, name, payload, coalesce=False)[1])
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_everybody_hears_it_once(seed: int) -> None:
     """30 members, 5 % loss: within half a second of the LAN profile, the sender too (Serf: 0.1 to 0.5 s)."""

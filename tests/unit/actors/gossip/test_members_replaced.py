@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import pytest
+
 from actors.gossip.join import RECENT_MAX
 from actors.gossip.members import Roster
 from actors.gossip.messages import Join
@@ -42,6 +44,7 @@ def test_a_member_that_fails_now_is_looked_for_at_once() -> None:
     assert {"a", "gone299"} <= asked(lone, 0.1).keys()
 
 
+@pytest.mark.slow
 def test_none_is_given_up() -> None:
     """One of them may only be cut off."""
     assert len(asked(after_replacements(30), 1200)) == 30

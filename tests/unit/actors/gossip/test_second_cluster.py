@@ -235,7 +235,7 @@ def test_a_cluster_of_another_app_holds_no_founder_back() -> None:
     assert net.until(lambda: net.agree(empty), 30)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("are_names", [False, True])
 def test_two_clusters_that_meet_report_each_other_until_one_is_gone(are_names: bool) -> None:
     """Founders were cut off from all living members, or got the names of members that still live."""

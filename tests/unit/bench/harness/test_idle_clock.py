@@ -28,6 +28,7 @@ def seconds_seen(folder: Path, statement: str) -> float:
             process.kill()
 
 
+@pytest.mark.slow
 def test_work_takes_no_time(tmp_path: Path) -> None:
     assert 0 < seconds_seen(tmp_path, "sum(range(10_000_000))") < 0.001
 

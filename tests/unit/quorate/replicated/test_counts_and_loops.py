@@ -210,6 +210,7 @@ def test_a_value_that_a_loop_passes_over_fails_no_fetch():
         assert not blog.ask(lambda state: sum(state.likes.count(prefix=(one,)) for one in names if len(str(one)) == 1))
 
 
+@pytest.mark.slow
 def test_reads_after_writes_take_a_linear_number_of_steps():
     def steps(size):
         calls, before = count(), sys.getprofile()

@@ -107,6 +107,7 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     assert client.store.keyspace.indexes.list_count == (level == 6)
 
 
+@pytest.mark.slow
 async def test_a_large_table_takes_no_unchecked_value_below_level_6() -> None:
     """The same call is checked after the rise."""
     client = Local(level=5)

@@ -322,6 +322,7 @@ async def test_moved_rows_are_skipped_after_any_commit_has_failed(name, error, i
     assert await club.do.aio(lambda club: dict(club.logins.items())) == HASHED
 
 
+@pytest.mark.slow
 def test_one_row_may_insert_as_many_as_a_command_and_no_mark_stays(client, club):
     def spread(club, key, _text):
         if key == 0:

@@ -86,6 +86,7 @@ def test_writes_go_on_while_the_file_shrinks(tmp_path: Path) -> None:
     assert stored(tmp_path) == expected
 
 
+@pytest.mark.slow
 def test_a_long_list_of_free_pages_gets_smaller_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A full step held the event loop for 30 ms for each free gigabyte.  The file still gets small."""
     monkeypatch.setattr(sqlite_file, "_SHORT_LIST_PAGES", 2_000)

@@ -52,7 +52,7 @@ def expected(folder: Path) -> RaftLoaded:
     return content
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [FULL, WRITE_FAILED], ids=["no space", "I/O error"])
 def test_a_write_that_fails_anywhere_is_undone_and_succeeds_later(tmp_path: Path, code: int) -> None:
     """Nothing of it is kept, all before it is, and the same write again leads to the same content."""

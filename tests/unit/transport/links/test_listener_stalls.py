@@ -196,6 +196,7 @@ def test_no_socket_has_a_limit_at_which_zeromq_stops_reading(key):
         assert [one.get(zmq.RCVHWM) for one in sockets] == [0, 0, 0, 0]
 
 
+@pytest.mark.slow
 async def test_a_stalled_server_holds_a_busy_client_back_and_loses_nothing():
     """The client connects during the stall, so the loop has never heard of it.  A quiet one is left alone."""
     async with Server() as server:
@@ -209,6 +210,7 @@ async def test_a_stalled_server_holds_a_busy_client_back_and_loses_nothing():
             await until(lambda: len(server.frames) == sum(sent) + 1, "all arrives")
 
 
+@pytest.mark.slow
 async def test_a_stalled_server_whose_memory_is_full_takes_no_connection_until_it_has_read(monkeypatch):
     """What a client has sent stays in memory when it hangs up, so to hold each connection back is not enough."""
     sizes = iter(range(0, 1 << 60, 200 * MIB))

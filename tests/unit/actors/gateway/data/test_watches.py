@@ -469,6 +469,7 @@ def test_bad_questions_are_refused() -> None:
     assert desk.answers[12].code == Code.OVERLOADED
 
 
+@pytest.mark.slow
 def test_deadlines_of_answered_questions_are_dropped() -> None:
     """Watchers of a busy key ask again and again, each time with a far deadline."""
     desk = Desk()

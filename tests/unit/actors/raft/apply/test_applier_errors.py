@@ -98,7 +98,7 @@ def applied(kind: type[KeyValueStore] = KeyValueStore) -> Applier:
     return applier
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "error"), [(KeyValueStore, MemoryError), (KeyValueStore, RuntimeError), (OwnStore, MemoryError)]
 )

@@ -127,7 +127,7 @@ class Model:
         assert ([(one.key.decode(), one.value) for one in ranged.kvs], ranged.count) == (within, len(within))
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
 def test_reads_agree_with_a_model_while_keys_expire_in_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also at a twin that often starts from a snapshot, and for a watch once all steps are done."""

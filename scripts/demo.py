@@ -9,7 +9,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from uuid import UUID, uuid4
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import click
+from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from actors.config import DEFAULT_PORT
 from commands.cluster import READY_POLL_S, StatusReader, cluster_view, rows, wait_until_ready
@@ -39,6 +40,13 @@ PORT_TRIES = 20
 PORT_TRY_STEP = 100
 
 reader = StatusReader(None)
+patiently = Retrying(
+    retry=retry_if_exception_type(QuorateError),
+    stop=stop_after_delay(WAIT_TIMEOUT_S),
+    wait=wait_fixed(READY_POLL_S),
+    reraise=True,
+)
+"""Repeats a call that fails, because the servers of a busy machine may hold an election at any time."""
 
 
 class DemoError(QuorateError):
@@ -213,7 +221,7 @@ def write_all(server: LocalServer, pairs: dict[str, str]) -> None:
     """Write every pair, each after the one before it was acknowledged."""
     with OneServerClient(server.address) as client:
         for key, value in pairs.items():
-            client.propose(put(key, value.encode()))
+            patiently(client.propose, put(key, value.encode()))
 
 
 def check(
@@ -253,9 +261,16 @@ def status(server: LocalServer) -> Mapping[str, Any]:
     return said
 
 
-def with_role(servers: Iterable[LocalServer], role: str) -> LocalServer:
+def with_role(servers: Sequence[LocalServer], role: str) -> LocalServer:
     """The first of the servers that has this role."""
-    return next(server for server in servers if status(server)["role"] == role)
+
+    def find() -> LocalServer:
+        for server in servers:
+            if status(server)["role"] == role:
+                return server
+        raise DemoError(f"no server is a {role}")
+
+    return patiently(find)
 
 
 def wait(cluster: LocalCluster) -> None:

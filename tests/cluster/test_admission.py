@@ -36,6 +36,7 @@ from tests.support.api_adapters import (
 )
 from tests.support.certificates import append, crl, travel
 from tests.support.waiting import DEADLINE_S, PERIOD_S
+from transport.errors import QuorateError
 from transport.system.tcp import bytes_moved
 from transport.telemetry import audit
 
@@ -107,8 +108,12 @@ async def a_client_over_its_rate_leaves_the_others_theirs(server, connect):
 
     if isinstance(greedy, Native):
         for same in (greedy, await connect("greedy")):
-            with pytest.raises(Exception, match="--rate-limit"):
-                await same.client.kv.get("till", timeout_s=1.0)
+            # The error names no reason if the deadline passes while an attempt is unanswered.
+            said = ""
+            while "--rate-limit" not in said:
+                with pytest.raises(QuorateError) as caught:
+                    await same.client.kv.get("till", timeout_s=1.0)
+                said = str(caught.value)
     else:
         for adapter in WITH_TOKENS:
             async with refused("rate"):

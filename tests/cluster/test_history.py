@@ -26,7 +26,9 @@ def test_a_restarted_and_a_resynced_server_serve_the_past(cluster):
         server.start()
     cluster.agree()
     resynced.stop()
-    revisions = [first.put("busy", bytes([number]) * VALUE_BYTES) for number in range(40)]
+    # A stall of either server causes an election, and only a client with a session repeats its write afterwards.
+    with SyncClient(first.address, timeout_s=DEADLINE_S) as client:
+        revisions = [client.kv.put("busy", bytes([number]) * VALUE_BYTES) for number in range(40)]
     cluster.same_state([first, sparing])
     assert [value_at(sparing, revisions[number]) for number in (0, 35)] == ["compacted", 35]
 

@@ -162,12 +162,7 @@ def test_who_has_joined_nobody_serves_nobodys_cluster(cluster: Cluster) -> None:
     new.start()
     wait_until("the leader has sent to it", lambda: new.ask("links")["dropped"].get("other cluster", 0) > 3)
 
-    def is_refused() -> bool:
-        with new.client(1.0) as client, pytest.raises(NoLeader, match="has not started a cluster yet"):
-            client.read(get("secret"))
-        return True
-
-    wait_until("it says why it has nothing", is_refused)  # a busy server may say so too late
+    new.has_no_leader_for("has not started a cluster yet", lambda client: client.read(get("secret")))
     assert (new.status()["term"], new.status()["leader"]) == (0, "")
     new.kill()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 
 import pytest
 
@@ -27,7 +28,7 @@ def test_one_of_three_is_left(cluster: Cluster) -> None:
     cluster.form(3)
     survivor, second, third = cluster.servers
     for number in range(20):
-        survivor.put(f"k{number}", str(number))
+        wait_until("a put is acknowledged", partial(survivor.put, f"k{number}", str(number)))
     cluster.same_state()
     running = run("recover", "--data-dir", str(survivor.data_dir), "--yes")
     assert (running.code, "in use" in running.error) == (1, True)

@@ -134,7 +134,7 @@ def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
     for server in lost:
         server.pause()
     with suppress(ClientError), best.client() as client:
-        client.propose(put("stored", b"2"), timeout_s=0.5)
+        client.propose(put("stored", b"2"), timeout_s=3)
     best.wait_status("it has stored the entry", lambda said: said["durable_index"] > said["commit_index"])
     lose(*lost)
     refusal(behind, f"{best.name} has a more recent log")

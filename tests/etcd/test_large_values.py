@@ -16,7 +16,7 @@ from tests.support.command import environment, run
 from tests.support.fixtures import level_2, made  # noqa: F401
 from tests.support.patient import PATIENT
 from tests.support.server import HOST
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.etcd
 
@@ -39,8 +39,10 @@ def test_they_are_refused_beside_0_2_0_and_taken_after_its_upgrade(cluster, leve
     start(cluster)
     cluster.agree()
     for leader, why in ((old, "limit of 1048576|upgrade every server"), (new, "upgrade every server")):
-        if cluster.leader() is not leader:
-            assert new.cli("raft", "transfer", leader.name).code == 0
+        wait_until(
+            f"{leader} leads",
+            lambda leader=leader: cluster.leader() is leader or new.cli("raft", "transfer", leader.name).code == 0,
+        )
         with SyncClient(new.address, timeout_s=DEADLINE_S) as client:
             for value, line in ((FIRST, why), (FIRST[: OLD_VALUE_BYTES_MAX + 1], "limit is 1044480")):
                 with pytest.raises(TooLarge, match=line):

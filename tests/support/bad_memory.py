@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import runpy
 import sys
 from pathlib import Path
 from unittest import mock
@@ -12,6 +14,8 @@ from storage.kv.store import Keyspace  # earlier releases have it here too
 FRAGILE = b"fragile"
 BAD_MEMORY = (sys.executable, "-mtests.support.bad_memory")
 """For `Server.program`."""
+PATIENT_BAD_MEMORY = ("env", "IS_PATIENT=1", *BAD_MEMORY)
+"""The same with the timeouts of patient.py, for a server that has to stay the leader on a busy machine."""
 
 
 def with_bad_memory_of(release: tuple[str, str]) -> tuple[str, ...]:
@@ -29,4 +33,7 @@ def _put_wrongly(keys: Keyspace, revision: int, key: bytes, value: bytes, lease:
 
 if __name__ == "__main__":
     with mock.patch.object(Keyspace, "put", _put_wrongly):
-        main()
+        if os.environ.get("IS_PATIENT"):
+            runpy.run_module("tests.support.patient", run_name="__main__")
+        else:
+            main()

@@ -217,13 +217,16 @@ async def test_a_server_that_has_diverged_is_left_alone() -> None:
         assert (count(one, "read") >= 1, count(two, "read")) == (True, 1)
 
 
-async def test_no_leader_anywhere_ends_at_the_deadline() -> None:
+async def test_no_leader_anywhere_ends_at_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Certain: nothing was changed."""
+    # The second pause outlasts the deadline, because an attempt in flight at the deadline has an unknown outcome.
+    pauses = iter([0.01])
+    monkeypatch.setattr("transport.client.client._back_off", lambda _: next(pauses, 60.0))
     script = Script(lambda request: Response(request.id, "no_leader", b"", "no leader"))
     with FakeServer(script) as server:
         async with Client(server.address) as client:
             with pytest.raises(NoLeader):
-                await client.kv.put("a", "1", timeout_s=0.3)
+                await client.kv.put("a", "1", timeout_s=2)
 
         assert count(server, "write") > 1
 
@@ -268,8 +271,12 @@ async def test_a_call_without_a_server_times_out_and_names_the_address() -> None
 
 async def test_a_call_has_its_own_deadline() -> None:
     """A server that keeps quiet costs as long as the caller allows."""
-    with FakeServer(Script(lambda _: None)) as server:
+    script = Script()
+    with FakeServer(script) as server:
         async with Client(server.address, timeout_s=60) as client:
+            # The first put opens the session, so that the second put is sent before its deadline.
+            await client.kv.put("a", "0")
+            script.propose = lambda _: None
             with pytest.raises(OutcomeUnknown):
                 await client.kv.put("a", "1", timeout_s=0.1)
 

@@ -29,7 +29,7 @@ print("connected", flush=True)
 sys.stdin.read()
 """
 
-SHORT = LinkLimits(caller_heartbeat_ms=100, caller_timeout_ms=300)
+SHORT = LinkLimits(caller_heartbeat_ms=100, caller_timeout_ms=2_000)
 OLD, NEW = (parse(generate().encode(), "the test") for _ in range(2))
 
 RINGS = pytest.mark.parametrize(
@@ -87,7 +87,7 @@ async def test_the_connection_of_a_client_that_stands_still_ends(ring: Ring | No
         still.send_signal(signal.SIGSTOP)
 
         await until(lambda: connections(server) < 2, "the server lets go of it")
-        await asyncio.sleep(3 * SHORT.caller_timeout_ms / 1_000)
+        await asyncio.sleep(1.5 * SHORT.caller_timeout_ms / 1_000)
 
         assert connections(server) == 1
 

@@ -71,7 +71,7 @@ def _is_detour(client: Client) -> bool:
 
 async def read_own(client: Client, query: bytes, consistency: str, timeout_s: float | None = None) -> bytes | None:
     """The answer of the server on this host to a query for the store; None if it gives none soon."""
-    answer: bytes | None = await client._ask(OWN, (query, consistency), timeout_s)[1]
+    answer: bytes | None = await client._ask(OWN, (query[:], consistency), timeout_s)[1]  # plain bytes, no ForStore
     return answer
 
 

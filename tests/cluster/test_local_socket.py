@@ -15,16 +15,25 @@ from threading import Thread
 import pytest
 
 from quorate import Client, ClientError, NodeConfig, OutcomeUnknown, SyncClient, hosted
-from quorate.internals import async_client, has_local_socket, propose_own, propose_own_blocking, read_own_blocking
+from quorate.internals import (
+    async_client,
+    has_local_socket,
+    propose_own,
+    propose_own_blocking,
+    read_own,
+    read_own_blocking,
+)
 from storage.kv.messages.protocol import decode_result, get, put
 from tests.cluster.harness import generate, lose, recover
 from tests.laptops import harness as laptops
+from tests.support.bank import Bank
 from tests.support.local_reader import LOCAL_READER
 from tests.support.patient import PATIENT
 from tests.support.server import HOST
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S, PERIOD_S, wait_until
 from transport.client import local_route, own_server
-from transport.protocol import LINEARIZABLE
+from transport.protocol import LINEARIZABLE, ForStore
+from transport.telemetry import tracing
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -170,6 +179,33 @@ print(len(sent))
 def test_each_request_has_a_span_and_carries_it_to_the_server(shared):
     command = [sys.executable, "-c", TRACES, shared.leader().address]
     assert subprocess.check_output(command, timeout=DEADLINE_S).split() == [b"2"]
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("circumstance", ["traced", "socket lost"])
+def test_a_stale_query_fetches_a_row_that_the_copy_lacks(shared, monkeypatch, circumstance):
+    """In both circumstances the request for the local socket also becomes an ordinary call of the client."""
+
+    def lost(*_):
+        raise local_route.NotSentError
+
+    monkeypatch.setattr(tracing, "is_on", lambda: circumstance == "traced")
+    with connected(shared.leader()) as client:
+        bank = Bank.on(client, circumstance)
+        bank.set(dict.fromkeys(range(1_500), 7))
+        if circumstance == "socket lost":
+            monkeypatch.setattr(async_client(client)._local, "read", lost)
+
+        assert bank.balances.stale(1, 1_400).answer == [7, 7]
+
+
+@pytest.mark.usefixtures("patient")
+async def test_a_task_can_send_its_own_server_a_query_that_is_marked_for_the_store(shared):
+    async with Client(shared.leader().address, timeout_s=DEADLINE_S) as client:
+        await client.kv.put("marked", "found")
+        while not (answer := await read_own(client, ForStore(get("marked")), LINEARIZABLE)):  # noqa: ASYNC110
+            await asyncio.sleep(PERIOD_S)
+        assert b"found" in answer
 
 
 def test_a_hosted_program_has_the_socket_on_macos_and_under_a_long_path(cluster):

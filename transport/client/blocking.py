@@ -178,7 +178,7 @@ class ClientThread(Generic[C]):
 
     def read_own(self, query: bytes, consistency: str, timeout_s: float | None) -> Any:
         """The answer of this host's server to a query for the store; None if it gives none soon."""
-        client = self.client
+        client, query = self.client, query[:]  # MessagePack cannot encode a ForStore, but its slice is plain bytes.
         if client._local.is_ready(self.later):
             call = client._trace and client._make_call(OWN, (query, consistency), timeout_s, _LocalPromise())
             try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from contextlib import suppress
+from time import monotonic
 from typing import Final
 
 from quorate.errors import Compacted
@@ -16,10 +17,14 @@ from storage.kv.messages.commit_protocol import CloseView, CountFetch, Fetch, Fe
 from storage.kv.messages.index_entries import index_of, is_lookup
 from storage.kv.messages.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
+from transport.client.own_server import PROBE_S
 from transport.protocol import LOCAL, ForStore
 
 _PLAIN_FETCHES: Final = 3
 """A long call makes so many fetches without a view. Most end then, and save the request that closes it."""
+_OWN_WAIT_S: Final = 3 * PROBE_S
+"""How long a call waits for the only server that has its view. A silent server is tried again only after a probe."""
+_OWN_POLL_S: Final = 0.05
 
 
 class FrozenView:
@@ -31,6 +36,8 @@ class FrozenView:
         self._reader = 0
         """Names the view; 0 while none is asked for."""
         self._is_refused = self._is_at_own = self._is_at_leader = False
+        self._own_revision: int | None = None
+        """The revision of the view that this host's server has last answered a long call from."""
 
     @property
     def is_open(self) -> bool:
@@ -47,16 +54,33 @@ class FrozenView:
         """Fetch from this host's server; None if it is silent, lacks the revision, or answers with an error."""
         self._is_at_own |= bool(self._reader)
         result = await self._link.read_own(self._encoded(query), consistency)
-        try:
-            return None if result is None else decoded(result, Fetched)
-        except (ClientError, IndexUnready):
+        if result is None:
             return None
+        try:
+            answer: Fetched = decoded(result, Fetched)
+        except (ClientError, IndexUnready):
+            self._own_revision = None
+            return None
+        if self._reader and self._long_fetches:
+            self._own_revision = answer.revision
+        return answer
+
+    async def _wait_for_own(self, query: Fetch) -> Fetched | None:
+        """Keep asking this host's server if it has the view, because a short pause should not restart a long call."""
+        until = monotonic() + _OWN_WAIT_S
+        while query.revision is not None and query.revision == self._own_revision and monotonic() < until:
+            await self._link.sleep(_OWN_POLL_S)
+            if answer := await self.ask_own(query, LOCAL):
+                return answer
+        return None
 
     async def ask_leader(self, query: Fetch) -> Fetched:
-        """The leader's answer."""
+        """The leader's answer, or that of this host's server if only its view still has the revision."""
         try:
             answer: Fetched = decoded(await self._link.read(ForStore(self._encoded(query))), Fetched)
         except Compacted:
+            if kept := await self._wait_for_own(query):
+                return kept
             self._want()
             raise
         except (BadRequest, Refused):

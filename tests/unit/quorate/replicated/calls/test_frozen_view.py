@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 import pytest
 
 from quorate import Client
+from quorate.replicated.calls import frozen_view
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.runner import runner_of
 from quorate.replicated.transactions.transaction import Transaction
@@ -37,6 +39,8 @@ class TwoServers(Client):
             store.at_cluster_level(3)
         self._own_reads.address = "this host" if has_own else ""
         self.knows_views = True
+        self.silences = 0.0
+        """How many more reads the server on this host leaves unanswered."""
         self.asked: list[type] = []
         self.write(kv.put_many({key_of(row): b"%d" % (row + 1) for row in range(ROWS)}))
 
@@ -53,7 +57,11 @@ class TwoServers(Client):
 
     def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
         assert op == OWN
-        return None, self._read(self.other, body[0])
+        return None, self._read_own(body[0])
+
+    async def _read_own(self, query: bytes) -> bytes | None:
+        self.silences -= 1
+        return None if self.silences >= 0 else await self._read(self.other, query)
 
     async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
         return await self._read(self.leader, query)
@@ -119,6 +127,21 @@ async def test_a_long_call_goes_on_at_the_next_leader() -> None:
         client.leader = client.other
 
     assert await client.walk({40: elect, 50: client.flood}) == 1
+
+
+@pytest.mark.parametrize(("silences", "runs"), [(4, 1), (inf, 2)])
+async def test_a_long_call_waits_a_while_for_the_server_that_has_its_view(
+    monkeypatch: pytest.MonkeyPatch, silences: float, runs: int
+) -> None:
+    """The leader's history no longer reaches back, so the call starts over only if that server stays silent."""
+    monkeypatch.setattr(frozen_view, "_OWN_WAIT_S", 0.1 if silences == inf else 60)
+    client = TwoServers(has_own=True)
+
+    def pause() -> None:
+        client.flood()
+        client.silences = silences
+
+    assert await client.walk({40: pause}) == runs
 
 
 async def test_a_restore_restarts_a_long_call() -> None:

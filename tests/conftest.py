@@ -73,6 +73,32 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True, specname="pytest_make_collect_report")
+def pytest_share_compiling(collector: pytest.Collector) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Each worker begins at a different file of a folder, and later finds the other files already compiled.
+
+    In a new clone, every worker would otherwise compile all files in `testpaths`, which doubles the time to collect.
+    """
+    report = yield
+    if isinstance(collector, pytest.Directory) and _shares_compiling(collector.config):
+        worker = collector.config.workerinput
+        first = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
+        report.result = report.result[first:] + report.result[:first]
+    return report
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Put the tests back into their usual order, because all workers must have the same list."""
+    if _shares_compiling(config):
+        items.sort(key=lambda item: ([not item.nodeid.startswith(folder) for folder in config.args], item.path))
+
+
+def _shares_compiling(config: pytest.Config) -> bool:
+    """Whether this is one of the workers that collect all of `testpaths`."""
+    return hasattr(config, "workerinput") and config.args_source is pytest.Config.ArgsSource.TESTPATHS
+
+
 def pytest_unconfigure() -> None:
     """The launchers end after all fixtures, which need them to stop their servers."""
     end_launchers()

@@ -23,7 +23,7 @@ from transport.protocol import LOCAL, ForStore
 _PLAIN_FETCHES: Final = 3
 """A long call makes so many fetches without a view. Most end then, and save the request that closes it."""
 _OWN_WAIT_S: Final = 3 * PROBE_S
-"""How long a call waits for the only server that has its view. A silent server is tried again only after a probe."""
+"""How long a call waits for the server that has the call's view. The client needs time to probe that server again."""
 _OWN_POLL_S: Final = 0.05
 
 
@@ -37,7 +37,7 @@ class FrozenView:
         """Names the view; 0 while none is asked for."""
         self._is_refused = self._is_at_own = self._is_at_leader = False
         self._own_revision: int | None = None
-        """The revision of the view that this host's server has last answered a long call from."""
+        """The revision of the view that this host's server keeps for a long call, as far as the client knows."""
 
     @property
     def is_open(self) -> bool:
@@ -75,7 +75,7 @@ class FrozenView:
         return None
 
     async def ask_leader(self, query: Fetch) -> Fetched:
-        """The leader's answer, or that of this host's server if only its view still has the revision."""
+        """Fetch from the leader. If the leader lacks the revision, fall back on the view at this host's server."""
         try:
             answer: Fetched = decoded(await self._link.read(ForStore(self._encoded(query))), Fetched)
         except Compacted:

@@ -27,8 +27,8 @@ does not open it; and what the leader sends above level 1 has a name that 0.1.0 
 
 from typing import Final
 
-LEVEL: Final = 7
-"""The highest level that this release knows. Releases 0.1.0 to 0.6.0 know levels 1 to 6."""
+LEVEL: Final = 8
+"""The highest level that this release knows. Releases 0.1.0 to 0.7.0 know levels 1 to 7."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -73,5 +73,6 @@ NEW_AT: Final = {
         "restores that give no id out twice",
         "indexes that treat composed and decomposed letters as equal when they ignore case",
     ),
+    8: ("snapshots that hold leases and sessions in pieces",),
 }
 """What users gain with each level, as `status` says it."""

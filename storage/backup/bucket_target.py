@@ -49,12 +49,13 @@ _LARGE_BYTES: Final = 256 << 20
 _WRITE_GAP_S: Final = 1.0
 """Cloudflare R2 and Google take one write to a name in this time."""
 _THROTTLED_S: Final = 3.0
-"""For so long a write is repeated while the service answers 429."""
+"""For so long a write is repeated while the service answers 429 or 409."""
 _THROTTLED_PAUSE_S: Final = 0.1
 _NO_GENERATION: Final = "1"
 """No object at Google has it, since generations are large numbers.  0 would mean that the object is absent."""
 
 _TOO_FAST: Final = re.compile(r"429 Too Many Requests")
+_CONFLICT: Final = re.compile(r"409 Conflict")
 _NOT_IMPLEMENTED: Final = re.compile(r"501 Not Implemented|<Code>(NotImplemented|MethodNotAllowed)<")
 _NEEDS_CHECKSUM: Final = re.compile(r"<Message>[^<]*(Content-MD5|x-amz-checksum)", re.IGNORECASE)
 
@@ -157,10 +158,21 @@ class BucketTarget(Target):
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
+        lost = f"another process has written {name} at {self}"
+
         def send(mode: PutMode) -> PutResult:
-            return self._write(
-                call, name, lambda: self._store_for(len(data)).put(name, data, mode=mode, use_multipart=False)
-            )
+            return self._write(call, name, lambda: send_once(mode))
+
+        def send_once(mode: PutMode) -> PutResult:
+            try:
+                return self._store_for(len(data)).put(name, data, mode=mode, use_multipart=False)
+            except AlreadyExistsError as error:
+                if not _CONFLICT.search(str(error)):
+                    raise
+                # Amazon answers 409 while another request is under way, even if that request then stores nothing.
+                if self._bare_version(name) != (replaces and replaces.strip('"')):
+                    raise LostRaceError(lost) from None
+                raise OSError(str(error)) from None
 
         conditions, header = self._dialect.conditions, "If-None-Match" if replaces is None else "If-Match"
         if conditions.get(header, True):
@@ -168,7 +180,7 @@ class BucketTarget(Target):
                 done = send("create") if replaces is None else self._replace(send, name, replaces)
             except (AlreadyExistsError, PreconditionError):
                 conditions[header] = True
-                raise LostRaceError(f"another process has written {name} at {self}") from None
+                raise LostRaceError(lost) from None
             except Exception as error:
                 if not _NOT_IMPLEMENTED.search(str(error)) or conditions.setdefault(header, False):
                     raise
@@ -190,17 +202,17 @@ class BucketTarget(Target):
                 return send({"e_tag": version})
             except PreconditionError:
                 # Ceph refuses the right ETag in quotes, and R2 any without them.  Only a wrong refusal tells which.
-                if bare == version or not self._has_etag(name, bare):
+                if bare == version or self._bare_version(name) != bare:
                     raise
         done = send({"e_tag": bare})
         self._dialect.needs_bare_etags = True
         return done
 
-    def _has_etag(self, name: str, bare: str) -> bool:
+    def _bare_version(self, name: str) -> str | None:
         try:
-            return self._version(self._store.head(name)).strip('"') == bare
+            return self._version(self._store.head(name)).strip('"')
         except FileNotFoundError:
-            return False
+            return None
 
     def _version(self, answer: ObjectMeta | PutResult) -> str:
         # Google applies ETags only to reads.  Writes compare the object's generation.
@@ -234,6 +246,8 @@ class BucketTarget(Target):
                 if _TOO_FAST.search(str(error)) and time.monotonic() < until:
                     self._dialect.limits_writes = True
                     time.sleep(_THROTTLED_PAUSE_S)  # the last write may have been another server's
+                elif _CONFLICT.search(str(error)) and time.monotonic() < until:
+                    time.sleep(_THROTTLED_PAUSE_S)
                 elif _NEEDS_CHECKSUM.search(str(error)) and not has_checksum:
                     self._dialect.needs_checksums = True  # only on demand, since some services refuse the header
                 else:

@@ -42,6 +42,7 @@ from storage.backup.target import (
     Stored,
     Target,
     TargetCall,
+    TargetError,
     joined,
 )
 
@@ -206,8 +207,12 @@ class EncryptedTarget(Target):
         await self._run("read the keys at", lambda _: self._open_records())
         record = KeyRecord(max((one.number for one in self.keys.records), default=0) + 1, key.fingerprint)
         secrets = msgspec.msgpack.encode({name: one.secret for name, one in self.keys.known.copy().items()})
-        with suppress(LostRaceError):  # The name has the fingerprint, so that record is as good.
+        try:
             await self._inner.put(record.name, b"".join(encrypt(key, record.name, BytesIO(secrets))), replaces=None)
+        except LostRaceError:
+            # Another server's record is as good, because the name has the fingerprint. But there has to be a record.
+            if await self._inner.read(record.name) is None:
+                raise TargetError(f"{self} has refused to create {record.name}, although it has no such file") from None
         self.keys.note_listing("", self.keys.names[""] | {record.name})
 
     async def _learn_key(self) -> None:

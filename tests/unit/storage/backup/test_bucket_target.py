@@ -134,3 +134,31 @@ async def test_credentials_that_a_service_repeats_are_not_shown(bucket, target, 
     with pytest.raises(TargetError, match="InvalidToken") as refused:
         await target.entries()
     assert "own-" not in str(refused.value)
+
+
+def refuse_puts(bucket, times):
+    """Answer the next puts with a conflict, and store nothing for them."""
+    answer, conflicts = bucket.answer, [error(409, "ConditionalRequestConflict")] * times
+    bucket.answer = lambda method, *rest: conflicts.pop() if method == "PUT" and conflicts else answer(method, *rest)
+
+
+@pytest.mark.parametrize("service", ["amazon", "ceph", "google", "backblaze"])
+async def test_a_write_is_repeated_after_a_conflict(bucket, target):
+    version = None
+    for data in b"created", b"replaced":
+        refuse_puts(bucket, 1)
+        version = await target.put("mark", data, replaces=version)
+        assert (await target.read("mark")).data == data
+
+
+@pytest.mark.parametrize("service", ["amazon", "google"])
+async def test_a_conflict_is_a_lost_race_only_if_another_version_is_there(bucket, target, monkeypatch):
+    monkeypatch.setattr(bucket_target, "_THROTTLED_S", 0)
+    version = await target.put("mark", b"1", replaces=None)
+    refuse_puts(bucket, 100)
+    for name, replaces in ("absent", None), ("mark", version):
+        with pytest.raises(TargetError, match="ConditionalRequestConflict"):
+            await target.put(name, b"2", replaces=replaces)
+    for replaces in None, '"0"':
+        with pytest.raises(LostRaceError):
+            await target.put("mark", b"2", replaces=replaces)

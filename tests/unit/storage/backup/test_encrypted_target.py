@@ -10,7 +10,7 @@ from storage.backup.encrypted_target import EncryptedTarget, Keys
 from storage.backup.encryption import MESSAGE_BYTES, BackupKey, load_backup_key
 from storage.backup.file_format import FORGED, BackupKeyError
 from storage.backup.folder_target import FolderTarget
-from storage.backup.target import TargetError
+from storage.backup.target import LostRaceError, TargetError
 from tests.support.memory_target import MemoryTarget
 from transport import keys
 from transport.key_text import one_line
@@ -99,3 +99,15 @@ def test_a_key_is_the_same_however_it_was_saved(tmp_path, monkeypatch):
         path.write_text(other, "utf-8")
         with pytest.raises(keys.KeyFileError, match="--backup-key"):
             load_backup_key(path)
+
+
+async def test_a_key_is_not_used_before_its_record_exists():
+    inner = MemoryTarget()
+    await (await begun(inner, FIRST)).upload("file", BytesIO(b"rows"))
+    target = EncryptedTarget(inner, Keys(SECOND, FIRST))
+    with mock.patch.object(inner, "put", side_effect=LostRaceError("conflict")), pytest.raises(TargetError):
+        await target.begin(SECOND)
+    assert target.keys.in_use == FIRST.fingerprint
+
+    await target.begin(SECOND)
+    assert await content(EncryptedTarget(inner, Keys(SECOND, None)), "file") == b"rows"

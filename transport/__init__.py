@@ -7,6 +7,7 @@
 - wire.py: frames and message classes; mailbox.py: where frames for one actor wait
 - address.py, host_names.py, address_choice.py: addresses, and which one of a host name is connected to
 - own_address.py: the address at which peers reach a server with a wildcard bind
+- address_change.py: whether the host has got another address in place of that address
 - keys.py: the key file, limited keys, the ring of a rotation; key_text.py: a key in a variable
 - spelling.py: the values of settings and variables, as people type them
 - liveness.py: whether the other end is slow or gone

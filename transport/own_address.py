@@ -1,7 +1,6 @@
 """The address at which peers reach a server that listens on every interface (``--bind 0.0.0.0:PORT``).
 
-The kernel's routes say which address it would use towards a peer.  Asking them sends no packet.  A host can also get
-another address while its server runs, as from DHCP, and `await_new_address` notices that.
+The kernel's routes say which address it would use towards a peer.  Asking them sends no packet.
 """
 
 from __future__ import annotations
@@ -10,9 +9,7 @@ import asyncio
 import socket as net
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from errno import EADDRNOTAVAIL
 from ipaddress import ip_address
-from math import inf
 from typing import Final
 
 from transport.address import Address, is_loopback
@@ -22,9 +19,6 @@ from transport.telemetry.logs import logger
 
 PATIENCE_S: Final = 30.0
 """How long a host with several addresses waits for a name of its peers to resolve."""
-GONE_S: Final = 10.0
-"""An address has to be gone for so long before another replaces it, because renewing a DHCP lease can leave a gap."""
-_LOOK_S: Final = 1.0
 _LOOKUP_S: Final = 5.0
 _PAUSE_S: Final = 0.5
 
@@ -79,43 +73,13 @@ async def find_own_address(bind: Address, peers: Sequence[Address], patience_s: 
             lookup.cancel()
 
 
-async def await_new_address(own: Address, bind: Address, peers: Sequence[Address]) -> Address | None:
-    """Wait until this host has got another address in place of `own`. None if `own` is not one that can change.
-
-    An address that the host had all along replaces nothing. For example, Docker's bridge is still there during a gap.
-    """
-    given = [] if own.is_loopback else await _resolved(own, bind)
-    if not (had := [one for one in given if not one.is_loopback and _is_here(one)]):
-        return None
-    loop, wildcard = asyncio.get_running_loop(), Address("::" if had[0].is_ipv6 else "0.0.0.0", own.port)
-    before, gone_at = {*own_hosts(wildcard)}, inf
-    while True:
-        await asyncio.sleep(_LOOK_S)
-        gone_at = inf if any(map(_is_here, had)) else min(gone_at, loop.time())
-        if loop.time() - gone_at < GONE_S or not (gained := {*own_hosts(wildcard)} - before):
-            continue
-        with suppress(OwnAddressError):  # If the routes do not decide, a single new address still does.
-            gained &= {(await find_own_address(wildcard, peers, patience_s=0)).host}
-        if len(gained) == 1 and not any(map(_is_here, had)):
-            return Address(gained.pop(), own.port)
-
-
-def _is_here(address: Address) -> bool:
-    """Whether this host has the address. Any other failure, such as a lack of descriptors, proves nothing."""
-    try:
-        with net.socket(net.AF_INET6 if address.is_ipv6 else net.AF_INET, net.SOCK_DGRAM) as probe:
-            probe.bind((address.host, 0))
-    except OSError as error:
-        return error.errno != EADDRNOTAVAIL
-    return True
-
-
 def _renewed(lookup: asyncio.Task[list[Address]] | None, peer: Address, bind: Address) -> asyncio.Task[list[Address]]:
     """The lookup that is under way, or a new one."""
-    return asyncio.create_task(_resolved(peer, bind)) if lookup is None or lookup.done() else lookup
+    return asyncio.create_task(resolved(peer, bind)) if lookup is None or lookup.done() else lookup
 
 
-async def _resolved(peer: Address, bind: Address) -> list[Address]:
+async def resolved(peer: Address, bind: Address) -> list[Address]:
+    """The addresses of a peer, or none if its name does not resolve."""
     try:
         return await servers_of(peer, bind)
     except OSError:
@@ -124,12 +88,12 @@ async def _resolved(peer: Address, bind: Address) -> list[Address]:
 
 def _towards(targets: Iterable[Address], bind: Address) -> list[str]:
     """This host's addresses among the targets, or else those from which it reaches them."""
-    sources = {target.host: _source(target) for target in targets if bind.is_ipv6 or not target.is_ipv6}
+    sources = {target.host: source_towards(target) for target in targets if bind.is_ipv6 or not target.is_ipv6}
     named = [host for host, source in sources.items() if host == source]
     return _one_family(named or filter(None, sources.values()))
 
 
-def _source(target: Address) -> str:
+def source_towards(target: Address) -> str:
     """The address from which this host reaches another; "" without a route."""
     with suppress(OSError), net.socket(net.AF_INET6 if target.is_ipv6 else net.AF_INET, net.SOCK_DGRAM) as probe:
         probe.connect((target.host, target.port))

@@ -47,13 +47,14 @@ from storage.disk.data_dir import DataDir
 from storage.disk.keyring_file import read_keyring, remove_keyring
 from storage.disk.serf_db import SerfState
 from storage.state_machine import StateMachine
-from transport.address import parse_address
+from transport.address import Address, parse_address
+from transport.address_change import address_changes
 from transport.client.errors import ClientError, NoLeader, Overloaded, Unreachable
 from transport.descriptors import check_descriptors
 from transport.errors import QuorateError
 from transport.keys import ClusterKey, Ring, load_cluster, starting_ring
 from transport.links.links import check_free
-from transport.own_address import OwnAddressError, await_new_address, find_own_address
+from transport.own_address import OwnAddressError, find_own_address
 from transport.protocol import Stale, age_s
 from transport.system import require_posix
 from transport.system.clock import boot_time
@@ -219,24 +220,29 @@ class Node:
 
     async def _follow_address(self) -> None:
         """When the host gets another address, move there. If a setting names the old address, exit instead."""
-        bind, peers = parse_address(self.config.bind), [*map(parse_address, self.config.peers)]
+        bind = parse_address(self.config.bind)
         old = parse_address(self.config.advertised) if bind.is_wildcard else bind
         if bind.is_wildcard and old.is_name:
             return  # The other servers look the name up again.
-        while new := await await_new_address(old, bind, peers):
-            change = f"this host no longer has the address {old.host}, and has {new.host} instead"
+        async for new in address_changes(old, bind, self._peer_addresses, can_move=self._finds_address):
             if not self._finds_address:
                 option = "--advertise" if bind.is_wildcard else "--bind"
                 self._give_up(
-                    f"{change}, so no other server can reach this server. Restart it with the new address in "
-                    f"{option}, or use --bind 0.0.0.0:{bind.port} without --advertise to follow address changes "
-                    "automatically"
+                    f"this host no longer has the address {old.host}, and has {new.host} instead, so no other server "
+                    f"can reach this server. Restart it with the new address in {option}, or use "
+                    f"--bind 0.0.0.0:{bind.port} without --advertise to follow address changes automatically"
                 )
                 return
-            _log.warning("%s: this server is moving to %s", change, new)
+            _log.warning("this host's address has changed from %s: this server is moving to %s", old.host, new)
             self.config, old = evolve(self.config, advertise=str(new)), new
             with suppress(QuorateError):  # The node was stopped, or has given up and said why.
                 await self._restart(lambda _path: None)
+
+    async def _peer_addresses(self) -> list[Address]:
+        known = self.remembered
+        with suppress(ClientError):  # An actor is being restarted.
+            known = [member.address for member in await self.members() if member.status != "left"]
+        return [*map(parse_address, (*self.config.peers, *known))]
 
     async def _run(self, found_cluster: bool) -> None:
         """Make the actors, and start them."""

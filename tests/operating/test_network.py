@@ -98,6 +98,30 @@ def test_a_server_follows_its_hosts_address_or_exits_if_a_setting_names_the_old_
     assert follower.poll() is None
 
 
+@pytest.mark.long
+def test_servers_ignore_a_bridge_follow_a_change_of_all_addresses_and_move_back(hosts, three):
+    """The first host has only the bridge for as long as the other hosts take to move twice."""
+    bound, *moving = three
+    peers, old = [at(host) for host in three], [host.address for host in moving]
+    fixed = start(bound, peers, "--bootstrap-expect=3")
+    for host in moving:
+        start(host, peers, "--bootstrap-expect=3", "--bind=0.0.0.0:7946")
+    all_write(three)
+    for host in three:
+        host.sh("ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0")
+    bound.sh("ip -4 address flush dev eth0; ip route add default dev docker0")
+
+    for addresses in [None, None], old:
+        for host, address in zip(moving, addresses, strict=True):
+            hosts.move(host, address)
+        wait_until("both have moved", lambda: all(f"moving to {at(host)}" in host.log.read_text() for host in moving))
+    all_write(moving)
+    hosts.move(bound, bound.address)
+
+    all_write(three)
+    assert fixed.poll() is None
+
+
 def test_a_server_that_hears_its_leader_is_not_ready_before_it_has_caught_up(three):
     """Otherwise a rolling restart would stop the next server, and writes would wait for this one."""
     first, _, last = three

@@ -15,33 +15,38 @@ _SIOCGIFADDR: Final = 0x8915
 _IFREQ_BYTES: Final = 40
 
 
-def interface_hosts(*, with_ipv6: bool) -> list[str]:
-    """The addresses of IPv4, and those of IPv6 if asked for.  Loopback and link-local ones are among them."""
+def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
+    """The addresses of IPv4, and those of IPv6 if asked for, each with its interface's name if that is known.
+
+    Loopback and link-local addresses are among them.
+    """
     if IS_LINUX:
-        return [*_ipv4_hosts(), *(_ipv6_hosts() if with_ipv6 else ())]
+        return _ipv4_hosts() | (_ipv6_hosts() if with_ipv6 else {})
     try:
         import psutil
     except ImportError:
-        return _named_hosts(with_ipv6=with_ipv6)
+        return dict.fromkeys(_named_hosts(with_ipv6=with_ipv6), "")
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
-    return [one.address for addresses in psutil.net_if_addrs().values() for one in addresses if one.family in families]
+    return {
+        one.address: name for name, found in psutil.net_if_addrs().items() for one in found if one.family in families
+    }
 
 
-def _ipv4_hosts() -> list[str]:
-    hosts = []
+def _ipv4_hosts() -> dict[str, str]:
+    hosts = {}
     with suppress(OSError), net.socket(net.AF_INET, net.SOCK_DGRAM) as probe:
         for _, name in net.if_nameindex():
             with suppress(OSError):  # an interface without an address
                 request = import_module("fcntl").ioctl(probe, _SIOCGIFADDR, name.encode().ljust(_IFREQ_BYTES, b"\0"))
-                hosts.append(net.inet_ntoa(request[20:24]))  # ifr_addr.sin_addr
+                hosts[net.inet_ntoa(request[20:24])] = name  # ifr_addr.sin_addr
     return hosts
 
 
-def _ipv6_hosts() -> list[str]:
+def _ipv6_hosts() -> dict[str, str]:
     with suppress(OSError):
         lines = Path("/proc/net/if_inet6").read_text(encoding="ascii", errors="replace").splitlines()
-        return [str(IPv6Address(int(line.split()[0], 16))) for line in lines]
-    return []
+        return {str(IPv6Address(int(fields[0], 16))): fields[-1] for fields in map(str.split, lines)}
+    return {}
 
 
 def _named_hosts(*, with_ipv6: bool) -> list[str]:

@@ -70,7 +70,7 @@ def for_world(world):
         "actors.server.node.System": _system,
         "actors.server.node.check_free": _nothing,
         "actors.server.node.check_descriptors": _nothing,
-        "actors.server.node.await_new_address": lambda *_: asyncio.sleep(0),
+        "actors.server.node.Node._follow_address": lambda *_: asyncio.sleep(0),
         "actors.server.node.LogTap": _Inert,
         "actors.server.container.ContainerWatch.start": _nothing,
         "actors.raft.memory_guard.memory_use": _nothing,

@@ -8,11 +8,10 @@ import socket
 import pytest
 from attrs import Factory, define
 
-from tests.simulation.life.loops import Time
 from transport import address_choice, own_address
 from transport.address import Address, parse_address
 from transport.address_choice import servers_of
-from transport.own_address import GONE_S, OwnAddressError, await_new_address, find_own_address
+from transport.own_address import OwnAddressError, find_own_address
 
 NAME = Address("app.internal", 7946)
 
@@ -40,7 +39,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     """DNS, routes and interfaces are those of a made-up host."""
     made = Machine()
     monkeypatch.setattr(address_choice, "addresses_of", made.resolve)
-    monkeypatch.setattr(own_address, "_source", made.source)
+    monkeypatch.setattr(own_address, "source_towards", made.source)
     monkeypatch.setattr(own_address, "own_hosts", lambda _bind: made.hosts)
     monkeypatch.setattr(own_address, "_PAUSE_S", 0.001)
     return made
@@ -111,36 +110,3 @@ def test_a_name_gives_the_addresses_at_which_equal_servers_listen(
     machine.answers = [["10.0.0.2", "fd00::2"]]
 
     assert [one.host for one in asyncio.run(servers_of(NAME, Address(bind, 7946)))] == hosts
-
-
-OLD, BRIDGE, NEW = "10.0.0.1", "172.17.0.1", "10.0.0.7"
-LONG_S = 10 * GONE_S
-
-
-@pytest.mark.parametrize(
-    ("history", "moves_to"),
-    [
-        ([([BRIDGE, NEW], LONG_S)], NEW),
-        ([([BRIDGE], LONG_S), ([BRIDGE, NEW], LONG_S)], NEW),
-        ([([BRIDGE, OLD, NEW], LONG_S), ([BRIDGE, NEW], LONG_S)], NEW),
-        ([([BRIDGE, NEW, "10.8.0.1"], LONG_S)], NEW),
-        ([([BRIDGE], LONG_S), ([BRIDGE, OLD], LONG_S)], None),
-        ([([BRIDGE, NEW], GONE_S / 2), ([BRIDGE, OLD], 2)] * 5, None),
-        ([([BRIDGE, OLD, NEW], LONG_S)], None),
-    ],
-    ids=["at once", "after a gap", "with an overlap", "beside a new VPN", "a gap", "short gaps", "a second address"],
-)
-def test_only_a_new_address_replaces_one_that_stays_gone(machine, monkeypatch, history, moves_to):
-    monkeypatch.setattr(own_address, "_is_here", lambda address: address.host in machine.hosts)
-    machine.hosts = [BRIDGE, OLD]
-
-    async def live():
-        peers = [Address("10.0.0.2", 7946)]
-        waiting = asyncio.create_task(await_new_address(Address(OLD, 7946), parse_address("0.0.0.0:7946"), peers))
-        await asyncio.sleep(2)
-        for machine.hosts, seconds in history:
-            await asyncio.sleep(seconds)
-        return waiting.result().host if waiting.done() else waiting.cancel() and None
-
-    with Time(0) as time:
-        assert time.run(live()) == moves_to

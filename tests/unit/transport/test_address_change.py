@@ -1,0 +1,98 @@
+"""A server follows an address that has really changed, and sits out a gap in the network."""
+
+import asyncio
+
+import pytest
+
+from tests.simulation.life.loops import Time
+from transport import address_change
+from transport.address import Address
+from transport.address_change import GONE_S, address_changes
+
+OLD, NEW, FAR, WIFI, BRIDGE, VPN = "10.0.0.1", "10.0.0.7", "10.5.0.1", "10.0.0.9", "172.17.0.1", "10.8.0.1"
+INTERFACES = {OLD: "eth0", NEW: "eth0", FAR: "eth0", WIFI: "wlan0", BRIDGE: "docker0", VPN: "tun0"}
+PEER = "10.0.0.2"
+
+
+@pytest.fixture
+def changes(monkeypatch):
+    """Take a made-up host through lists of addresses, and return where its server goes. The VPN has a default route."""
+
+    def run(*history, first=(OLD,), peers=(PEER,), answered=(OLD, NEW, WIFI), can_move=True, step_s=3 * GONE_S):
+        hosts, found = [*first], []
+
+        def source(target):
+            return next((host for host in hosts if host[:-1] == target.host[:-1]), VPN if VPN in hosts else "")
+
+        async def connects(host, target):
+            return host in hosts and (host in answered or target.host in hosts)
+
+        async def addresses():
+            return [Address(peer, 7946) for peer in peers]
+
+        async def follow():
+            async for new in address_changes(
+                Address(OLD, 7946), Address("0.0.0.0", 7946), addresses, can_move=can_move
+            ):
+                found.append(new.host)
+
+        async def live():
+            following = asyncio.create_task(follow())
+            await asyncio.sleep(2)
+            for hosts[:] in history:
+                await asyncio.sleep(step_s)
+            assert following.cancel()
+
+        monkeypatch.setattr(address_change, "_is_here", hosts.__contains__)
+        monkeypatch.setattr(address_change, "_connects", connects)
+        monkeypatch.setattr(address_change, "source_towards", source)
+        monkeypatch.setattr(address_change, "own_hosts", lambda _bind: hosts)
+        monkeypatch.setattr(address_change, "interface_hosts", lambda **_: {host: INTERFACES[host] for host in hosts})
+        with Time(0) as time:
+            time.run(live())
+        return found
+
+    return run
+
+
+@pytest.mark.parametrize("can_move", [True, False])
+@pytest.mark.parametrize("others", [{}, {"peers": ()}, {"answered": ()}], ids=["peers", "alone", "all at once"])
+@pytest.mark.parametrize(
+    "history",
+    [[[NEW]], [[BRIDGE], [BRIDGE, NEW]], [[OLD, NEW], [NEW]], [[BRIDGE, VPN, NEW]]],
+    ids=["at once", "after a gap", "with an overlap", "beside a new VPN"],
+)
+def test_a_real_change_is_followed(changes, history, others, can_move):
+    assert changes(*history, can_move=can_move, **others) == [NEW]
+
+
+@pytest.mark.parametrize("can_move", [True, False])
+@pytest.mark.parametrize("left", [[], [BRIDGE], [VPN], [BRIDGE, VPN]])
+def test_a_gap_changes_nothing(changes, left, can_move):
+    """One peer has moved to its own bridge, as servers of 0.7.0 do."""
+    assert changes([OLD, *left], left, [OLD, *left], peers=(PEER, BRIDGE), can_move=can_move) == []
+
+
+def test_short_gaps_and_further_addresses_change_nothing(changes):
+    assert changes(*[[NEW], [OLD]] * 5, step_s=GONE_S / 2) == []
+    assert changes([OLD, NEW]) == []
+    assert changes([WIFI], first=(OLD, WIFI)) == []
+
+
+def test_a_server_moves_back_when_its_address_returns(changes):
+    assert changes([WIFI], [WIFI, OLD], [WIFI]) == [WIFI, OLD, WIFI]
+    assert changes([NEW], [WIFI], [WIFI, NEW]) == [NEW, WIFI, NEW]
+
+
+def test_a_server_does_not_leave_its_peers_for_an_old_address(changes):
+    assert changes([WIFI], [WIFI, OLD], answered=(WIFI,)) == [WIFI]
+
+
+def test_a_wrong_move_is_corrected(changes):
+    assert changes([FAR], [FAR, WIFI]) == [FAR, WIFI]
+    assert changes([VPN], [VPN, NEW], peers=()) == [VPN, NEW]
+
+
+@pytest.mark.parametrize("peers", [(), (PEER,)])
+def test_a_server_does_not_exit_for_an_address_that_leads_nowhere(changes, peers):
+    assert changes([FAR], [VPN], [BRIDGE], [OLD], peers=peers, can_move=False) == []

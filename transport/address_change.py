@@ -1,0 +1,152 @@
+"""Notices that a host has got another address while its server runs, as from DHCP.
+
+A host without a carrier loses its address too, and may be left with Docker's bridge or a VPN.  So the mere presence of
+another address proves nothing.  A peer has to answer through it, or it has to be on the old address's interface.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket as net
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from errno import EADDRNOTAVAIL
+from math import inf
+from typing import Final
+
+from transport.address import Address
+from transport.own_address import own_hosts, resolved, source_towards
+from transport.system.interfaces import interface_hosts
+from transport.telemetry.logs import logger
+
+GONE_S: Final = 10.0
+"""An address has to be gone for so long before another replaces it, because renewing a DHCP lease can leave a gap."""
+_LOOK_S: Final = 1.0
+_ANSWER_S: Final = 2.0
+_PROBES_MAX: Final = 32
+
+Peers = Callable[[], Awaitable[Iterable[Address]]]
+
+_log = logger("quorate.node")
+
+
+async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move: bool) -> AsyncIterator[Address]:
+    """Yield each address that takes the place of `own`, and an earlier address again when it returns.
+
+    can_move: whether the caller follows the changes.  Otherwise it exits, which it cannot take back.
+    """
+    given = [] if own.is_loopback else await resolved(own, bind)
+    if not (hosts := [one.host for one in given if not one.is_loopback and _is_here(one.host)]):
+        return  # The address cannot change, or belongs to a router with NAT.
+    moves, loop, gone_at = _Moves(hosts[0], own.port, peers, can_move=can_move), asyncio.get_running_loop(), inf
+    while True:
+        await asyncio.sleep(_LOOK_S)
+        is_here = any(map(_is_here, hosts))
+        if not is_here and gone_at == inf:
+            _log.warning("this host has lost the address %s: waiting until it returns or is replaced", hosts[0])
+        gone_at = inf if is_here else min(gone_at, loop.time())
+        new = await moves.way_back()
+        # After a move the search goes on, because the right address may appear later than a wrong address.
+        if not new and (loop.time() - gone_at >= GONE_S or (is_here and moves.has_moved)):
+            new = await moves.replacement()
+        if new and is_here == any(map(_is_here, hosts)):  # The probes took time.
+            moves.note(new)
+            hosts, gone_at = [new], inf
+            yield Address(new, own.port)
+
+
+class _Moves:
+    """The addresses that a server has used, and the choice of the next address."""
+
+    def __init__(self, host: str, port: int, peers: Peers, *, can_move: bool) -> None:
+        self._used, self._peers, self._can_move = [host], peers, can_move
+        self._wildcard = Address("::" if ":" in host else "0.0.0.0", port)
+        self._at_start = {*own_hosts(self._wildcard)}
+        """These replace nothing.  The set is never renewed, since DHCP may add an address before it removes the old."""
+        self._interface = self._interfaces().get(host, "")
+
+    @property
+    def has_moved(self) -> bool:
+        return len(self._used) > 1
+
+    def note(self, host: str) -> None:
+        if host in self._used:
+            del self._used[self._used.index(host) :]
+        elif self.has_moved and _is_here(self._used[-1]):
+            self._used.pop()  # That address was a wrong choice, so the server must not move back to it.
+        self._used.append(host)
+
+    async def way_back(self) -> str:
+        """An earlier address that has returned, unless the peers answer only through the present address."""
+        *earlier, present = self._used
+        for host in filter(_is_here, earlier):
+            targets = await self._targets()
+            if await _reaches(host, targets) or not await _reaches(present, targets):
+                return host
+        return ""
+
+    async def replacement(self) -> str:
+        """A new address that should take the place of the present address, or ""."""
+        present = self._used[-1]
+        if not (gained := {*own_hosts(self._wildcard)} - self._at_start - {*self._used}):
+            return ""
+        targets = await self._targets()
+        routed = gained & {*map(source_towards, targets or [Address(self._used[0], self._wildcard.port)])}
+        for host in sorted(routed):
+            if await _reaches(host, targets):
+                return "" if await _reaches(present, targets) else host
+        # No peer answers if the server is alone, or if all hosts have got new addresses at once.
+        on_interface = {host for host, name in self._interfaces().items() if name and name == self._interface}
+        if _is_here(present) and (targets or present in on_interface):
+            return ""
+        found = on_interface & routed
+        if self._can_move:
+            found = found or on_interface & gained or (set() if targets else routed)
+        return found.pop() if len(found) == 1 else ""
+
+    def _interfaces(self) -> dict[str, str]:
+        return interface_hosts(with_ipv6=self._wildcard.is_ipv6)
+
+    async def _targets(self) -> list[Address]:
+        """The peers on other hosts.  A peer on this host would answer through any address."""
+
+        async def look_up(peer: Address) -> list[Address]:
+            try:
+                async with asyncio.timeout(_ANSWER_S):
+                    return await resolved(peer, self._wildcard)
+            except TimeoutError:
+                return []
+
+        found = await asyncio.gather(*map(look_up, await self._peers()))
+        unique = dict.fromkeys(one for addresses in found for one in addresses)
+        return [one for one in unique if one.host not in self._used and not _is_here(one.host)][:_PROBES_MAX]
+
+
+async def _reaches(host: str, targets: Sequence[Address]) -> bool:
+    """Whether any of the targets accepts a connection from this address."""
+    return any(await asyncio.gather(*(_connects(host, target) for target in targets)))
+
+
+async def _connects(host: str, target: Address) -> bool:
+    try:
+        with net.socket(_family(host), net.SOCK_STREAM) as probe:
+            probe.setblocking(False)
+            probe.bind((host, 0))
+            async with asyncio.timeout(_ANSWER_S):
+                await asyncio.get_running_loop().sock_connect(probe, (target.host, target.port))
+    except OSError:
+        return False
+    return True
+
+
+def _is_here(host: str) -> bool:
+    """Whether this host has the address. Any other failure, such as a lack of descriptors, proves nothing."""
+    try:
+        with net.socket(_family(host), net.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        return error.errno != EADDRNOTAVAIL
+    return True
+
+
+def _family(host: str) -> net.AddressFamily:
+    return net.AF_INET6 if ":" in host else net.AF_INET

@@ -24,7 +24,7 @@ _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 2.0
 _PROBES_MAX: Final = 32
 
-Peers = Callable[[], Awaitable[Iterable[Address]]]
+Peers = Callable[[], Awaitable[Sequence[Address]]]
 
 _log = logger("quorate.node")
 
@@ -44,7 +44,7 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
         if not is_here and gone_at == inf:
             _log.warning("this host has lost the address %s: waiting until it returns or is replaced", hosts[0])
         gone_at = inf if is_here else min(gone_at, loop.time())
-        new = await moves.way_back()
+        new = await moves.first_route() or await moves.way_back()
         # After a move the search goes on, because the right address may appear later than a wrong address.
         if not new and (loop.time() - gone_at >= GONE_S or (is_here and moves.has_moved)):
             new = await moves.replacement()
@@ -63,17 +63,36 @@ class _Moves:
         self._at_start = {*own_hosts(self._wildcard)}
         """These replace nothing.  The set is never renewed, since DHCP may add an address before it removes the old."""
         self._interface = self._interfaces().get(host, "")
+        self._is_guess = can_move
+        """Whether no route to a peer has confirmed the first address yet."""
 
     @property
     def has_moved(self) -> bool:
         return len(self._used) > 1
 
     def note(self, host: str) -> None:
-        if host in self._used:
+        if self._is_guess and _is_here(self._used[0]):
+            self._at_start.discard(self._used.pop())
+            self._interface = self._interfaces().get(host, "")
+        elif host in self._used:
             del self._used[self._used.index(host) :]
         elif self.has_moved and _is_here(self._used[-1]):
             self._used.pop()  # That address was a wrong choice, so the server must not move back to it.
         self._used.append(host)
+        self._is_guess = False
+
+    async def first_route(self) -> str:
+        """The right address for a server that started before its network, when the host had only a bridge."""
+        if not self._is_guess:
+            return ""
+        sources = {*map(source_towards, await self._addresses())}
+        if self._used[0] in sources or not await self._peers():
+            self._is_guess = False
+            return ""
+        for host in sorted(sources & self._gained()):
+            if await _reaches(host, await self._targets()):
+                return host
+        return ""
 
     async def way_back(self) -> str:
         """An earlier address that has returned, unless the peers answer only through the present address."""
@@ -87,7 +106,7 @@ class _Moves:
     async def replacement(self) -> str:
         """A new address that should take the place of the present address, or ""."""
         present = self._used[-1]
-        if not (gained := {*own_hosts(self._wildcard)} - self._at_start - {*self._used}):
+        if not (gained := self._gained()):
             return ""
         targets = await self._targets()
         routed = gained & {*map(source_towards, targets or [Address(self._used[0], self._wildcard.port)])}
@@ -103,12 +122,18 @@ class _Moves:
             found = found or on_interface & gained or (set() if targets else routed)
         return found.pop() if len(found) == 1 else ""
 
+    def _gained(self) -> set[str]:
+        return {*own_hosts(self._wildcard)} - self._at_start - {*self._used}
+
     def _interfaces(self) -> dict[str, str]:
         return interface_hosts(with_ipv6=self._wildcard.is_ipv6)
 
     async def _targets(self) -> list[Address]:
         """The peers on other hosts.  A peer on this host would answer through any address."""
+        found = await self._addresses()
+        return [one for one in found if one.host not in self._used and not _is_here(one.host)][:_PROBES_MAX]
 
+    async def _addresses(self) -> list[Address]:
         async def look_up(peer: Address) -> list[Address]:
             try:
                 async with asyncio.timeout(_ANSWER_S):
@@ -117,8 +142,7 @@ class _Moves:
                 return []
 
         found = await asyncio.gather(*map(look_up, await self._peers()))
-        unique = dict.fromkeys(one for addresses in found for one in addresses)
-        return [one for one in unique if one.host not in self._used and not _is_here(one.host)][:_PROBES_MAX]
+        return [*dict.fromkeys(one for addresses in found for one in addresses)]
 
 
 async def _reaches(host: str, targets: Sequence[Address]) -> bool:

@@ -32,7 +32,7 @@ def changes(monkeypatch):
 
         async def follow():
             async for new in address_changes(
-                Address(OLD, 7946), Address("0.0.0.0", 7946), addresses, can_move=can_move
+                Address(first[0], 7946), Address("0.0.0.0", 7946), addresses, can_move=can_move
             ):
                 found.append(new.host)
 
@@ -96,3 +96,9 @@ def test_a_wrong_move_is_corrected(changes):
 @pytest.mark.parametrize("peers", [(), (PEER,)])
 def test_a_server_does_not_exit_for_an_address_that_leads_nowhere(changes, peers):
     assert changes([FAR], [VPN], [BRIDGE], [OLD], peers=peers, can_move=False) == []
+
+
+def test_a_server_that_started_before_its_network_leaves_the_bridge_for_good(changes):
+    """Docker translates the bridge's address, so the peers answer that address too."""
+    history = [BRIDGE], [BRIDGE, OLD], [BRIDGE], [BRIDGE, OLD]
+    assert changes(*history, first=(BRIDGE,), answered=(OLD, BRIDGE)) == [OLD]

@@ -208,6 +208,7 @@ class NodeConfig:
         risk: if that majority is still running but can reach neither the backup target nor this server, the old cluster
         and the restored cluster both serve requests.
     ship_every: the number of seconds between uploads of the latest changes.
+    max_level: keep the cluster from rising above this level, so that you can roll an upgrade back. 0 means no limit.
     fault_hooks: cut links and crash actors on request. This is meant for local clusters and tests.
     """
 
@@ -264,6 +265,7 @@ class NodeConfig:
     memory_guard: bool = True
     auto_recover: bool = False
     erase_on_stop: bool = False
+    max_level: int = 0
 
     @property
     def advertised(self) -> str:
@@ -362,6 +364,7 @@ class NodeConfig:
         yield from self._errors_of_voters()
         yield from self._errors_of_limits()
         yield from self._errors_of_backups()
+        yield from self._errors_of_level()
         if not 0 < self.stop_timeout <= STOP_TIMEOUT_MAX_S:
             yield f"--stop-timeout must be above 0 and at most {STOP_TIMEOUT_MAX_S:g} s, not {self.stop_timeout:g}"
         if not self.dead_server_timeout >= 0:
@@ -511,6 +514,20 @@ class NodeConfig:
             yield f"--backup-keep must be at least 1, not {self.backup_keep}"
         if self.backup_retain is not None and not self.backup_retain >= 0:
             yield f"--backup-retain must be 0 or more, not {self.backup_retain:g} s"
+
+    def _errors_of_level(self) -> Iterator[str]:
+        # A level above this release's is valid, because the setting may remain from a later release.
+        if self.max_level and not 2 <= self.max_level < 1000:
+            yield f"--max-level must be from 2 to 999, or 0 for no limit, not {self.max_level}"
+        if not (self.backup_to and self.max_level):
+            return
+        from storage.backup.segments import SHIPS_FROM_LEVEL  # Every command imports this file, and must start quickly.
+
+        if self.max_level < SHIPS_FROM_LEVEL:
+            yield (
+                f"--backup-to needs a --max-level of at least {SHIPS_FROM_LEVEL}, because a cluster below that level "
+                "does not send each write to the backup target"
+            )
 
     def _errors_of_voters(self) -> Iterator[str]:
         if self.max_voters < 1:

@@ -2,7 +2,7 @@
 
 Every server applies the same log and must reach the same state, also while servers of two releases run beside each
 other. So what a release brings that the one before does not know is of a new level. The cluster's level is part of
-the Raft configuration; the leader raises it when every server knows the next one
+the Raft configuration; the leader raises it when every server knows the next one, and no --max-level forbids it
 (actors/raft/core/membership_changes.py). A server that does not know a log's level neither opens that log nor accepts
 its entries.
 
@@ -29,6 +29,9 @@ from typing import Final
 
 LEVEL: Final = 8
 """The highest level that this release knows. Releases 0.1.0 to 0.7.0 know levels 1 to 7."""
+
+HOW_TO_RAISE: Final = "upgrade every server, and lift --max-level (QUORATE_MAX_LEVEL) if you have set it"
+"""The advice in each error about a feature that needs a higher level."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -76,3 +79,8 @@ NEW_AT: Final = {
     8: ("snapshots that hold leases and sessions in pieces",),
 }
 """What users gain with each level, as `status` says it."""
+
+
+def allowed_level(max_level: int, known_level: int = LEVEL) -> int:
+    """The highest level to which a server lets its cluster rise. A `max_level` of 0 sets no limit."""
+    return min(max_level or known_level, known_level)

@@ -176,9 +176,13 @@ def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tu
     for server in servers:
         names.setdefault(server["version"] or "no answer", []).append(server["name"])
     yield "releases", "; ".join(f"{release}: {', '.join(names[release])}" for release in sorted(names))
+    if limits := [f"{server['max_level']} on {server['name']}" for server in servers if server.get("max_level")]:
+        yield "max level", ", ".join(limits)
     if upgrade:
-        awaited = ", ".join(upgrade["waits_for"]) or "the leader"
-        yield "upgrade", f"level {upgrade['level']} is waiting for {awaited}; it adds {', '.join(upgrade['brings'])}"
+        reasons = ["is held back by --max-level (QUORATE_MAX_LEVEL)"] if upgrade.get("held_by") else []
+        if upgrade["waits_for"] or not reasons:
+            reasons.append(f"is waiting for {', '.join(upgrade['waits_for']) or 'the leader'}")
+        yield "upgrade", f"level {upgrade['level']} {' and '.join(reasons)}; it adds {', '.join(upgrade['brings'])}"
 
 
 def _quorum(raft: RaftStatus) -> str:

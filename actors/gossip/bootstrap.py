@@ -49,7 +49,7 @@ from actors.gossip.context import INFO, WARNING
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, MemberRecord, record_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadLease
 from actors.gossip.same_deployment import DeploymentCheck, PeerMatch
-from storage.levels import LEVEL
+from storage.levels import allowed_level
 from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
@@ -211,7 +211,7 @@ class Bootstrap:
             is_answer,
             self._config.app,
             addresses,
-            LEVEL,
+            allowed_level(self._config.max_level),
             name,
             tuple(self._peers),
         )
@@ -445,7 +445,8 @@ class Bootstrap:
         for status in (self._heard[one.id] for one in members if one.id in self._heard):
             self._shared.cluster_name.learn(status.cluster_name)
         # Otherwise the level would rise only once the last founder has answered the leader, after the first calls.
-        level = min([LEVEL, *(self._heard[one.id].level for one in members if one.id != self._shared.roster.own_id)])
+        others = (self._heard[one.id].level for one in members if one.id != self._shared.roster.own_id)
+        level = min([allowed_level(self._config.max_level), *others])
         self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members], level))
 
     def _set(self, now: float) -> list[MemberRecord]:

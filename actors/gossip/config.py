@@ -53,6 +53,7 @@ class GossipConfig:
         leave_timeout_s: how long a leave waits for acknowledgements.
         left_reap_s, failed_reap_s: when a member that left, or failed, is forgotten.
         app: what the state machine is called (actors/app.py); a server with another one is not let in.
+        max_level: the highest level at which this server founds a cluster, or 0 for no limit.
     """
 
     probe_interval_s: float = 1.0
@@ -81,6 +82,7 @@ class GossipConfig:
     left_reap_s: float = 24 * 3600.0
     failed_reap_s: float = 72 * 3600.0
     app: str = ""
+    max_level: int = 0
 
     def suspicion_min_s(self, n: int) -> float:
         """The minimum suspicion timeout in a cluster of n."""

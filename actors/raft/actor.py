@@ -243,6 +243,7 @@ class RaftActor(Actor):
         self._core = RaftCore(
             self._identity.id, loaded, self._timing, self.context.rng, now, incarnation=self.context.incarnation
         )
+        self._core.state.max_level = self._config.max_level
         self._core.changes.wall_us = lambda: time.time_ns() // 1000
         if self._has_target:
             self._core.state.may_serve = self._may_serve
@@ -318,7 +319,8 @@ class RaftActor(Actor):
         state = core.state
         if state.now >= self._headroom.look_at or core.follower.room_bytes < 0:
             self._check_memory()
-        self._identity.level = state.cluster_level
+        if self._identity.level != state.cluster_level:
+            self._note_level(state.cluster_level)
         leadership = state.engine.term, state.leader, core.leader.is_established
         if self._awaiting:
             self._wake(everybody=leadership != self._reported)
@@ -861,6 +863,16 @@ class RaftActor(Actor):
         if fresh_at == -inf or self._core.state.configuration.seal or self._verdict.why_replaced:
             return AGE_UNKNOWN_MS
         return max(0, int((self.context.now() - fresh_at + self._sleeps.since(fresh_at)) * 1000))
+
+    def _note_level(self, level: int) -> None:
+        self._identity.level = level
+        if 0 < self._config.max_level < level:
+            _log.warning(
+                "the cluster has already reached level %d, and --max-level %d cannot lower it. This server works at "
+                "the cluster's level. To go back to an earlier release, restore a backup into a new cluster",
+                level,
+                self._config.max_level,
+            )
 
     def _report(self, leadership: tuple[int, str | None, bool]) -> None:
         """Tell the subscribers that leadership has changed, or say it again to one that has begun anew."""

@@ -7,7 +7,6 @@ from actors.identity import Identity
 from actors.raft.apply.applier import Applier
 from actors.raft.core.configuration import Configuration, Server
 from actors.raft.core.core import RaftCore
-from storage.levels import LEVEL
 
 RESTORING_FROM_LEVEL: Final = 4
 
@@ -24,9 +23,10 @@ def bootstrap_alone(core: RaftCore, identity: Identity, applier: Applier, now: f
     """Start a cluster of one, unless this server has a log."""
     if core.state.is_fresh:
         own = Server(identity.id, identity.name, identity.address, voter=True)
-        core.found(now, Configuration((own,), LEVEL, restoring=has_target))
+        level = core.state.offered_level
+        core.found(now, Configuration((own,), level, restoring=has_target))
         # The first configuration is in no entry yet.  After a restart its level comes with the snapshot.
-        applier.enter(LEVEL)
+        applier.enter(level)
 
 
 def bootstrap(core: RaftCore, identity: Identity, msg: FoundCluster, now: float, *, has_target: bool) -> bool:

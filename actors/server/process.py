@@ -78,7 +78,7 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
 def _shared_options(config: NodeConfig) -> Iterator[str]:
     """Options that have to be the same on all servers of a cluster, where they are not the default."""
     defaults = NodeConfig(data_dir=config.data_dir)
-    of_store = "quota", "compact_after", "history_age", "history_size"
+    of_store = "quota", "compact_after", "history_age", "history_size", "max_level"
     of_backups = "backup_to", "backup_every", "backup_keep", "backup_retain", "ship_every"
     for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", *of_store, *of_backups):
         value = getattr(config, name)

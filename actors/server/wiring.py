@@ -169,7 +169,7 @@ class Wiring:
         return GossipActor(
             context,
             identity=identity,
-            config=evolve(gossip_config(config.timing_profile), app=self.app),
+            config=evolve(gossip_config(config.timing_profile), app=self.app, max_level=config.max_level),
             process=self.process,
             wanted=Wanted(
                 config.peers,

@@ -40,6 +40,7 @@ from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, TIME_LEFT_MAX_MS, is_claim, is_waiting_item
 from storage.kv.state.leases import TTL_MAX_MS
+from storage.levels import HOW_TO_RAISE
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
 from transport.system.clock import boot_time
@@ -68,7 +69,7 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
     if survey.large_key and remote.ask("status").get("level", 1) < STAGING_LEVEL:
         raise BackupError(
             f"the value of {shown(survey.large_key)} is larger than {OLD_VALUE_BYTES_MAX >> 10:,} KiB, which needs a "
-            "cluster at level 3. Upgrade every server and try again; nothing was restored"
+            f"cluster at level 3: {HOW_TO_RAISE}; nothing was restored"
         )
     if survey.has_deadlines:
         check_level(survey, remote.ask("status").get("level", 1))

@@ -28,6 +28,7 @@ from storage.kv.messages.etcd_protocol import (
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Page, encode, list_keys
 from storage.kv.state.records import is_lock
+from storage.levels import HOW_TO_RAISE
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
@@ -67,7 +68,7 @@ def restore_keys(
             if survey.has_queues and status["level"] < _APPENDS_LAST_LEVEL:
                 say(
                     "warning: the cluster is below level 4, so appending to a queue can overwrite its restored "
-                    "items. Upgrade every server before your programs append, or restore with a key file that covers "
+                    f"items. Before your programs append, {HOW_TO_RAISE}. Or restore with a key file that covers "
                     "all keys",
                     err=True,
                 )
@@ -128,7 +129,7 @@ def check_level(survey: Survey, level: int) -> None:
     if survey.has_deadlines and level < DEADLINES_LEVEL:
         raise BackupError(
             "the backup contains rows that expire, or delayed or claimed items, which need a cluster at level "
-            f"{DEADLINES_LEVEL}. Upgrade every server and try again; nothing was restored"
+            f"{DEADLINES_LEVEL}: {HOW_TO_RAISE}; nothing was restored"
         )
 
 

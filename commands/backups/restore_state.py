@@ -12,6 +12,7 @@ from commands.common.remote import Remote
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import STAGING_LEVEL
 from storage.backup.upload import upload_of_state
+from storage.levels import HOW_TO_RAISE
 from transport.util.text import shortened
 
 
@@ -30,8 +31,7 @@ def restore_state(
         cluster.find_others()
         if cluster.ask(current_status).get("level", 1) < STAGING_LEVEL:
             raise BackupError(
-                f"restoring a program's own state needs a cluster at level {STAGING_LEVEL} or higher. Upgrade all "
-                "servers, and check the level with `status`"
+                f"restoring a program's own state needs a cluster at level {STAGING_LEVEL} or higher: {HOW_TO_RAISE}"
             )
         may_replace = replace and (force or status["cluster_id"] in (head.cluster_id, owner))
         if not may_replace:  # also here, so that a mistaken command does not end another restore

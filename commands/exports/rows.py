@@ -18,6 +18,7 @@ from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.stored_shapes import IndexParts, MarkedShape
 from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, IndexPart, tree_of
+from storage.levels import HOW_TO_RAISE
 from transport.errors import QuorateError
 from transport.util.decoding import UNDECODABLE
 
@@ -139,7 +140,7 @@ def check_server(status: dict[str, Any]) -> None:
         raise QuorateError(f"the cluster runs {status['app']}, which has no rows. Use `backup` and `restore` instead")
     if status.get("leader") and status.get("level", 1) < 4:
         raise QuorateError(
-            "this command needs a cluster at level 4 or higher. Upgrade every server, or make a `backup` and export "
+            f"this command needs a cluster at level 4 or higher: {HOW_TO_RAISE}. Or make a `backup` and export "
             "it with --from"
         )
 

@@ -23,6 +23,7 @@ from quorate.replicated.stored_shapes import parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart, definition_in, has_none, table_of
+from storage.levels import HOW_TO_RAISE
 from transport.errors import QuorateError
 
 _HOLDERS: Final = 2
@@ -195,8 +196,8 @@ class UniqueValues:
         else:
             raise QuorateError(
                 f"cannot check for duplicate values, because the servers cannot maintain the index {unique.label} of "
-                f"{unique.index.table}. Finish upgrading the servers, drop another index, or add --not-unique "
-                f"{unique.label}"
+                f"{unique.index.table}. Drop another index, or add --not-unique {unique.label}. If the index needs a "
+                f"higher level, {HOW_TO_RAISE}"
             )
 
     def _copied_holders(self, unique: _Unique, entry: str) -> list[str]:

@@ -28,6 +28,7 @@ from quorate.replicated.transactions.prefetch import Origin, RangeReading
 from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
 from storage.kv.messages.index_entries import has_none
+from storage.levels import HOW_TO_RAISE
 from transport.client.errors import TooLarge
 
 K = TypeVar("K")
@@ -453,10 +454,10 @@ class RunIndex:
                 return False
             raise TooLarge(
                 f"{self.layout.label} cannot enforce uniqueness for {ROWS_READ_MAX:,} rows or more until the cluster "
-                f"is at level {self.layout.definition.level}. Finish upgrading the servers"
+                f"is at level {self.layout.definition.level}: {HOW_TO_RAISE}"
             )
         why = (
-            "until the cluster is at level 5"
+            "until the cluster is at level 5 (see `quorate status` and --max-level)"
             if is_too_new
             else "because the servers cannot index the form in which the value is stored"
         )

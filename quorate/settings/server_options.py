@@ -305,6 +305,14 @@ _OPTIONS: Final[list[click.Parameter]] = [
         f"1/{MEMORY_PER_HISTORY} of the memory limit if that is less]",
     ),
     _option(
+        "--max-level",
+        type=click.IntRange(min=0),
+        metavar="N",
+        help="Keep the cluster from rising above level N, so that you can roll an upgrade of Quorate back. `status` "
+        "shows the present level. Prefer the variable QUORATE_MAX_LEVEL, because releases before 0.8.0 refuse this "
+        "option.  [default: no limit]",
+    ),
+    _option(
         "--snapshot-count",
         type=click.IntRange(min=0),
         metavar="N",

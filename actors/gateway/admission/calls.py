@@ -28,6 +28,7 @@ from storage.envelope import (
     wrap_queries,
 )
 from storage.kv.messages.protocol import is_long
+from storage.levels import HOW_TO_RAISE
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import (
@@ -85,7 +86,7 @@ _NO_LEADER_TEXT: Final = "no leader answered in time"
 _TEXTS: Final[dict[str, str]] = {
     Code.NO_LEADER: f"{_NO_LEADER_TEXT}{NOTHING_CHANGED}",
     Code.OVERLOADED: f"too many requests are in progress{NOTHING_CHANGED}, so try again later",
-    Code.TOO_LARGE: f"a command larger than 1 MiB requires a cluster at level 3: upgrade every server{NOTHING_CHANGED}",
+    Code.TOO_LARGE: f"a command larger than 1 MiB requires a cluster at level 3: {HOW_TO_RAISE}{NOTHING_CHANGED}",
     Code.SESSION_EXPIRED: "the session has expired, so this attempt was not applied",
 }
 

@@ -20,6 +20,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Rights
+from storage.levels import HOW_TO_RAISE
 from transport.protocol import (
     NONCE_BYTES,
     SESSION_OPEN,
@@ -106,8 +107,8 @@ def _limited_parts(
             changed[position] = kv.encode(wrapped)
         elif b"" not in rights.prefixes and not leased_keys(one):
             raise NoLeasesError(
-                f"leases that are limited to prefixes require the key-value store at level {FROM_LEVEL}: upgrade "
-                "every server, or use a token or key file that covers all keys"
+                f"leases that are limited to prefixes require the key-value store at level {FROM_LEVEL}: "
+                f"{HOW_TO_RAISE}. Or use a token or key file that covers all keys"
             )
     return changed
 

@@ -102,6 +102,7 @@ def status_report(
         boot=identity.boot,
         version=__version__,
         known_level=LEVEL,
+        max_level=server.config.max_level or None,
     )
 
 
@@ -112,14 +113,15 @@ def releases_report(raft: RaftStatus, statuses: Mapping[str, ServerStatus]) -> J
     """
     servers = []
     for peer in sorted(raft.peers, key=lambda peer: peer.name):
-        row: Json = {"name": peer.name, "id": peer.id, "version": None, "known_level": None}
+        row: Json = {"name": peer.name, "id": peer.id, "version": None, "known_level": None, "max_level": None}
         if status := statuses.get(peer.id):
-            row |= {"version": status.version, "known_level": status.known_level}
+            row |= {"version": status.version, "known_level": status.known_level, "max_level": status.max_level}
         servers.append(row)
     upgrade = {
         "level": LEVEL,
         "brings": [news for level in range(raft.level, LEVEL) for news in NEW_AT[level + 1]],
         "waits_for": [row["name"] for row in servers if (row["known_level"] or 0) < LEVEL],
+        "held_by": [row["name"] for row in servers if (row["max_level"] or LEVEL) < LEVEL],
     }
     return {"servers": servers, "upgrade": upgrade if servers and raft.level < LEVEL else None}
 

@@ -55,6 +55,7 @@ class ServerStatus(Struct, frozen=True, kw_only=True):
     boot: int = 0
     version: str | None = None
     known_level: int
+    max_level: int | None = None
     ownership: str | None = None
     mark_error: str = ""
     restored: str = ""

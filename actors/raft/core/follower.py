@@ -129,7 +129,7 @@ class Follower:
             state.engine.term,
             round_,
             verified,
-            state.known_level,
+            state.offered_level,
             wants_news=state.now < state.news_wanted_until,
             wants_commits=state.now < state.commits_wanted_until,
             clock=clock,

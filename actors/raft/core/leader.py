@@ -472,13 +472,14 @@ class Leader:
         if level < cluster_level:
             _log.warning(
                 "%s cannot accept log entries, because its release only supports level %d and the cluster is at "
-                "level %d. Start it with the same release as the other servers",
+                "level %d. Start it with the same release as the other servers. If it merely has a lower "
+                "--max-level, it will accept the entries",
                 name,
                 level,
                 cluster_level,
             )
-        elif level < state.known_level:
-            _log.info("the cluster stays at level %d until %s has a newer release", level, name)
+        elif level < state.offered_level:
+            _log.info("the cluster stays at level %d until %s has a newer release or a higher --max-level", level, name)
 
     # --- what it knows --------------------------------------------------------------------------------------------
 

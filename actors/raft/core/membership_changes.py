@@ -13,6 +13,7 @@ The reconciler says which change is wanted; here is whether it may be made now. 
    A lone founder above level 1 says it too: a server that joins later has to apply the whole log at that level.
 5. The cluster's level is part of the configuration, so that no server can come in while it is raised. It is raised as
    soon as every server has said in this leadership that it knows the next one, and never goes back (storage/levels.py).
+   A server with --max-level names no higher level, so a single such server holds the cluster, under any leader.
 6. The entry that brings level 3 seeds the lease ids. After a recovery the first leader begins a new epoch, in the
    place of its no-op: so no command and no linearizable read comes before it. The servers stay the same, as in rule 4.
 """
@@ -62,7 +63,7 @@ class MembershipChanges:
     def awaits_first_level(self) -> bool:
         """Whether a cluster was founded just now, and is about to leave level 1, where all have the same lease ids."""
         state = self._state
-        if state.now >= self._founding_until or not 1 == state.configuration.level < state.known_level:
+        if state.now >= self._founding_until or not 1 == state.configuration.level < state.offered_level:
             return False
         return all(progress.level != 1 for progress in self._leader.progress.values())
 
@@ -81,11 +82,11 @@ class MembershipChanges:
         return ""
 
     def raise_level(self) -> None:
-        """Raise the cluster's level to the highest that every server knows."""
+        """Raise the cluster's level to the highest that every server knows and allows."""
         state = self._state
         if state.configuration.level >= state.known_level:
             return
-        level = min([state.known_level, *(progress.level for progress in self._leader.progress.values())])
+        level = min([state.offered_level, *(progress.level for progress in self._leader.progress.values())])
         if level > state.configuration.level and not self._why_not_now():
             self._append(self._raised(state.configuration.level, level))
             _log.info("the cluster is at level %d from now on, because every server supports that level", level)

@@ -143,7 +143,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
 
     verified: up to here it knows, in this run and term, that its log is the leader's; after a restart less than it has
     acknowledged, and then the leader sends an append for it to compare.
-    level: the highest that it knows (storage/levels.py); the first release knows only level 1, and does not say.
+    level: the highest that it knows and allows (storage/levels.py); 0.1.0 knows only level 1, and does not say.
     wants_news: whether clients there watch, or have read lately; earlier releases do not say.
     wants_commits: whether clients there have made local reads lately; releases before 0.4.0 serve none.
     is_loading: whether it still loads its state; releases before 0.6.0 do not say.

@@ -14,6 +14,7 @@ from actors.raft.core.journal import Journal
 from actors.raft.core.lineage import Lineage
 from actors.raft.core.long_entries import LongEntries
 from storage.disk.raft_messages import SnapshotSave
+from storage.levels import allowed_level
 
 
 @define
@@ -197,6 +198,8 @@ class RaftState:
     """When the event arrived that is being handled, in seconds of a monotonic clock."""
     known_level: int
     """The highest level of a cluster that this release knows (storage/levels.py)."""
+    max_level: int = 0
+    """The operator's limit for the level, or 0."""
     leaders_level: int = 0
     """The level that a leader last named. A server that catches up has not reached it in its own log."""
     snapshot: SnapshotSave | None = None
@@ -256,6 +259,11 @@ class RaftState:
         latest = self.configurations.latest
         is_higher = latest.level > self.leaders_level and (latest.servers or self.leader)
         return latest.level if is_higher else self.leaders_level
+
+    @property
+    def offered_level(self) -> int:
+        """The highest level that this server agrees to. A limit cannot lower the level that the cluster has reached."""
+        return allowed_level(self.max_level and max(self.max_level, self.cluster_level), self.known_level)
 
     @property
     def is_fresh(self) -> bool:

@@ -30,6 +30,7 @@ from quorate.results import result_of
 from quorate.sync_client import AnyClient, SyncClient
 from storage.kv.messages.commit_protocol import Fetched, Unindexed
 from storage.kv.messages.protocol import Failed, decode_result
+from storage.levels import HOW_TO_RAISE
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused, Unreachable
 from transport.frozen_texts import NOT_A_COMMAND
@@ -43,10 +44,7 @@ _FETCH_ANSWERS: Final[Any] = Fetched | Unindexed
 _Request = Callable[..., Any]
 """A call of a client, which takes `timeout_s`."""
 
-NO_DEADLINES: Final = (
-    "Table.add, ttl_s and delay_s need a cluster of level 4, so nothing was written. Upgrade every server, and then "
-    "check the level with `quorate status`"
-)
+NO_DEADLINES: Final = f"Table.add, ttl_s and delay_s need a cluster of level 4, so nothing was written: {HOW_TO_RAISE}"
 
 
 def refuse_in_child(pid: int) -> NoReturn:
@@ -243,7 +241,4 @@ def decoded(result: bytes, kind: Any) -> Any:
         if isinstance(answer, Unindexed):
             raise IndexUnready(answer)
         return answer
-    raise Refused(
-        "replicated classes need a cluster of level 3. Upgrade every server, and then check the level with `quorate "
-        "status`"
-    )
+    raise Refused(f"replicated classes need a cluster of level 3: {HOW_TO_RAISE}")

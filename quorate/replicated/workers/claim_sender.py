@@ -17,6 +17,7 @@ from quorate.results import result_of
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.protocol import encode
+from storage.levels import HOW_TO_RAISE
 from transport import frozen_texts
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
@@ -45,10 +46,7 @@ class ClaimSender:
         """Send a request once. Raises ClientError."""
         answer = await self._client.propose(ForStore(encode(claim)), timeout_s=timeout_s)
         if is_unknown_command(answer):
-            raise Refused(
-                "consume needs a cluster of level 4. Upgrade every server, and then check the level with `quorate "
-                "status`"
-            )
+            raise Refused(f"consume needs a cluster of level 4: {HOW_TO_RAISE}")
         claimed = result_of(answer, Claimed)
         self.last_error = None
         return claimed

@@ -34,6 +34,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import Fetched, Retry, TimedCommit
 from storage.kv.messages.protocol import Changed, Changes, Failed, Watch, encode
 from storage.kv.store import KeyValueStore
+from storage.levels import HOW_TO_RAISE
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger, with_error_texts
@@ -150,10 +151,7 @@ class _ClusterClock:
         # The store knows only the time of its last entry, so an empty commit goes first.
         stamped = await self._client.propose(ForStore(encode(TimedCommit())))
         if is_unknown_command(stamped):
-            raise Refused(
-                "schedule needs a cluster of level 4. Upgrade every server, and then check the level with `quorate "
-                "status`"
-            )
+            raise Refused(f"schedule needs a cluster of level 4: {HOW_TO_RAISE}")
         result_of(stamped, Changed)
         answer = _decode_time(await self._client.read(ForStore(encode(etcd.DeadlinesRequest()))))
         if not isinstance(answer, etcd.DeadlinesResponse) or not answer.wall_ms:

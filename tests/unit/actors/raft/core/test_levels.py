@@ -56,6 +56,33 @@ def test_the_level_waits_for_every_server(caplog: pytest.LogCaptureFixture) -> N
     assert {one.disk.level for one in stage.servers.values()} == {NEXT_LEVEL}
 
 
+@pytest.mark.parametrize("holder", ["s0", "s1", "s3"], ids=["leader", "follower", "standby"])
+def test_one_server_with_a_limit_holds_the_level_until_the_limit_is_lifted(holder):
+    stage = Stage(voters=3, standbys=1)
+    upgrade(stage, *stage.servers)
+    stage[holder].core.state.max_level = LEVEL
+    stage.elect("s0")
+    stage.pass_time(5.0)
+    assert levels(stage) == {LEVEL}
+
+    stage[holder].core.state.max_level = NEXT_LEVEL + 1
+    stage.pass_time(1.0)
+    assert levels(stage) == {NEXT_LEVEL}
+
+
+def test_a_limit_below_the_clusters_level_keeps_no_server_out():
+    stage = raised(strangers=1)
+    upgrade(stage, "s3")
+    for server in stage.servers.values():
+        server.core.state.max_level = LEVEL
+    assert stage.change("s0", "add_standby", "s3") == ""
+    stage.propose("s0")
+    stage.pass_time(2.0)
+
+    assert stage["s3"].values == stage["s0"].values != []
+    assert levels(stage) == {NEXT_LEVEL}
+
+
 def test_an_old_leader_leaves_the_level_alone() -> None:
     """It cannot lead what it does not know."""
     stage = Stage(voters=3)

@@ -1,0 +1,137 @@
+"""With QUORATE_MAX_LEVEL, a cluster stays at its level, so you can roll an upgrade back."""
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from signal import SIGTERM
+from threading import Event
+
+import pytest
+
+from quorate import Refused, SyncClient
+from storage.levels import LEVEL
+from tests.releases.market import Market
+from tests.support.command import typed
+from tests.support.process import end_all
+from tests.support.releases import PREVIOUS, VERSIONS, level_of
+from tests.support.waiting import DEADLINE_S, wait_until
+from transport.version import __version__
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+HELD = level_of(PREVIOUS)
+
+
+@contextmanager
+def calling(cluster, offers):
+    """Add offers, and keys with a lease, in the background. A call that fails is raised at the end."""
+    done = Event()
+
+    def call():
+        with SyncClient(*cluster.addresses, timeout_s=DEADLINE_S) as client, client.lease(600) as lease:
+            market = Market.on(client)
+            while not done.wait(0.02):
+                name = f"Offer {len(offers)}"
+                offers.append(market.offer(name, len(offers)))
+                client.kv.put(name, b"reserved", lease=lease.id)
+                assert client.kv.get(name)
+
+    with ThreadPoolExecutor(1) as pool:
+        calls = pool.submit(call)
+        try:
+            yield calls
+        finally:
+            done.set()
+            calls.result()
+
+
+def assert_holds(cluster, offers, version):
+    assert {(one.status()["version"], one.status()["level"]) for one in cluster.servers} == {(version, HELD)}
+    acknowledged = set(offers)
+    with SyncClient(*cluster.addresses, timeout_s=DEADLINE_S) as client:
+        assert acknowledged <= {key for key, _ in Market.on(client).content()["name"]}
+    cluster.leader().check_replicas_agree()
+
+
+def start_empty(cluster, program):
+    assert not any(end_all(cluster.running, SIGTERM).values())
+    for server in cluster.servers:
+        shutil.rmtree(server.data_dir, ignore_errors=True)
+        server.program = program
+        server.start()
+    cluster.agree()
+    wait_until("all are ready", lambda: all(server.is_ready() for server in cluster.servers))
+
+
+@pytest.mark.long
+def test_three_servers_are_upgraded_and_rolled_back_under_calls(cluster, previous, tmp_path):
+    """First one at a time with their disks, and then all at once through the backup target, as under Compose."""
+    target, offers = tmp_path / "backups", []
+    target.mkdir()
+    for server in [cluster.add() for _ in range(3)]:
+        server.options = (
+            *(f"--peer={address}" for address in cluster.addresses),
+            *("--bootstrap-expect=3", "--snapshot-count=20", f"--backup-to={target}", "--backup-every=5s"),
+        )
+        server.variables["QUORATE_MAX_LEVEL"] = str(HELD)
+    releases = (cluster.program, __version__), (previous, VERSIONS[PREVIOUS])
+    start_empty(cluster, previous)
+
+    with calling(cluster, offers) as calls:
+        for program, version in releases:
+            for server in cluster.servers:
+                assert server.stop() == 0
+                server.program = program
+                server.start()
+                wait_until(f"{server} is ready", server.is_ready)
+                assert not calls.done()
+                applied = server.status()["applied_index"]
+                server.wait_status("it has made a snapshot", lambda now, then=applied: now["snapshot_index"] > then)
+            backups = {*target.glob("*.backup")}
+            wait_until("this release has made a backup", lambda then=backups: {*target.glob("*.backup")} - then)
+            assert_holds(cluster, offers, version)
+
+    for program, version in releases:
+        start_empty(cluster, program)
+        assert_holds(cluster, offers, version)
+
+
+def test_a_limit_holds_through_a_recovery_until_it_is_lifted_and_lowers_nothing(cluster):
+    server = cluster.add()
+
+    def start(max_level):
+        server.variables["QUORATE_MAX_LEVEL"] = max_level
+        server.start()
+        wait_until("it is ready", server.is_ready)
+
+    def offer(name):
+        with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+            Market.on(client).offer(name, 1)
+
+    start("3")
+    with pytest.raises(Refused, match=r"level 4.*QUORATE_MAX_LEVEL"):
+        offer("too early")
+    server.stop()
+    assert typed("recover", "--data-dir", str(server.data_dir), "--yes").code == 0
+    start("3")
+    assert f"level {LEVEL} is held back by --max-level" in server.cli("status").out
+    assert server.status()["level"] == 3
+
+    server.stop()
+    start("")
+    server.wait_status("the level has risen", lambda status: status["level"] == LEVEL)
+    offer("lifted")
+
+    server.stop()
+    start("3")
+    server.wait_log("--max-level 3 cannot lower it")
+    offer("too late to hold")
+
+
+@pytest.mark.parametrize(
+    "options", [["--max-level=1"], ["--max-level=4", "--backup-to={}/backups"]]
+)
+def test_a_limit_that_cannot_work_is_refused(tmp_path, options):
+    done = typed("start", "--data-dir", str(tmp_path / "data"), *(one.format(tmp_path) for one in options))
+    assert done.code != 0
+    assert "--max-level" in done.error

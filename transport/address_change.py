@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket as net
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from errno import EADDRNOTAVAIL
 from math import inf
 from typing import Final

@@ -128,9 +128,7 @@ def test_a_limit_holds_through_a_recovery_until_it_is_lifted_and_lowers_nothing(
     offer("too late to hold")
 
 
-@pytest.mark.parametrize(
-    "options", [["--max-level=1"], ["--max-level=4", "--backup-to={}/backups"]]
-)
+@pytest.mark.parametrize("options", [["--max-level=1"], ["--max-level=4", "--backup-to={}/backups"]])
 def test_a_limit_that_cannot_work_is_refused(tmp_path, options):
     done = typed("start", "--data-dir", str(tmp_path / "data"), *(one.format(tmp_path) for one in options))
     assert done.code != 0

@@ -27,7 +27,7 @@ VALUES = {
     **dict.fromkeys(("backup-key", "old-backup-key"), ("my shop", Path("my shop"))),
     **dict.fromkeys(("tls-cert", "tls-key", "tls-client-ca"), ("a#b.pem", Path("a#b.pem"))),
     **dict.fromkeys(("bootstrap-expect", "monitor-port", "max-voters", "min-voters"), ("7", 7)),
-    **dict.fromkeys(("rate-limit", "snapshot-count", "backup-keep"), ("7", 7)),
+    **dict.fromkeys(("rate-limit", "snapshot-count", "backup-keep", "max-level"), ("7", 7)),
     **dict.fromkeys(("grace", "timeout", "stop-timeout", "backup-every", "ship-every"), ("1hr 30 mins", 5400)),
     **dict.fromkeys(("dead-server-timeout", "compact-after", "history-age", "backup-retain"), ("1w", 604_800)),
     **dict.fromkeys(("quota", "history-size"), ("2 GiB", 2 << 30)),

@@ -1,4 +1,4 @@
-"""What every test shares: Hypothesis without surprises, and a seed that a test prints and can be run again with."""
+"""What every test shares: patient servers, Hypothesis without surprises, and a seed that replays a test."""
 
 from __future__ import annotations
 
@@ -8,20 +8,53 @@ import os
 import secrets
 import signal
 from collections.abc import Generator
+from pathlib import Path
 from zlib import crc32
 
 import pytest
 from hypothesis import settings
 
 from tests.support.launcher import end_launchers
+from tests.support.patient import sitecustomize as patient
+from tests.support.sample import sample
 from transport.telemetry.logs import Rules
 
 LONG_TIMEOUT_S = 1_800
 """Some long tests compute for minutes, and take several times as long on a busy machine."""
 
+PATIENT_FOLDERS = tuple(
+    f"tests/{name}/" for name in ("cluster", "chaos", "buckets", "etcd", "operating", "page", "recipes")
+)
+
 # A test run says the same thing twice: examples are derived from the test itself, and a slow machine is no failure.
 settings.register_profile("quorate", derandomize=True, deadline=None, print_blob=True)
 settings.load_profile("quorate")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add --sample."""
+    parser.addoption("--sample", metavar="KEY", help="run only some cases of each test; KEY decides which")
+
+
+@pytest.hookimpl(trylast=True, specname="pytest_collection_modifyitems")
+def pytest_draw_sample(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Draw the sample last, from the cases that -m and -k have left."""
+    if key := config.getoption("--sample"):
+        kept = sample([item.nodeid for item in items], key)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
+        items[:] = [item for item in items if item.nodeid in kept]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """The servers that a test or its fixtures start are patient, unless the test runs alone."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.nodeid.startswith(PATIENT_FOLDERS) and not item.get_closest_marker("alone"):
+            # It comes last, because Python imports only one sitecustomize, and `make laptops` needs its own.
+            folders = os.environ.get("PYTHONPATH"), str(Path(patient.__file__).parent)
+            patch.setenv("PYTHONPATH", os.pathsep.join(filter(None, folders)))
+            patient.change_this_process(patch)
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

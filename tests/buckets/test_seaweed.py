@@ -121,7 +121,7 @@ def test_a_hanging_bucket_is_shown_and_holds_neither_writes_nor_the_stop(cluster
     try:
         server.put("seat", "Ann")
         assert place in failing(server)
-        wait_until("it is ready all the same", lambda: server.ask("health")["ready"])
+        server.wait_ready()
         assert server.stop() == 74
     finally:
         os.kill(s3.pid, signal.SIGCONT)
@@ -189,11 +189,11 @@ def test_founders_refuse_an_empty_target_beside_another_endpoint_until_it_is_con
         server.kill()
 
     first = started(2, f"{url}&first-start=true")
-    wait_until("it is ready", lambda: first.ask("health")["ready"])
+    first.wait_ready()
     first.put("seat", "Ann")
     assert first.stop() == 0
     second = started(3, url)
-    wait_until("it has restored", lambda: second.ask("health")["ready"])
+    second.wait_ready()
     assert second.get("seat") == b"Ann"
 
 

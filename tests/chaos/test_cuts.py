@@ -6,12 +6,12 @@ import pytest
 
 from tests.chaos.story import chaos
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_the_leader_is_cut_off(cluster: Cluster, seed: int) -> None:
     """A leader without a majority stops serving; the majority elects another; afterwards all are one cluster again."""
     with chaos(cluster, seed) as story:
@@ -29,7 +29,6 @@ def test_the_leader_is_cut_off(cluster: Cluster, seed: int) -> None:
 @pytest.mark.long
 def test_a_follower_is_cut_off(cluster: Cluster, seed: int) -> None:
     """A follower that heard nobody for a while deposes nobody when it hears them again: it asks before it votes."""
-    cluster.program = PATIENT
     with chaos(cluster, seed) as story:
         for _ in story.rounds():
             leader = cluster.leader()
@@ -45,6 +44,7 @@ def test_a_follower_is_cut_off(cluster: Cluster, seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_links_are_cut_one_way(cluster: Cluster, seed: int) -> None:
     """What the leader sends to one server is lost, or what that server sends to it: the cluster serves on."""
     with chaos(cluster, seed) as story:
@@ -61,6 +61,7 @@ def test_links_are_cut_one_way(cluster: Cluster, seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_the_leader_hears_nobody(cluster: Cluster, seed: int) -> None:
     """A leader whom all hear and that hears none gets no majority's answer: it steps down, and another one leads."""
     with chaos(cluster, seed) as story:

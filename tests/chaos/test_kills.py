@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from signal import SIGKILL
+
 import pytest
 
 from tests.chaos.story import chaos
 from tests.support.cluster import Cluster
+from tests.support.fatal_steps import kill_at, killable
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -23,6 +26,7 @@ def test_the_leader_is_killed(cluster: Cluster, seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_the_leader_is_killed_twice_in_a_row(cluster: Cluster, seed: int) -> None:
     """The successor dies too, as soon as the first victim is back: its copy has to be good for the majority."""
     with chaos(cluster, seed) as story:
@@ -53,16 +57,23 @@ def test_a_follower_is_killed(cluster: Cluster, seed: int) -> None:
 
 
 @pytest.mark.long
-def test_a_joiner_comes_while_the_leader_dies(cluster: Cluster, seed: int) -> None:
+@pytest.mark.parametrize("step", ["start", "uncommitted configuration", "joined"])
+def test_a_joiner_comes_while_the_leader_dies(cluster: Cluster, seed: int, step: str) -> None:
     """A fourth server joins at the moment the leader is killed: it becomes a voter of the cluster all the same."""
+    cluster.program = killable()
     with chaos(cluster, seed) as story:
         for _ in story.rounds():
             leader = cluster.leader()
             joiner = cluster.add(join=story.rng.choice(cluster.followers()))
-            joiner.start()
-            if story.rng.random() < 0.5:
-                joiner.wait_log("joined cluster")
-            leader.kill()
+            if step == "uncommitted configuration":
+                kill_at(leader, step)
+                joiner.start()
+                assert leader.wait_exit() == -SIGKILL
+            else:
+                joiner.start()
+                if step == "joined":
+                    joiner.wait_log("joined cluster")
+                leader.kill()
             story.recovered("leader killed while a server joins")
             leader.start()
             cluster.agree()

@@ -13,7 +13,6 @@ from tests.chaos.lifetime.acts import Size, live
 from tests.chaos.lifetime.mutants import MUTANTS, MUTATED, mutated
 from tests.chaos.story import rounds_wanted
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 
 pytestmark = pytest.mark.chaos
 
@@ -24,7 +23,6 @@ LONG = Size(rounds=max(2, rounds_wanted()), restored_servers=3, bulk_keys=VISITS
 @pytest.mark.slow
 async def test_no_program_is_misled(cluster: Cluster, seed: int) -> None:
     """Each act once. Backups are restored into a single server."""
-    cluster.program = PATIENT
     await live(cluster, seed, SHORT)
 
 

@@ -19,6 +19,7 @@ STALE_SECONDS = 1.0
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_what_clients_were_told_is_linearizable(tmp_path: Path, seed: int) -> None:
     """Servers killed, stopped, cut off; actors killed; leads handed over: no read or write tells of it."""
     account = run(Plan(seed, servers=3, seconds=SECONDS, folder=tmp_path / "run"))
@@ -32,6 +33,7 @@ def test_what_clients_were_told_is_linearizable(tmp_path: Path, seed: int) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_stale_reads_are_found_out(tmp_path: Path, seed: int, capsys: pytest.CaptureFixture[str]) -> None:
     """The same story with reads that promise less: it fails, says why, and leaves what one needs to look into it."""
     options = ["--rounds", "1", "--servers", "3", "--seconds", str(STALE_SECONDS), "--reads", "stale", "--no-etcd"]

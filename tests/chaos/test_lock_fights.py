@@ -54,6 +54,7 @@ def test_a_counter_without_a_guard_is_found_out(cluster: Cluster, seed: int, tmp
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_a_fight_under_everything_at_once(cluster: Cluster, seed: int, tmp_path: Path) -> None:
     """Links cut, actors and servers killed, all at once too, leads handed over: no lease ends before its time."""
     cluster.form(3)

@@ -6,12 +6,12 @@ import pytest
 
 from tests.chaos.story import chaos
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_the_leader_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> None:
     """SIGSTOP of the leader: another one takes over, and the old one serves nobody from the past when it goes on."""
     with chaos(cluster, seed) as story:
@@ -35,7 +35,6 @@ def test_the_leader_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> No
 @pytest.mark.long
 def test_a_follower_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> None:
     """SIGSTOP of a follower until the others hold it for failed: no new term, and it catches up when it goes on."""
-    cluster.program = PATIENT
     with chaos(cluster, seed) as story:
         for _ in story.rounds():
             leader = cluster.leader()

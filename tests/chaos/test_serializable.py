@@ -114,6 +114,7 @@ def upgrade(cluster: Cluster, callers: Callers, rng: Random) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("begins_old", [False, True], ids=["new", "upgraded"])
+@pytest.mark.alone
 def test_processes_under_kills_pauses_and_a_restore(
     begins_old: bool, cluster: Cluster, level_3: tuple[str, str], seed: int, tmp_path: Path
 ) -> None:

@@ -63,6 +63,7 @@ def _failed(cluster: Cluster) -> Counter[str]:
 @pytest.mark.long
 @pytest.mark.timeout(900 + 3 * (STALL_S + WHOLE_MAX_S) * rounds_wanted())  # a round has up to three stalls
 @pytest.mark.parametrize("size", SIZES)
+@pytest.mark.alone
 def test_stalls_cost_nobody_its_place(cluster: Cluster, seed: int, size: int) -> None:
     """SIGSTOP of the leader, of a follower and of all at once, under load.
 

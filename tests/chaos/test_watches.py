@@ -34,6 +34,7 @@ def test_watchers_across_leader_kills(cluster: Cluster, seed: int, tmp_path: Pat
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_watchers_across_pauses(cluster: Cluster, seed: int, tmp_path: Path) -> None:
     """SIGSTOP of any server, the leader more often than not: a watcher there is told by another, or later."""
     cluster.form(3)
@@ -53,6 +54,7 @@ def test_watchers_across_pauses(cluster: Cluster, seed: int, tmp_path: Path) -> 
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_watchers_under_everything_at_once(cluster: Cluster, seed: int, tmp_path: Path) -> None:
     """Links cut, actors and servers killed, all at once too, leads handed over, logs cut off behind snapshots."""
     cluster.form(3)

@@ -73,7 +73,7 @@ def lease_at(target: Path) -> OwnershipLease:
 def wait_ready(*servers: Server) -> None:
     """Wait until each of these is ready."""
     for server in servers:
-        wait_until(f"{server} is ready", lambda server=server: server.ask("health")["ready"])
+        server.wait_ready()
 
 
 def wait_alarm(server: Server, text: str) -> None:

@@ -94,7 +94,7 @@ def test_a_failing_target_is_shown_and_the_cluster_goes_on(cluster, folder):
     # A write that was under way fails with other words.
     wait_until("the warning names the cause", lambda: "there is no folder" in failing(server))
     server.put("seat", "Ann")
-    wait_until("it is ready all the same", lambda: server.ask("health")["ready"])
+    server.wait_ready()
     assert server.ask("metrics")["backup_failing"] == [[[], 1]]
     assert "FAILING" in server.cli("status").out
     away.rename(folder)

@@ -9,7 +9,6 @@ import pytest
 from tests.cluster.harness import equals
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
-from tests.support.patient import PATIENT
 from tests.support.releases import LEVEL_3, PREVIOUS, VERSIONS, level_of
 from tests.support.waiting import wait_until
 
@@ -19,7 +18,6 @@ pytestmark = pytest.mark.cluster
 @pytest.mark.slow
 def test_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
     """B1, B2, B7: nothing with two; three voters with the third, one leader; a fourth joins and moves no term."""
-    cluster.program = PATIENT
     first, second, third = equals(cluster, 3)
     first.start()
     second.start()

@@ -55,5 +55,5 @@ def test_a_cluster_starts_stops_in_time_and_comes_back_from_zero(bucket, cluster
     cluster.servers.clear()
     new = cluster.add("--backup-to", bucket.url, index=3)
     new.start()
-    wait_until("it has restored", lambda: new.ask("health")["ready"])
+    new.wait_ready()
     assert new.get("seat") == b"Ann"

@@ -40,7 +40,7 @@ def closed_server(cluster, *options):
     """It is ready, and has two keys."""
     server = cluster.add("--closed", *options)
     server.start()
-    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    server.wait_ready()
     server.put("shop/a", "1")
     server.put("till", "2")
     return server

@@ -43,6 +43,7 @@ def over_http(server: Server, options: str) -> tuple[int, dict[str, object]]:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_a_leader_that_is_cut_off_answers_stale_reads_alone(cluster: Cluster) -> None:
     """From the moment of the cut, before it steps down and after it; what it says of the age goes on growing."""
     cluster.form(3)

@@ -17,7 +17,7 @@ import pytest
 
 from quorate import Replicated, SyncClient, Table, command, delete_instance, list_instances, query
 from tests.support.cluster import Cluster
-from tests.support.killed_in_deletion import kill_below, killable
+from tests.support.fatal_steps import kill_at, killable
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -100,7 +100,7 @@ def test_deleting_a_tenant_causes_no_election_and_fails_no_call(cluster: Cluster
             wait_until("the calls have begun", lambda: written or calls.done())
             before = len(written)
             if kills_leader:
-                kill_below(leader.data_dir, ROWS // 2)
+                kill_at(leader, "unfinished delete", keys_below=ROWS // 2)
             deletion = threads.submit(delete_instance, large)
             if kills_leader:
                 assert leader.wait_exit(PATIENCE_S) == -SIGKILL

@@ -106,7 +106,7 @@ def test_a_server_that_has_what_its_cluster_has_lost(cluster: Cluster) -> None:
     assert cluster.same_state()["k"][0] == NEW.encode()
     wait_until("it is ready", lambda: get(keeper, "/ready")[0] == 200)
     archive.start()
-    wait_until("the archive leads its own cluster", lambda: archive.status()["role"] == "leader")
+    archive.wait_role("leader")
     assert archive.get("k") == LOST.encode(), "what it alone had can still be read"
 
 

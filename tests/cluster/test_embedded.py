@@ -212,7 +212,7 @@ async def test_commands_that_come_while_a_snapshot_is_saved_count_once(tmp_path:
             await node.propose(b"late")
             count += 1
         assert saving.result().code == 0
-        assert await node.read(b"") == b"%d" % count
+        assert await node.read(b"", timeout_s=DEADLINE_S) == b"%d" % count
 
     async with Node(config, machine) as node:
-        assert await node.read(b"") == b"%d" % count
+        assert await node.read(b"", timeout_s=DEADLINE_S) == b"%d" % count

@@ -94,7 +94,7 @@ def started(cluster, *options, program=None):
     server.program = program or server.program
     server.start()
     server.wait_status("it has indexes", lambda status: status["level"] >= 4)
-    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    server.wait_ready()
     return server
 
 

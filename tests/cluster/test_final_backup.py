@@ -152,7 +152,7 @@ def test_a_restart_that_ends_the_quorum_seals_the_cluster_until_it_is_back(clust
 
     start_ready(second)
     third.put("after", "1")
-    wait_until("the new server is let in", lambda: new.ask("health")["ready"])
+    new.wait_ready()
     wait_until("the latest backup is not final", lambda: "final" not in latest(cluster))
     assert third.state().keys() == {"before", "after"}
 
@@ -224,7 +224,7 @@ def test_a_survivor_of_a_sealed_cluster_takes_the_lease_before_any_write(cluster
     survivor.start()
     survivor.wait_log("stays sealed.*no folder")
     away.rename(cluster.folder / "backups")
-    wait_until("it is ready", lambda: survivor.ask("health")["ready"])
+    survivor.wait_ready()
     survivor.put("seat", "ann")
     wait_until("the latest backup is not final", lambda: "final" not in latest(cluster))
 

@@ -197,7 +197,7 @@ def test_clients_made_before_the_fork_serve_everybody(cluster: Cluster) -> None:
     """Each process gets a connection and a session of its own: no command is taken for another's."""
     server = cluster.add()
     server.start()
-    server.wait_status("it leads", lambda said: said["role"] == "leader")
+    server.wait_role("leader")
 
     with running(CLIENTS, "unused", server.port) as program:
         assert program.wait(DEADLINE_S) == 0

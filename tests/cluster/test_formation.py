@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -29,7 +28,6 @@ def test_one_server_is_a_cluster(cluster: Cluster) -> None:
 @pytest.mark.slow
 def test_three_servers_agree(cluster: Cluster) -> None:
     """Each of three lists three alive members and three voters; on a quiet machine 2 s after the last start."""
-    cluster.program = PATIENT
     first, second, third = cluster.add(), cluster.add(), cluster.add()
     first.start()
     cluster.agree([first])

@@ -11,7 +11,6 @@ import pytest
 from storage.kv.messages.protocol import put
 from tests.support.cluster import Cluster
 from tests.support.load import Load
-from tests.support.patient import PATIENT
 from tests.support.server import Server
 from tests.support.small_disk import Way, cramped, full_partition, ways
 from tests.support.verdict import check
@@ -58,7 +57,6 @@ def says_so(server: Server) -> None:
 @first_way
 def test_a_full_leader_hands_over_and_comes_back(cluster: Cluster, way: Way) -> None:
     """Another one leads, nobody calls an election for as long as it is full, and nothing is lost."""
-    cluster.program = PATIENT
     servers = cramped(cluster, 3, way)
     addresses = [server.address for server in servers]
     with Witness(servers) as witness, Load(addresses, seed=1) as load:
@@ -90,7 +88,6 @@ def test_a_full_leader_hands_over_and_comes_back(cluster: Cluster, way: Way) -> 
 @each_way
 def test_a_full_follower_holds_nobody_up(cluster: Cluster, way: Way) -> None:
     """The leader stays, the term stays, writes go on; with room again the follower has everything."""
-    cluster.program = PATIENT
     servers = cramped(cluster, 3, way)
     addresses = [server.address for server in servers]
     with Witness(servers) as witness, Load(addresses, seed=2) as load:

@@ -236,6 +236,7 @@ def test_a_signalled_server_serves_until_its_workers_end(host: Host, config: Nod
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_three_hosts_outlast_a_frozen_program_and_a_killed_one(host: Host, config: NodeConfig, tmp_path: Path) -> None:
     """The first starts alone.  A frozen program causes no election, and a killed one's server hands over."""
     second, third = Host(tmp_path / "second"), Host(tmp_path / "third")

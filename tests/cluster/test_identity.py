@@ -12,7 +12,6 @@ from actors.gossip.members import FLICKER_S
 from quorate import Client, NoLeader, OutcomeUnknown
 from storage.kv.messages.protocol import get
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -22,7 +21,6 @@ pytestmark = pytest.mark.cluster
 @pytest.mark.slow
 def test_a_server_that_moves_keeps_its_vote(cluster: Cluster) -> None:
     """Stopped and started with another --bind: the same member and voter at the new address, and no election."""
-    cluster.program = PATIENT
     cluster.form(3)
     leader = cluster.leader()
     moving = cluster.followers()[0]
@@ -34,7 +32,6 @@ def test_a_server_that_moves_keeps_its_vote(cluster: Cluster) -> None:
 
     moved = Server(cluster.folder, moving.name, cluster.port(5), "--peer", others[0].address)
     moved.data_dir = moving.data_dir
-    moved.program = PATIENT
     cluster.servers[cluster.servers.index(moving)] = moved
     moved.start()
 
@@ -51,7 +48,7 @@ def test_a_server_that_moves_keeps_its_vote(cluster: Cluster) -> None:
         ),
     )
     for server in cluster.servers:
-        assert sorted(member["name"] for member in server.ask("members")) == ["s0", "s1", "s2"]
+        server.wait_members(s0="alive", s1="alive", s2="alive")
     assert (leader.status()["term"], leader.status()["leader"]) == (before["term"], leader.name)
     assert moved.get("meanwhile") == b"written"
 
@@ -77,6 +74,7 @@ def test_a_taken_name_is_refused_and_the_process_ends(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_an_old_process_whose_name_was_given_away_yields(cluster: Cluster) -> None:
     """S4: stopped (SIGSTOP), replaced under its name, and woken: it ends with 1 and says so; the new one stays."""
     cluster.form(3)

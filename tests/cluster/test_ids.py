@@ -7,7 +7,7 @@ import pytest
 from quorate import Replicated, SyncClient, Table, command, delete_instance
 from quorate.replicated import new_keys
 from tests.support.command import typed
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -34,7 +34,7 @@ def test_no_id_is_given_out_twice(cluster, tmp_path, monkeypatch, seed, way):
         monkeypatch.setattr("commands.backups.restore.restore_keys", lambda *_, **__: None)
     rng, server = Random(seed), cluster.add()
     server.start()
-    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    server.wait_ready()
     given, files = {"ann": [], "bob": []}, {"backup": [], "export": []}
 
     def operate(*words):

@@ -48,6 +48,7 @@ def switch(cluster: Cluster, key: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_a_rotation_under_load_loses_no_put_and_causes_no_election(cluster: Cluster, tmp_path: Path) -> None:
     """Every put is acknowledged in time, with the old file and with the new; no election, no false failure."""
     old, new = generate(tmp_path / "old.key"), generate(tmp_path / "new.key")

@@ -101,7 +101,7 @@ def test_an_older_server_refuses_limited_keys_and_the_others_serve_them(
     first, new = cluster.add(), cluster.add()
     first.program = old
     first.start()
-    first.wait_status("it leads", lambda said: said["role"] == "leader")
+    first.wait_role("leader")
     new.start()
     cluster.agree()
     shop = limited(tmp_path / "shop.key", cluster, "write", "shop/")

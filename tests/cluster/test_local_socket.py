@@ -28,7 +28,6 @@ from tests.cluster.harness import generate, lose, recover
 from tests.laptops import harness as laptops
 from tests.support.bank import Bank
 from tests.support.local_reader import LOCAL_READER
-from tests.support.patient import PATIENT
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S, PERIOD_S, wait_until
 from transport.client import local_route, own_server
@@ -230,7 +229,6 @@ def test_a_child_gets_its_own_answers_and_leaves_its_parents_connection_open(sha
 
 def test_a_command_is_applied_once_whatever_becomes_of_the_hosts_server(cluster, monkeypatch):
     """The socket is used again when the server is back."""
-    cluster.program = PATIENT
     own = cluster.form().followers()[0]
 
     def after_its_commit(fail):

@@ -14,7 +14,6 @@ from storage.kv.messages import protocol as kv
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
-from tests.support.patient import PATIENT
 from tests.support.server import Server
 from tests.support.waiting import wait_until
 from transport.protocol import LOCAL
@@ -58,7 +57,6 @@ def filled(client: SyncClient, instance: str) -> Log:
 
 def test_a_long_query_outlasts_its_leader_and_the_history(cluster: Cluster, tmp_path: Path) -> None:
     """It is not started over."""
-    cluster.program = PATIENT  # A second election would take the query to a server that has no view.
     key, visits = start(cluster, tmp_path, 3), list[int]()
     addresses = [server.address for server in cluster.servers]
     with SyncClient(*addresses, key=key, timeout_s=30) as client, ThreadPoolExecutor(1) as pool:

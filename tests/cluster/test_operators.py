@@ -75,7 +75,7 @@ def test_leadership_is_handed_over(shared: Cluster) -> None:
     old = shared.leader()
     target = shared.followers()[0]
     assert target.cli("raft", "transfer", target.name).code == 0
-    wait_until("the target leads", lambda: target.status()["role"] == "leader")
+    target.wait_role("leader")
     shared.agree()
     assert old.cli("raft", "transfer").code == 0
     wait_until("another one leads", lambda: shared.leader() is not target)

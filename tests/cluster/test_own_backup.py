@@ -66,6 +66,7 @@ def test_wrong_backups_are_refused(cluster, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_a_restore_outlives_a_snapshot_and_its_leader(cluster, tmp_path, monkeypatch):
     """The class takes seconds to load the backup, which costs no further election."""
     leader, path = start(cluster, 3), tmp_path / "backup"

@@ -18,7 +18,6 @@ from quorate.replicated.calls import batchers
 from quorate.replicated.following import local_copy
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from transport.client import own_server, quorum_reads, stale_reads
 from transport.client.connection import ClientLink
@@ -111,7 +110,6 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 @pytest.fixture
 def patient(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine does not pass for a silent server, a lost leader or a batch that hangs."""
-    cluster.program = PATIENT
     monkeypatch.setattr(batchers, "LEASE_MAX_S", 20)
     monkeypatch.setattr(own_server, "PATIENCE_S", 20)
     monkeypatch.setattr(quorum_reads, "PATIENCE_S", 20)

@@ -17,7 +17,6 @@ from quorate import Node, NodeConfig
 from storage.kv.messages.protocol import put
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S
 from tests.support.writing import Writing
@@ -71,7 +70,6 @@ class HttpWriters(Writing):
 @pytest.mark.parametrize("stops", [2, pytest.param(10, marks=pytest.mark.long)])
 def test_leaders_that_are_stopped_lose_no_write(cluster: Cluster, stops: int) -> None:
     """They hand over first, and answer what they have taken themselves: not one write ends as unknown."""
-    cluster.program = PATIENT  # An election that a busy machine causes would leave writes unknown.
     cluster.form(3)
     with HttpWriters(cluster.servers) as writers:
         for _ in range(stops):

@@ -66,7 +66,7 @@ def test_every_port_and_the_shipped_tail_have_what_a_follower_has_committed(clus
         cluster.add("--etcd", etcd, "--backup-to", str(target), "--ship-every", "1h").start()
     cluster.agree()
     leader, (beside, other) = cluster.leader(), cluster.followers()
-    wait_until("the cluster serves", lambda: leader.ask("health")["ready"])
+    leader.wait_ready()
     leader.put("k", "first")
     shipped(leader, target)
     readers = [(own_port, leader, ATTESTED), (shipped, leader, target)]

@@ -58,7 +58,7 @@ def test_one_of_three_is_left(cluster: Cluster) -> None:
     third.start()  # on its old data: it is of another cluster, and both say so
     third.wait_log("two clusters never merge")
     survivor.wait_log("two clusters never merge")
-    assert sorted(survivor.status()["voters"]) == ["s0", "s3", "s4"]
+    survivor.wait_voters("s0", "s3", "s4")
 
 
 @pytest.mark.slow

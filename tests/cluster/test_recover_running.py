@@ -22,7 +22,6 @@ from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.guests import APP, Guests
 from tests.support.pages import commands
-from tests.support.patient import PATIENT
 from tests.support.server import HOST, Server
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -79,7 +78,7 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
         assert why in waiting.out + waiting.err
         assert f"s0 at {survivor.address}" in waiting.out + waiting.err
     survivor.wait_status("it explains", lambda status: status["why_no_quorum"].count("replaced by a new server") == 2)
-    assert "recover --address" in survivor.cli("health").out
+    survivor.wait_report("recover --address")
     assert "recover it with --address" in run("recover", "--data-dir", str(survivor.data_dir)).error
     refusal(replaced[0], f"recover --address {survivor.address}")
     for server, why in (replaced[0], "has no data yet"), (survivor, "s1 could not be read: another server"):
@@ -125,7 +124,6 @@ def test_a_living_majority_forbids_it(cluster: Cluster) -> None:
 def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
     """Its last entry was never committed, and is kept.  The other survivor's data is left alone."""
     founder = cluster.add()
-    founder.program = PATIENT  # It leads, and has to accept the last entry after its followers have stopped.
     founder.start()
     cluster.form(3)
     best, (behind, *lost) = cluster.leader(), cluster.followers()

@@ -11,7 +11,7 @@ import pytest
 from storage.disk.data_check import check_files
 from storage.disk.quarantine import begin_quarantine
 from tests.cluster.harness import get
-from tests.support.bad_memory import BAD_MEMORY, FRAGILE, PATIENT_BAD_MEMORY, with_bad_memory_of
+from tests.support.bad_memory import BAD_MEMORY, FRAGILE, with_bad_memory_of
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.pages import commands
@@ -28,7 +28,6 @@ def with_bad_memory(
     release: tuple[str, str] | None = None,
     *,
     options: tuple[str, ...] = (),
-    program: tuple[str, ...] = BAD_MEMORY,
 ) -> Server:
     """Form a cluster, of this or an earlier release, whose founder stores a wrong value; returns that server."""
     cluster.may_differ = True
@@ -36,7 +35,7 @@ def with_bad_memory(
         server = cluster.add(*options)
         server.program = release or server.program
     bad = cluster.servers[0]
-    bad.program = with_bad_memory_of(release) if release else program
+    bad.program = with_bad_memory_of(release) if release else BAD_MEMORY
     for server in cluster.servers:
         server.start()
     for server in cluster.servers:
@@ -69,7 +68,7 @@ def test_a_store_that_differs_is_kept_as_evidence_and_resynced(cluster: Cluster)
     assert "differs from the majority's in the state" in (evidence / "quarantine").read_text()
     assert not check_files(evidence).findings
     assert not (bad.data_dir / "quarantine").exists()
-    assert any(str(evidence) in line for line in bad.ask("health")["warnings"])
+    bad.wait_health("it names the evidence", lambda health: any(str(evidence) in line for line in health["warnings"]))
     assert "quorate_replica_evidence 1" in get(bad, "/metrics")[1]
     wait_until("all agree", lambda: bad.cli("verify").code == 0)
 
@@ -89,7 +88,7 @@ def test_two_servers_that_differ_tell_and_serve_on(cluster: Cluster) -> None:
 @pytest.mark.slow
 def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster, tmp_path: Path) -> None:
     """It came from the damaged leader's snapshot. The doubt is in backups, and outlasts a restart of all."""
-    bad = with_bad_memory(cluster, 2, program=PATIENT_BAD_MEMORY)  # It must still lead when the heir joins.
+    bad = with_bad_memory(cluster, 2)
     good = cluster.servers[1]
     heir = add_from_snapshot(cluster, bad)
     good.wait_status("the heir has a side", lambda said: said["sides"] == [["s0", "s2"], ["s1"]])

@@ -70,7 +70,7 @@ class Accounts(Site, name="site"):
 
 def start(server: Server) -> Server:
     server.start()
-    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    server.wait_ready()
     return server
 
 

@@ -49,7 +49,7 @@ def founder(cluster, target, *options, program=PROGRAM):
 
 
 def wait_ready(server):
-    wait_until(f"{server} is ready", lambda: server.ask("health")["ready"])
+    server.wait_ready()
 
 
 def shipped(server):

@@ -64,9 +64,8 @@ def test_two_clusters_that_meet_say_so_until_the_wrong_one_is_emptied(cluster: C
 
     for server, other in ((named[0], others[0]), (others[0], named[0])):
         server.wait_log("two clusters have met")
-        health = server.cli("health")
+        health = server.wait_report("[-]cluster: ")
         assert health.code == 5
-        assert "[-]cluster: " in health.out
         assert f"belongs to cluster {other.status()['cluster_id']}" in health.out
         # The pause counts against a server's event loop for a moment.
         wait_until("its probe passes", lambda server=server: server.cli("health", "--ready").code == 0)

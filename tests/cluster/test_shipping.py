@@ -25,7 +25,7 @@ def folder(tmp_path):
 
 def start(server):
     server.start()
-    wait_until("it is ready", lambda: server.ask("health")["ready"])
+    server.wait_ready()
     return server
 
 

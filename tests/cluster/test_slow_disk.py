@@ -60,6 +60,7 @@ def hang_in_a_write(server: Server, disk: SlowDisk) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, program: Path) -> None:
     """The others serve, and it catches up when its disk goes on."""
     disks = on_slow_disks(cluster, 3, program)
@@ -81,6 +82,7 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_older", [False, True], ids=["this release", "0.3.0"])
+@pytest.mark.alone
 def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
     cluster: Cluster, program: Path, level_3: tuple[str, str], is_older: bool
 ) -> None:

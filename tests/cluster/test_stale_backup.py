@@ -13,7 +13,6 @@ from storage.backup.file_format import BackupReader
 from tests.support.cluster import Cluster
 from tests.support.command import environment, run
 from tests.support.guests import APP
-from tests.support.patient import PATIENT
 from tests.support.server import Server
 from transport.client.errors import OutcomeUnknown
 
@@ -61,7 +60,6 @@ def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, 
 @pytest.mark.slow
 def test_a_programs_own_state_is_saved_without_its_unapplied_entries(cluster: Cluster, tmp_path: Path) -> None:
     """The leader has stored one more command, and the mark counts it."""
-    cluster.program = PATIENT  # The leader must still lead when the last command arrives.
     for _ in range(2):
         cluster.add(*APP).start()
     cluster.agree()

@@ -38,7 +38,7 @@ def test_health_warns_of_no_tolerance_and_fails_no_probe(cluster: Cluster) -> No
 
     start_ready(third)
     stop([first, second])
-    assert third.status()["voters"] == ["s2"]
+    third.wait_voters("s2")
     wait_until("the warning ends", lambda: third.ask("health")["warnings"] == [])
 
 

@@ -9,7 +9,6 @@ import pytest
 
 from tests.support.command import environment, run
 from tests.support.hosting import HOLD, Host
-from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -96,7 +95,6 @@ def test_both_dangers_are_in_the_log_and_in_health_and_the_server_stays_ready(tm
 
 @pytest.mark.slow
 def test_replicas_without_volumes_start_roll_stop_and_return_without_a_warning(cluster, tmp_path):
-    cluster.program = PATIENT
     (tmp_path / "backups").mkdir()
     options = "--leave-on-stop", "--backup-to", str(tmp_path / "backups"), "--stop-timeout", "60"
 
@@ -124,7 +122,6 @@ def test_replicas_without_volumes_start_roll_stop_and_return_without_a_warning(c
 
 @pytest.mark.slow
 def test_restarts_and_stops_give_no_warning_and_a_later_kill_does(cluster):
-    cluster.program = PATIENT
     start(*(cluster.add("--stop-timeout", "60") for _ in range(3)))
     cluster.agree()
     for server in cluster.servers:

@@ -21,7 +21,7 @@ def test_a_vote_follows_a_new_tag_and_the_cluster_survives_a_zone(cluster: Clust
     spare.start()
     spare.wait_status("it has joined", lambda said: said["standbys"] == [spare.name])
     warning = "would not survive the loss of zone 'a', which has 2 of the 3 votes"
-    wait_until("health warns", lambda: warning in third.cli("health").out)
+    third.wait_report(warning)
 
     spare.cli("tags", "set", "zone=c")
     third.wait_status("the vote has moved", lambda said: len(said["voters"]) == 3 and spare.name in said["voters"])

@@ -9,16 +9,14 @@ import pytest
 
 from tests.etcd.servers import form, real_etcd
 from tests.support.cluster import Cluster
-from tests.support.fixtures import cluster, made, pytest_runtest_makereport
-from tests.support.patient import PATIENT
+from tests.support.fixtures import cluster, made, pytest_runtest_makereport, quick_starts
 
-__all__ = ["cluster", "pytest_runtest_makereport"]
+__all__ = ["cluster", "pytest_runtest_makereport", "quick_starts"]
 
 
 @pytest.fixture
 def three(cluster: Cluster) -> Cluster:
     """Three servers of this test's own, with an empty store."""
-    cluster.program = PATIENT
     return form(cluster)
 
 
@@ -26,7 +24,6 @@ def three(cluster: Cluster) -> Cluster:
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three servers for the tests of one file, which leave them running."""
     for servers in made(tmp_path_factory.mktemp("shared") / "cluster"):
-        servers.program = PATIENT
         yield form(servers)
 
 

@@ -14,7 +14,6 @@ from tests.etcd.servers import PORT_OFFSET, call, endpoint, post, wait_serving
 from tests.etcd.wires import Grpc, Json
 from tests.support.command import environment, run
 from tests.support.fixtures import level_2, made  # noqa: F401
-from tests.support.patient import PATIENT
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -27,7 +26,7 @@ def start(cluster, program=None):
     """One more server, with etcd's API and long election timeouts, because the tests depend on which server leads."""
     port = cluster.port(len(cluster.servers))
     server = cluster.add("--etcd", f"{HOST}:{port + PORT_OFFSET}")
-    server.program = program or PATIENT
+    server.program = program or server.program
     server.start()
     wait_serving(endpoint(server))
     return server

@@ -14,7 +14,6 @@ from tests.etcd.random_requests import Requests
 from tests.etcd.servers import Message, endpoint, form
 from tests.etcd.wires import Grpc, Json
 from tests.support.cluster import Cluster
-from tests.support.patient import PATIENT
 from tests.support.tiny_pages import TINY_PAGES
 
 pytestmark = pytest.mark.etcd
@@ -108,7 +107,7 @@ class Comparison:
 @pytest.fixture(params=[Json, Grpc])
 def comparison(request: pytest.FixtureRequest, cluster: Cluster, etcd: str, seed: int) -> Iterator[Comparison]:
     """Of two empty stores. Behind gRPC, Quorate keeps its keys in pages."""
-    cluster.program = TINY_PAGES if request.param is Grpc else PATIENT
+    cluster.program = TINY_PAGES if request.param is Grpc else cluster.program
     three = form(cluster)
     addresses = [etcd, *map(endpoint, [three.leader(), *three.followers()])]
     with ExitStack() as stack:

@@ -12,7 +12,6 @@ import trustme
 
 from tests.operating.harness import audit, logged
 from tests.support.command import run, typed
-from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from tests.unit.actors.console.telnet import Telnet
 from transport.keys import load
@@ -29,7 +28,7 @@ def test_a_command_is_logged_once_by_the_server_that_takes_it(cluster, tmp_path,
     key, reader, new, backup = (str(tmp_path / name) for name in ("key", "reader", "new", "backup"))
     for arguments in ([key], [new], [reader, "--client-of", key, "--role", "read"]):
         typed("keys", "generate", *arguments)
-    cluster.key, cluster.program = tmp_path / "key", PATIENT
+    cluster.key = tmp_path / "key"
     for _ in range(2):
         cluster.add(*QUIET).start()
     cluster.agree()

@@ -15,7 +15,6 @@ from storage.backup.file_format import BackupReader, BackupWriter
 from storage.kv.messages.protocol import decode_result, list_keys
 from tests.operating.harness import logged
 from tests.support.command import PROGRAM, environment, typed
-from tests.support.patient import PATIENT
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.operating
@@ -89,7 +88,6 @@ def test_a_backup_that_reads_back_wrong_replaces_none(cluster, tmp_path, monkeyp
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_backup_is_of_one_revision_that_the_history_has_lost(cluster, dies):
     """If its server dies, it begins anew at a later revision."""
-    cluster.program = PATIENT
     leader = cluster.form(3 if dies else 1).leader()
     old, new = b"o" * 600_000, b"n" * 600_000
     revision = max(leader.put(key, old) for key in "abcde")

@@ -49,7 +49,7 @@ async def test_a_full_store_refuses_puts_until_keys_are_deleted(cluster):
 
         assert "alarm:NOSPACE" in etcdctl(server, "alarm", "list")
         assert "ALARM" in server.cli("status").out
-        assert "[!]alarm: the store is full" in server.cli("health").out
+        server.wait_report("[!]alarm: the store is full")
         assert "quorate_store_full 1" in http(server, "GET", "/metrics").text
         server.wait_log("alarm: the store is full")
         wait_until("it stays in its balancer", lambda: http(server, "GET", "/ready").status == 200)

@@ -15,7 +15,6 @@ import pytest
 import trustme
 
 from tests.support.command import ROOT, typed
-from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from transport.client.errors import ClientError
 
@@ -188,7 +187,6 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
     certificate.private_key_pem.write_to_path(key)
     token = typed("tokens", "generate", tokens, "--name", "prometheus", "--prefix", "prometheus/").out
     (tmp_path / "quorate.token").write_text(token)
-    cluster.program = PATIENT
     for _ in range(3):
         cluster.add("--tls-cert", cert, "--tls-key", key, "--tls-client-ca", ca, "--http-tokens", tokens).start()
 

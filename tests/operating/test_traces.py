@@ -19,8 +19,8 @@ from google.protobuf.wrappers_pb2 import BytesValue
 from grpclib.client import Channel, UnaryUnaryMethod
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
+from tests.support.cluster import Cluster
 from tests.support.command import ROOT, environment
-from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.operating
@@ -182,7 +182,6 @@ def run_program(cluster, server):
 
 async def test_a_request_is_one_trace_across_servers(collector, cluster):
     """By every way in, also where requests share a batch.  No span has a key or a value."""
-    cluster.program = PATIENT
     for index in range(3):
         cluster.add("--etcd", f"127.0.0.1:{cluster.port(index) + 2}").start()
     cluster.agree()
@@ -234,7 +233,7 @@ def test_the_release_before_works_with_traced_servers_and_clients(collector, clu
     (before,) = cluster.form(1).servers
     run_program(cluster, before)
     collector.wait("thread", "quorate write")
-    cluster.program = PATIENT
+    cluster.program = Cluster.program
     today = cluster.form(1).servers[1]
     collector.wait("PUT /v1/kv/{key}", "gateway write", trace=wait_until("a put", lambda: http_put(today)))
 
@@ -250,7 +249,7 @@ def test_a_leader_of_0_2_0_goes_on_with_a_trace_that_has_a_state(collector, clus
     """It drops the state."""
     cluster.program = level_2
     cluster.form(1)
-    cluster.program = PATIENT
+    cluster.program = Cluster.program
     today = cluster.form(1).servers[1]
     collector.wait("PUT /v1/kv/{key}", "gateway write", "leader write", trace=http_put(today))
 

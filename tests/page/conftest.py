@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.page.browser import Browser
-from tests.support.fixtures import cluster, pytest_runtest_makereport, shared
+from tests.support.fixtures import cluster, pytest_runtest_makereport, quick_starts, shared
 
-__all__ = ["browser", "chromium", "cluster", "pytest_runtest_makereport", "shared"]
+__all__ = ["browser", "chromium", "cluster", "pytest_runtest_makereport", "quick_starts", "shared"]
 
 
 @pytest.fixture(scope="package")

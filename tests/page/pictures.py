@@ -22,7 +22,7 @@ from tests.page.example import Site, fill
 from tests.support.cluster import Cluster
 from tests.support.seaweed import seaweed
 from tests.support.server import Server
-from tests.support.waiting import pass_time, wait_until
+from tests.support.waiting import pass_time
 from transport.errors import QuorateError
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "page"
@@ -98,7 +98,7 @@ def take(browser: Browser, cluster: Cluster, target: str, folder: Path) -> None:
     cluster.agree()
     leader = cluster.leader()
     one, two = cluster.followers()
-    wait_until("the leader has looked for a backup", lambda: leader.ask("health")["ready"])
+    leader.wait_ready()
     with SyncClient(leader.address) as client:
         Site.on(client, "main").send(*["a reminder"] * 12, delay_s=3600)
     load = Load(leader)

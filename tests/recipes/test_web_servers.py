@@ -96,16 +96,6 @@ report()
 SyncClient(os.environ["QUORATE_BIND"], timeout_s=60).kv.put("dropped", "client")
 report()
 """
-# By default a stall of half a second causes an election, and a deposed leader has nothing to hand over.
-# The whole profile "wan" would also make the founding slow.
-PATIENT_SERVERS = """
-import os
-
-if "_QUORATE_SETTINGS" in os.environ:
-    from actors.config import RAFT_TIMING
-
-    RAFT_TIMING["local"] = RAFT_TIMING["wan"]
-"""
 UWSGI = "serve.py --binary-path {python} --http-socket {} --processes 2 --die-on-term --need-app --module"
 
 
@@ -157,12 +147,10 @@ def host(tmp_path: Path) -> Host:
 @pytest.fixture
 def peer(host: Host, tmp_path: Path) -> Iterator[SyncClient]:
     """A client of two more hosts, which found a cluster with the first."""
-    (tmp_path / "sitecustomize.py").write_text(PATIENT_SERVERS)
     others = [Host(tmp_path / name) for name in ("second", "third")]
     peers = " ".join(one.address for one in (host, *others))
     for one in (host, *others):
         one.variables |= {"QUORATE_PEER": peers, "QUORATE_BOOTSTRAP_EXPECT": "3"}
-        one.variables |= {"PYTHONPATH": str(tmp_path)}
     with ExitStack() as stack:
         for one in others:
             stack.enter_context(one.running("-c", HOLD))

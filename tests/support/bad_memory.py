@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import runpy
 import sys
 from pathlib import Path
 from unittest import mock
@@ -14,14 +13,13 @@ from storage.kv.store import Keyspace  # earlier releases have it here too
 FRAGILE = b"fragile"
 BAD_MEMORY = (sys.executable, "-mtests.support.bad_memory")
 """For `Server.program`."""
-PATIENT_BAD_MEMORY = ("env", "IS_PATIENT=1", *BAD_MEMORY)
-"""The same with the timeouts of patient.py, for a server that has to stay the leader on a busy machine."""
 
 
 def with_bad_memory_of(release: tuple[str, str]) -> tuple[str, ...]:
     """The same for an earlier release, given its command line."""
     python, cli = release
-    return "env", f"PYTHONPATH={Path(cli).parent}", python, "-P", __file__
+    folders = filter(None, [str(Path(cli).parent), os.environ.get("PYTHONPATH")])
+    return "env", f"PYTHONPATH={os.pathsep.join(folders)}", python, "-P", __file__
 
 
 _put = Keyspace.put
@@ -33,7 +31,4 @@ def _put_wrongly(keys: Keyspace, revision: int, key: bytes, value: bytes, lease:
 
 if __name__ == "__main__":
     with mock.patch.object(Keyspace, "put", _put_wrongly):
-        if os.environ.get("IS_PATIENT"):
-            runpy.run_module("tests.support.patient", run_name="__main__")
-        else:
-            main()
+        main()

@@ -28,7 +28,7 @@ State = dict[str, tuple[bytes, int]]
 class Cluster:
     """Servers s0, s1, … under `folder`. The first founds the cluster; the others have it as their peer.
 
-    program: what those run that are added from now on (patient.py, few_sessions.py, releases.py).
+    program: what those run that are added from now on (few_sessions.py, releases.py).
     """
 
     server_class = Server

@@ -12,7 +12,6 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.launcher import launching
-from tests.support.patient import PATIENT
 from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, OLDER, PREVIOUS, RELEASE, program_of
 
 MakeCluster = Callable[..., Cluster]
@@ -52,7 +51,6 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     They end with the test file, because idle servers would take processor time from all later tests.
     """
     for cluster in made(tmp_path_factory.mktemp("shared") / "cluster"):
-        cluster.program = PATIENT
         yield cluster.form(3)
 
 

@@ -30,4 +30,4 @@ def _send_late(self, messages):
 
 if __name__ == "__main__":
     with mock.patch.object(RaftActor, "_send", _send_late), mock.patch.object(backend, "CATCH_UP_S", DEADLINE_S):
-        runpy.run_module("tests.support.patient", run_name="__main__")
+        runpy.run_module("cli", run_name="__main__")

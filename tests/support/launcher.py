@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 _ROOT = Path(__file__).resolve().parents[2]
-_PROGRAMS = {(sys.executable, str(_ROOT / "cli.py")), (sys.executable, "-mtests.support.patient")}
+_PROGRAM = (sys.executable, str(_ROOT / "cli.py"))
 _ACTORS = ("backups", "console", "events", "gateway", "http", "keyring", "raft", "reconciler")
 _IMPORTS = (
     *(f"commands.{name}" for name in ("root", "start", "kv", "status")),
@@ -36,12 +36,12 @@ _IMPORTS = (
     "actors.server.process",
     "actors.server.survivor",
     "transport.client.one_server",
-    "unittest.mock",
 )
 """A module that is missing here costs only time: each child imports it."""
 
 _launchers: dict[Connection, subprocess.Popen[bytes]] = {}
-_idle: list[Connection] = []
+_idle: dict[str | None, list[Connection]] = {}
+"""By their PYTHONPATH, which decides whether their servers are patient."""
 _usual: object = None
 """The surroundings in which launchers are used; None while they are off."""
 
@@ -75,7 +75,7 @@ def can_launch(program: Sequence[str], variables: Iterable[str]) -> bool:
     # Other variables may be read while Python starts.
     if not all(name.startswith("QUORATE_") for name in variables):
         return False
-    return _usual is not None and tuple(program) in _PROGRAMS and _surroundings() == _usual
+    return _usual is not None and tuple(program) == _PROGRAM and _surroundings() == _usual
 
 
 def _surroundings() -> object:
@@ -96,8 +96,9 @@ class Launched:
         self._code: int | None = None
         stdout.touch()
         stderr.touch()
+        self._idle = _idle.setdefault(env.get("PYTHONPATH"), [])
         try:
-            self._link = _idle.pop()
+            self._link = self._idle.pop()
         except IndexError:
             self._link = _new_launcher(env)
         self._link.send((self._line[1:], dict(env), stdout, stderr))
@@ -117,7 +118,7 @@ class Launched:
                 self._pid = self._link.recv()
             if self._pid is not None and self._code is None and self._link.poll():
                 self._code = self._link.recv()
-                _idle.append(self._link)
+                self._idle.append(self._link)
             return self._code
 
     def wait(self, timeout: float = math.inf) -> int:
@@ -189,10 +190,7 @@ def _become(line: list[str], env: dict[str, str], *outputs: Path) -> None:
             os.dup2(file.fileno(), number)
     os.environ.update(env)
     sys.argv[:] = line
-    if line[0].startswith("-m"):
-        runpy.run_module(line[0].removeprefix("-m"), run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(line[0], run_name="__main__")
+    runpy.run_path(line[0], run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from cli import main
 from storage.kv.state.sorted_map import Budget, SortedMap
 
 PACKING = (sys.executable, "-mtests.support.packing")
-"""For `Cluster.program`. These servers have the usual timeouts."""
+"""For `Cluster.program`."""
 
 if __name__ == "__main__":
     SortedMap.budget = Budget(2 << 20)

@@ -100,12 +100,50 @@ class Server(Process):
 
     def wait_status(self, what: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Wait until something holds of what this server says of itself; returns what it said."""
+        return self._wait_answer("status", what, holds)
 
-        def seen() -> dict[str, Any] | None:
-            status = self.status(LOOK_TIMEOUT_S)
-            return status if holds(status) else None
+    def wait_health(self, what: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Wait until something holds of this server's health, and return that report."""
+        return self._wait_answer("health", what, holds)
 
-        return wait_until(f"{self}: {what}", seen)
+    def wait_ready(self) -> None:
+        """Wait until this server says that it can serve."""
+        self.wait_health("it is ready", lambda health: health["ready"])
+
+    def wait_report(self, words: str) -> Outcome:
+        """Type `health` until it prints these words, and return how it ended then."""
+        return wait_until(f"{self} reports {words!r}", lambda: words in (said := self.cli("health")).out and said)
+
+    def wait_role(self, role: str) -> dict[str, Any]:
+        """Wait until this server has a role, and return its status."""
+        return self.wait_status(f"its role is {role}", lambda status: status["role"] == role)
+
+    def wait_voters(self, *names: str) -> None:
+        """Wait until exactly these servers vote, as far as this server knows."""
+        self.wait_status(f"the voters are {names}", lambda status: sorted(status["voters"]) == sorted(names))
+
+    def wait_members(self, **statuses: str) -> None:
+        """Wait until this server lists exactly these members, as in `wait_members(s0="alive", s1="failed")`."""
+
+        def are_listed(rows: list[dict[str, Any]]) -> bool:
+            return sorted((row["name"], row["status"]) for row in rows) == sorted(statuses.items())
+
+        self._wait_answer("members", f"the members are {statuses}", are_listed)
+
+    def _wait_answer(self, op: str, what: str, holds: Callable[[Any], bool]) -> Any:
+        answer = None
+
+        def has_come() -> bool:
+            nonlocal answer
+            answer = self.ask(op, timeout_s=LOOK_TIMEOUT_S)
+            return holds(answer)
+
+        try:
+            wait_until(f"{self}: {what}", has_come)
+        except AssertionError as error:
+            error.add_note(f"the last answer to {op} was {answer}")
+            raise
+        return answer
 
     def wait_member(self, other: Server, *statuses: str) -> None:
         """Wait until this server sees another in one of these statuses; "gone" stands for not at all."""

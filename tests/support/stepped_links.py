@@ -21,7 +21,7 @@ from unittest import mock
 from transport.links.dialer import Dialer
 
 STEPPED_LINKS = (sys.executable, "-mtests.support.stepped_links")
-"""For `Cluster.program`. Such servers are patient too."""
+"""For `Cluster.program`."""
 
 _FREE = 0
 _STEPS_MAX = 20
@@ -73,4 +73,4 @@ class Steps:
 if __name__ == "__main__":
     shared = Steps(Path(sys.argv[sys.argv.index("--data-dir") + 1]).parent)
     with mock.patch.object(Dialer, "send", shared.stepped(Dialer.send)):
-        runpy.run_module("tests.support.patient", run_name="__main__")
+        runpy.run_module("cli", run_name="__main__")

@@ -9,7 +9,7 @@ from storage.kv.state import index_maps, keyspace, pages, sorted_map
 from storage.kv.state.sorted_map import Budget, SortedMap
 
 TINY_PAGES = (sys.executable, "-mtests.support.tiny_pages")
-"""For `Cluster.program`: patient servers with such stores."""
+"""For `Cluster.program`: servers with such stores."""
 
 
 def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
@@ -35,4 +35,4 @@ def damage(records: SortedMap) -> None:
 
 if __name__ == "__main__":
     use_tiny_pages(pytest.MonkeyPatch())
-    runpy.run_module("tests.support.patient", run_name="__main__")
+    runpy.run_module("cli", run_name="__main__")

@@ -1,7 +1,4 @@
-"""`python -m tests.chaos.lifetime.mutants`: the command line without one safeguard, so that the story fails.
-
-The servers are patient, as those of the story itself (tests/support/patient.py).
-"""
+"""`python -m tests.chaos.lifetime.mutants`: the command line without one safeguard, so that the story fails."""
 
 from __future__ import annotations
 
@@ -65,4 +62,4 @@ def mutated(name: str) -> Iterator[None]:
 
 if __name__ == "__main__":
     with mutated(os.environ[_VARIABLE]):
-        runpy.run_module("tests.support.patient", run_name="__main__")
+        runpy.run_module("cli", run_name="__main__")

@@ -34,6 +34,11 @@ export PYTHONDONTWRITEBYTECODE :=
 
 # Only the command line sets it: some systems export their host's name as NAME.
 NAME :=
+# Further arguments for pytest, such as --sample=KEY.
+ARGS :=
+# With SIZE=short, a heavy suite runs only the part that scripts/checks.py describes.
+SIZE := full
+if_short = $(if $(filter short,$(SIZE)),$1,$2)
 MAKEFLAGS += --no-print-directory
 # Turns the headings and the targets' comments of this file into a list.
 DESCRIBE := sed -n -e 's/^\#\#@ //p' -e 's/^\([a-z-]*\):[^\#]*\#\# /  \1	/p'
@@ -112,55 +117,62 @@ figures:        ## Measure the published figures again (90 minutes, idle machine
 	test -z "$$failed" || { echo "some benchmarks have failed; to repeat them: make$$failed" >&2; exit 1; }
 
 ##@ Suites that CI runs too
-CI_SUITES := slow page recipes etcd kubernetes buckets replicas operating package laptops workflow
+CI_SUITES := slow alone mutants page recipes etcd kubernetes buckets replicas operating package laptops workflow
 .PHONY: $(CI_SUITES)
 
-slow: $(READY) ## The tests that take too long for make test (20 minutes)
-	@$(RUN) -m pytest -m "slow and not long and not alone" -n $$(($$(nproc) + 1)) --dist worksteal
-	@$(RUN) -m pytest tests/cluster -m alone
+# Many of these tests wait for seconds, and their patient servers do not mind a crowded machine.
+slow: $(READY) ## The tests that take too long for make test (15 minutes)
+	@$(RUN) -m pytest -m "slow and not long and not alone" -n $$((2 * $$(nproc) + 1)) --dist worksteal $(ARGS)
+
+alone: $(READY) ## The tests of elections and failure detection, with the real timeouts, one at a time
+	@$(RUN) -m pytest tests/cluster tests/chaos -m "alone and not long" $(ARGS)
+
+FEW_MUTANTS := acknowledgement_rewinds a_read_is_not_confirmed a_retry_is_applied_again promises_leave_before_the_write founders_ignore_calls
+mutants: $(READY) ## Some mutants of each kind, out of those of make mutate; SIZE=short
+	@$(RUN) -m tests.simulation.mutate $(call if_short,$(FEW_MUTANTS),--slice)
 
 page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
 	@$(RUN) -m tests.page.needs
-	@$(RUN) -m pytest tests/page -m page
+	@$(RUN) -m pytest tests/page -m page $(call if_short,-k "test_use.py or test_states.py or test_classes.py")
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes (Debian: postgresql)
 	@$(RUN) -c 'from bench.needs import postgres_programs; postgres_programs()'
-	@$(RUN) -m pytest tests/recipes -m "recipes and not long" -n auto
+	@$(RUN) -m pytest tests/recipes -m "recipes and not long" -n $$(($$(nproc) + 1)) --dist worksteal $(ARGS)
 
 etcd: $(ETCD_READY) ## etcd's API beside a real etcd, under etcdctl and the suites of its clients (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl
-	@$(RUN) -m pytest tests/etcd -m "etcd and not long" -n 3 --dist loadfile
+	@$(RUN) -m pytest tests/etcd -m "etcd and not long" -n 3 --dist loadfile $(call if_short,-k "test_etcdctl.py or test_grpc.py or test_same_answers.py and not Json")
 
-kubernetes: SIZE = full
 kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, restarts and a restore; SIZE=short (micromamba; Debian: etcd-client)
 	@$(RUN) -m bench.needs etcdctl
 	@$(RUN) -m tests.kubernetes.needs
-	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no
+	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no $(ARGS)
 
 buckets: $(READY) $(WEED) ## Backups to a real S3 server, SeaweedFS (micromamba)
 	@$(RUN) -m pytest tests/buckets -m buckets
 
-replicas: SIZE = full
 replicas: $(READY) $(WEED) ## Identical replicas of the example come and go under bookings; SIZE=short, STAGES="zone zero" (root; micromamba; Debian: iproute2)
 	@$(INSTALL) --editable . --group bookings-tests
 	@$(RUN) -m tests.replicas --size $(SIZE) $(STAGES)
 
 operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-server, etcd-client, nghttp2-client, iproute2, nftables)
-	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
+	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 3 --dist loadfile $(ARGS)
 
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/
-	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package -n 2 --dist worksteal
+	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package $(call if_short,-k "pip-wheel or source_archive",-n 2 --dist worksteal)
 	@$(RUN) -m hatchling build --clean
 
 laptops: $(READY) $(WINDOWS)/.ready ## Clients in a Windows Python under Wine, and all as on macOS (micromamba; Debian: wine, wine64)
 	@$(RUN) -m bench.needs wine
+	@$(RUN) -m pytest tests/laptops -m laptops
+ifneq ($(SIZE),short)
 	@$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin actors commands quorate storage transport cli.py
 	@# Servers do not run on Windows, so only what clients import is checked for it.
 	@$(WINE) -m tests.laptops.client_modules > build/windows/client-modules.txt
 	@$(RUN) -m mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent @build/windows/client-modules.txt
-	@$(RUN) -m pytest tests/laptops -m laptops
 	@PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=darwin $(RUN) -m pytest $(AS_BOTH) $(AS_MACOS)
 	@$(WINE) -m pytest -p no:cacheprovider $(AS_BOTH)
+endif
 
 workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (micromamba)
 	@$(ACTIONLINT) .github/workflows/*.yml
@@ -171,7 +183,8 @@ LONG_SUITES := long long-extras live simulate mutate linearizable chaos platform
 .PHONY: $(LONG_SUITES)
 
 long: $(RECIPES_READY) ## The tests that take too long for CI (80 minutes)
-	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
+	@$(RUN) -m pytest -m "long and not alone" -n $$((2 * $$(nproc) + 1)) --dist worksteal
+	@$(RUN) -m pytest tests/cluster tests/chaos -m "long and alone"
 
 long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long tests that make etcd, operating and recipes leave out (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl

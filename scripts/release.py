@@ -19,6 +19,8 @@ from tempfile import TemporaryDirectory
 
 import click
 
+from scripts.checks import missing_stages
+
 VERSION = "transport/version.py"
 CHANGELOG = "CHANGELOG.md"
 LEVELS = "docs/reference/levels.md"
@@ -37,6 +39,10 @@ def release(root: Path) -> str:
     if git(root, "tag", "--list", tag):
         raise click.ClickException(f"the tag {tag} exists: if it was never pushed, run git tag --delete {tag}")
     with worktree(root) as tree:
+        if missing := missing_stages(root):
+            raise click.ClickException(
+                f"this commit's product code has not passed {', '.join(missing)}: run .ci/run --all, and try again"
+            )
         set_version(tree, version)
         heading = f"## {version}\n\n"
         edit(tree, CHANGELOG, f"{heading}In development.", f"{heading}Released on {datetime.now(UTC):%Y-%m-%d}.")

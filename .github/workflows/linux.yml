@@ -4,7 +4,7 @@ on:
   workflow_call:
     inputs:
       target:
-        description: A target of make. Without one, all that has to pass before a change lands.
+        description: A target of make, or --all. Without one, all that has to pass before a change lands.
         type: string
         default: ""
 
@@ -14,7 +14,7 @@ permissions:
 jobs:
   linux:
     runs-on: ubuntu-24.04
-    # On two cores, .ci/run takes about an hour. GitHub ends any job after 360 minutes.
+    # On two cores, .ci/run takes about half an hour. GitHub ends any job after 360 minutes.
     timeout-minutes: ${{ inputs.target && 350 || 120 }}
     container:
       # The tests compare with Debian's etcd. They make network namespaces, and need a process 1 that reaps orphans.

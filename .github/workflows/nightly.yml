@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [long, long-extras, simulate, mutate, linearizable, replicas, page]
+        target: ["--all", long, long-extras, simulate, mutate, linearizable, replicas]
     uses: ./.github/workflows/linux.yml
     with:
       target: ${{ matrix.target }}

@@ -39,6 +39,8 @@ jobs:
   test:
     needs: build
     uses: ./.github/workflows/linux.yml
+    with:
+      target: --all
 
   package:
     needs: test

@@ -153,6 +153,16 @@ class Trial:
         self.accept_lists(*self.apis)
 
 
+def test_pods_are_scheduled_across_a_killed_leader(store: Store, plane: ControlPlane) -> None:
+    """The part of the trial below that every run of CI can afford."""
+    plane.start()
+    trial = Trial(store, plane)
+    with trial.ledger as ledger, trial.step("pods and a killed leader"):
+        trial.add_pods()
+        trial.kill_leader()
+    ledger.check_watch()
+
+
 def test_the_control_plane_loses_nothing(store: Store, plane: ControlPlane, size, tmp_path: Path) -> None:
     """Only a restore makes running caches list anew."""
     print(f"\nthe logs are in {tmp_path}")

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from click import ClickException
 
-from scripts import release
+from scripts import checks, release
 from scripts.release import CHANGELOG, LEVELS, UPGRADES, VERSION, begin, commit, git, version_of
 from tests.support import releases
 from tests.unit.project.sources import ROOT
@@ -20,21 +20,29 @@ def leave_files(tree, module, *arguments):
         shutil.copytree(tree / "transport", tree / folder)
 
 
+def pass_checks(root):
+    assert not checks.exit_code(checks.run(root, checks.STAGES, is_whole=True))
+
+
 @pytest.fixture
 def root(tmp_path, monkeypatch):
     """It has 9.9.0 in development, whether Quorate's own checkout is a release or not."""
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
     monkeypatch.setattr(release, "run", leave_files)
+    monkeypatch.setattr(checks, "STAGES", [checks.Stage("test")])
     root = tmp_path / "checkout"
     for file in (CHANGELOG, LEVELS, UPGRADES, VERSION, ".gitignore"):
         (root / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / file, root / file)
+    (root / "Makefile").write_text("test:\n")
     for line in ("init", "config user.name test", "config user.email test@example.org"):
         git(root, *line.split())
     commit(root, "Sources", "")
     if ".dev" in version_of(root):
+        pass_checks(root)
         release.release(root)
     begin(root, "9.9.0")
+    pass_checks(root)
     return root
 
 
@@ -79,6 +87,13 @@ def test_a_refusal_or_a_failure_leaves_nothing_to_undo(root, monkeypatch):
     (root / "notes").touch()
     assert_fails("notes is not committed")
     (root / "notes").unlink()
+
+    (root / "transport/new").touch()
+    commit(root, "Change the product", "")
+    assert_fails("has not passed test: run .ci/run --all")
+    pass_checks(root)
+    (root / "docs/new").touch()
+    commit(root, "Change only the manual, which needs no new run", "")
 
     git(root, "tag", "v9.9.0")
     assert_fails("the tag v9.9.0 exists")

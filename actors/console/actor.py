@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from actors.console.commands import NodeMonitor
 
 
-START_TIMEOUT_S = 10.0
+START_TIMEOUT_S = 25.0
+"""An overloaded machine can need over ten seconds to import aiomonitor, and a failed start ends the server."""
 OPERATION_TIMEOUT_S = 2.0
 
 T = TypeVar("T")

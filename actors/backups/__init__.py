@@ -13,6 +13,7 @@
 - lease_io.py, lease_report.py: its reads and puts, and what people are told of it
 - expiry.py: what a server has seen of it, across its restarts
 - remainder.py: what a server without a quorum ships; auto_recovery.py: when it may give up its copy
+- uncommitted.py: how such a server ships the entries that it has only stored
 - key_actor.py: putting a backup key into use
 - founding.py: founders restore the latest backup
 - messages.py, lease_messages.py: what the actors are asked

@@ -7,12 +7,14 @@ cluster, as they do after the loss of all servers. The survivor gives up its vot
 2. The target has everything that it has applied (remainder.py).
 3. The servers that answer show no majority, none of them must keep its data, and none is paused.
 4. The servers that answer can found a cluster (`_why_no_founders`).
-5. The ownership lease is free, and the missing voters have had time to restart (`_why_too_early`).
+5. The ownership lease is free, and the missing voters were replaced or have left the DNS name (`_why_too_early`). Time
+   alone proves nothing, because a majority behind a partition can serve for any length of time.
 6. A trial restore has reached its last write.
-7. It has neither voted nor stored an entry meanwhile (actors/server/survivor.py).
+7. The target has the entries that it has only stored (uncommitted.py). The latest log goes first (`_why_not_next`).
+8. It has neither voted nor stored an entry meanwhile (actors/server/survivor.py).
 
-One of several survivors may be late. If a successor has already restored everything that the late survivor has applied,
-rules 3 to 5 do not apply, and the survivor only waits until the successor has a quorum (`_why_not_join`).
+Survivors may be late, and so may a whole majority. If a successor already has every write in a late server's log, rules
+3 to 5 do not apply, and the server only waits until the successor has a quorum (`_why_not_join`).
 """
 
 from __future__ import annotations
@@ -29,9 +31,9 @@ if TYPE_CHECKING:
 
 RESTART_S: Final = {"local": 25.0, "lan": 120.0, "wan": 120.0}
 """How long a survivor waits for voters that nobody has replaced and that have left the DNS name, by timing profile."""
-LISTED_FACTOR: Final = 5
-"""The wait is this many times longer for voters that the peers may still lead to, because those may be rebooting."""
 _TELLS_SETTINGS_FROM_LEVEL: Final = 7
+_NEEDS_EVIDENCE_FROM_LEVEL: Final = 8
+STILL_LISTED: Final = "the missing voters may only be restarting or cut off, because --peer may still lead to them"
 
 
 def why_never(config: NodeConfig, app: str) -> str:
@@ -50,13 +52,15 @@ def why_stay(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
     if prospect.why_needed:
         return prospect.why_needed
     if prospect.has_successor:
-        return _why_not_join(evidence)
+        # A majority first elects a leader, because only then does each of its servers know what the others have.
+        return ("" if evidence.own.quorum else why_majority_runs(evidence)) or _why_not_join(evidence)
     return (
         _why_alive(evidence)
         or why_in_doubt(evidence)
         or _why_others_stay(evidence.own, _others(evidence))
         or _why_no_founders(evidence)
         or _why_too_early(prospect, evidence, restart_s)
+        or _why_not_next(evidence)
     )
 
 
@@ -67,7 +71,7 @@ def way_out(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
     """
     own, others = evidence.own, _others(evidence)
     lasting = [one for one in others if one.auto_recover_blocked or not one.auto_recover_fault]
-    is_overdue = prospect.silent_s >= restart_s and _why_no_founders(evidence)
+    is_overdue = prospect.silent_s >= restart_s and (_why_no_founders(evidence) or _may_be_cut_off(evidence))
     if prospect.has_successor or _why_alive(evidence):
         return ""
     if not (prospect.is_blocked or _why_others_stay(own, lasting) or is_overdue):
@@ -75,6 +79,12 @@ def way_out(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
     survivors = [own, *(one for one in others if one.is_survivor)]
     best = max(survivors, key=lambda one: (one.last_term or 0, one.last_index, one.id))
     return f"recover --address {escaped(best.address)}"
+
+
+def objection(prospect: Prospect, evidence: Evidence) -> str:
+    """A fault to report to survivors of 0.7.0, or "". Without one, they give up listed voters after ten minutes."""
+    has_earlier = any(one.is_survivor and one.known_level < _NEEDS_EVIDENCE_FROM_LEVEL for one in _others(evidence))
+    return STILL_LISTED if has_earlier and not prospect.has_successor and _may_be_cut_off(evidence) else ""
 
 
 def _others(evidence: Evidence) -> list[Standing]:
@@ -115,6 +125,13 @@ def _why_others_stay(own: Standing, others: list[Standing]) -> str:
             return f"{one.node} runs without --backup-to, or runs a release that cannot restore shipped changes"
         if one.known_level < own.level:
             return f"{one.node} runs a release that does not support level {own.level}"
+    return ""
+
+
+def _why_not_next(evidence: Evidence) -> str:
+    for one in _others(evidence):
+        if one.is_survivor and one.is_ahead_of(evidence.own) and one.commit_index < one.last_index:
+            return f"{one.node} has a later log, and has to ship its last entries first"
     return ""
 
 
@@ -188,15 +205,21 @@ def _goes_by_name(server: Standing, evidence: Evidence) -> bool:
 
 
 def _why_too_early(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
-    """The less evidence there is that the platform has given the missing voters up, the longer a survivor waits."""
+    """A survivor needs evidence that the platform has given the missing voters up."""
     if lacking := _lacking_replacements(evidence):
-        wait_s = restart_s if _have_left_the_name(evidence) else LISTED_FACTOR * restart_s
-        if prospect.silent_s < wait_s:
+        more = counted(lacking, "more empty server")
+        if _may_be_cut_off(evidence):
+            return f"{STILL_LISTED}. Bring them back, or replace them by starting {more}"
+        if min(prospect.silent_s, evidence.listed_s_ago) < restart_s:
             return (
-                f"the missing voters may only be restarting, so they have {wait_s:g} s to return. If they are lost, "
-                f"you can shorten the wait by starting {counted(lacking, 'more empty server')}"
+                f"the missing voters may only be restarting, so they have {restart_s:g} s to return. If they are "
+                f"lost, you can shorten the wait by starting {more}"
             )
     return "" if prospect.is_free else "the ownership lease has not expired yet"
+
+
+def _may_be_cut_off(evidence: Evidence) -> bool:
+    return bool(_lacking_replacements(evidence)) and not _have_left_the_name(evidence)
 
 
 def _lacking_replacements(evidence: Evidence) -> int:
@@ -211,11 +234,24 @@ def _lacking_replacements(evidence: Evidence) -> int:
 
 
 def _have_left_the_name(evidence: Evidence) -> bool:
-    """Whether DNS lists too few voters for a quorum. Only a name that lists this server says anything about them."""
+    """Whether DNS lists too few voters for a quorum.
+
+    Only a name that lists this server and another one says anything about them. A list of hosts may just be outdated,
+    and a name whose lookup has failed may still have the voters.
+    """
+    own = evidence.own
+    names = [{*evidence.given.get(peer, ())} for peer in own.peer_options]
+    has_name = any(name & {own.address, *evidence.own_addresses} and name & evidence.answers.keys() for name in names)
+    return has_name and evidence.unresolved.isdisjoint(own.peer_options) and not is_quorum_listed(evidence)
+
+
+def is_quorum_listed(evidence: Evidence) -> bool:
+    """Whether a majority of the voters answers, or may be at a silent address to which this server's peers lead."""
     own, listed = evidence.own, _listed(evidence.own, evidence)
-    if not (_goes_by_name(own, evidence) and own.address in listed):
-        return False
+    silent = listed - {own.address, *evidence.own_addresses, *evidence.answers}
     voters = [peer for peer in evidence.peers if peer.voter]
     answering = {own.id, *(one.id for one in _others(evidence))}
-    expected = [peer for peer in voters if peer.id in answering or peer.address in listed - evidence.answers.keys()]
-    return 2 * len(expected) <= len(voters)
+    missing = [peer for peer in voters if peer.id not in answering]
+    # If the servers advertise other addresses than DNS gives, such as host names, any silent address may be a voter's.
+    expected = sum(peer.address in silent for peer in missing) if own.address in listed else len(silent)
+    return 2 * (len(voters) - len(missing) + expected) > len(voters)

@@ -21,7 +21,7 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.lease import NAME, Claimant, LeaseRefusedError, MustWaitError, how_to_skip, with_previous_owners
+from actors.backups.lease import NAME, Claimant, LeaseRefusedError, MustWaitError, how_to_skip, with_source
 from actors.backups.lease_messages import LeaseStatus
 from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.backups.spool import scratch_in
@@ -33,7 +33,7 @@ from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
-from storage.backup.segments import FOLDER, Frame, Segment, part_name
+from storage.backup.segments import FOLDER, Frame, Segment, Uncommitted, part_name
 from storage.backup.staging import BUILD_LEVEL, Abort, Build, Commit, Step, StorePlan, UploadPart, UploadProgress
 from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
@@ -73,6 +73,7 @@ class Restored:
     status: LeaseStatus
     takeover: Segment | None
     source: dict[str, int | None]
+    uncommitted: Uncommitted | None = None
 
 
 class Restorer:
@@ -110,7 +111,7 @@ class Restorer:
             time_of_day=time_of_day,
         )
         restored = evolve(me, restored=backups[-1].name if backups else "")
-        await self._lease.claim(restored, lambda lease, _: with_previous_owners(lease, done.source))
+        await self._lease.claim(restored, lambda lease, _: with_source(lease, done.source, done.uncommitted))
         if me.ships and done.takeover and not await self._lease.retry(partial(self._fence, done.takeover)):
             _log.info("the log at %s grew during the restore, so the restore is starting over", self._target)
             return None
@@ -181,7 +182,7 @@ async def restore_latest(
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
     takeover = _takeover(me, found, revision_after(done.begin.plan), time_of_day()) if done.begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
-    return Restored(_status(found, checked, shown, has_ended=has_ended), takeover, source)
+    return Restored(_status(found, checked, shown, has_ended=has_ended), takeover, source, found.walk.uncommitted)
 
 
 def how_to_repair(error: BrokenLogError) -> str:

@@ -42,6 +42,7 @@ from actors.gossip.member import NAME_CHARS_MAX
 from actors.origin import TERMS, descends, have_one_origin
 from actors.verdict import Succession
 from storage.backup.catalog import LEASE_NAME, Backup, next_number
+from storage.backup.segments import Uncommitted
 from transport.address import parse_address
 from transport.util.text import counted, escaped, shortened
 
@@ -77,6 +78,8 @@ class OwnershipLease(Struct, frozen=True):
     expiry_s: the owner's, if it is known.  Its verdicts rely on that, so a watcher of a faster profile waits as long.
     previous_owners: the ids of the latest owners before, each with the revision of it that was restored, if that is
         known.
+    uncommitted: for some previous owners, the writes that were restored beyond that revision. A leader of 0.7.0 drops
+        this field, and returning servers that have those writes then keep their data.
     """
 
     cluster_id: str
@@ -101,6 +104,7 @@ class OwnershipLease(Struct, frozen=True):
     leaderless_s: float = 0.0
     previous_owners: dict[str, int | None] = msgspec.field(default_factory=dict, name="formers")
     expiry_s: float = 0.0
+    uncommitted: dict[str, Uncommitted] | UnsetType = UNSET
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
@@ -262,6 +266,8 @@ def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, loca
     restored = lease.previous_owners.get(me.cluster_id)
     if restored is None:
         lacks = "may be missing its last writes"
+    elif me.cluster_id in (lease.uncommitted or {}):
+        lacks = f"may be missing writes after revision {restored}"
     elif revision is None or revision - restored > COUNTED_MAX:
         lacks = f"is missing any writes after revision {restored}"
     else:
@@ -361,6 +367,14 @@ def with_previous_owners(lease: OwnershipLease, previous_owners: dict[str, int |
     return replace(
         lease, previous_owners=dict([*(lease.previous_owners | previous_owners).items()][-PREVIOUS_OWNERS_MAX:])
     )
+
+
+def with_source(lease: OwnershipLease, source: dict[str, int | None], tail: Uncommitted | None) -> OwnershipLease:
+    """Record what founders have restored. source: as `previous_owners`. tail: the part of it that was uncommitted."""
+    lease = with_previous_owners(lease, dict.fromkeys(source, tail.after) if tail else source)
+    others = lease.previous_owners.keys() - source.keys()
+    kept = {owner: its for owner, its in (lease.uncommitted or {}).items() if owner in others}
+    return replace(lease, uncommitted=kept | (dict.fromkeys(source, tail) if tail else {}) or UNSET)
 
 
 def numbered(lease: OwnershipLease, backups: Sequence[Backup]) -> OwnershipLease:

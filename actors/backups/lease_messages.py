@@ -5,6 +5,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from actors.verdict import Succession
+from storage.backup.segments import Uncommitted
 from transport.wire import message
 
 ASK_TIMEOUT_S: Final = 60.0
@@ -77,7 +78,7 @@ class Prospect(Struct, frozen=True):
     """What the target means for --auto-recover (auto_recovery.py)."""
 
     is_lost: bool = False
-    """True if the server has been without a quorum for longer than an election takes."""
+    """True if the server has been without a quorum for longer than an election takes, or its cluster was replaced."""
     why_needed: str = "the quorum is not lost"
     """Why the server must keep its data. Empty if the target has everything that the server has applied."""
     is_free: bool = False
@@ -88,6 +89,12 @@ class Prospect(Struct, frozen=True):
     """True if `why_needed` is a fault. False if it is a step that every recovery passes through."""
     silent_s: float = 0.0
     """For how long this server has seen the ownership lease unchanged, also before its restarts."""
+    is_released: bool = False
+    """True if the cluster has stopped in order, so that the target has every acknowledged write."""
+    restored: int | None = None
+    """The last committed revision of this cluster that the successor has."""
+    uncommitted: Uncommitted | None = None
+    """What the successor has beyond that revision."""
 
 
 @message("mark.news_request", retry=False)

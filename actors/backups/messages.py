@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from storage.backup.segments import Uncommitted
 from transport.wire import message
 
 
@@ -81,6 +82,21 @@ class ShipTail(Struct, frozen=True):
     """
 
     catches_up: bool = False
+
+
+@message("shipper.hand_over_log", retry=False)
+class HandOverLog(Struct, frozen=True):
+    """From a survivor that is about to give up a Raft log with this last entry: ship the log's uncommitted writes.
+
+    The answer is a Json with the reason why the survivor must keep its log, or "". It is None if the writes do not fit
+    onto the target's log, so that only `recover` can keep them.
+    restored, uncommitted: as in a `Prospect`. If there is a successor, the log is only compared with what that has.
+    """
+
+    last_term: int
+    last_index: int
+    restored: int | None = None
+    uncommitted: Uncommitted | None = None
 
 
 @message("shipper.tail", retry=False)

@@ -78,6 +78,7 @@ from actors.backups.lease_report import LeaseReport
 from actors.backups.remainder import Remainder
 from actors.gossip.messages import LeaseOwner
 from actors.origin import descends
+from actors.raft.apply.changes import LastWrite
 from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
 from actors.raft.status import RaftStatus
 from actors.verdict import Orphaned, OwnershipVerdict, Succession
@@ -376,7 +377,7 @@ class Ownership:
     def begin_round(self, me: Claimant, raft: RaftStatus, now: Time) -> None:
         """Begin a round of requests.  One is due every `TICK_S`, and at each change of leader."""
         self._rounds_without_quorum = 0 if raft.quorum or not me.cluster_id else self._rounds_without_quorum + 1
-        if raft.quorum:
+        if raft.quorum and not self._may_rejoin:
             self.remainder = Remainder()
         if raft.quorum and not self._is_restore_stuck(raft, now):
             self._set_orphaned("")
@@ -390,9 +391,10 @@ class Ownership:
     def next_request(self, me: Claimant, raft: RaftStatus, now: Time) -> Request | None:
         """The round's next request, given the answers so far; None at its end."""
         is_failing = raft.established and bool(self._report.lease_error)
+        is_stuck = self._may_rejoin or self._is_restore_stuck(raft, now)
         due = {
             # One round without a quorum is an election, which costs no request.
-            Request.OBSERVE: self._rounds_without_quorum > 1 or is_failing or self._is_restore_stuck(raft, now),
+            Request.OBSERVE: self._rounds_without_quorum > 1 or is_failing or is_stuck,
             Request.SHIP: self.remainder.must_ship(raft, now.boot),
             Request.TRY_RESTORE: self.remainder.must_try_again(now.boot),
             Request.CANCEL_RESTORE: not raft.established,
@@ -549,7 +551,7 @@ class Ownership:
         self._set_orphaned("")
         if found and found.ships and self._server_id not in me.servers and raft.is_newcomer:
             me = evolve(me, is_empty=True)  # it was still catching up, and `recover` refuses it
-        if self._rounds_without_quorum:
+        if self._rounds_without_quorum or self._may_rejoin:
             self.remainder.observed(me, found, reading.asked_at.boot, is_free=self._owner_is_gone(found))
         if self._rounds_without_quorum and not self._may_serve(now):
             self._check_for_successor(me, found, now)
@@ -563,16 +565,24 @@ class Ownership:
             self._set_orphaned(self._how_orphaned(me, found))
         return None
 
-    def prospect(self, revision: int, now: Time) -> Prospect:
-        """The answer for --auto-recover.  revision: the store's."""
-        if not self.has_lost_quorum:
+    def prospect(self, write: LastWrite, now: Time) -> Prospect:
+        """The answer for --auto-recover.  write: the store's last."""
+        if not self.is_lost:
             return Prospect()
-        return self.remainder.prospect(self._raft, revision, now.boot, self._watch.silent_s)
+        return self.remainder.prospect(self._raft, write, now.boot, self._watch.silent_s)
 
     @property
-    def has_lost_quorum(self) -> bool:
-        """Whether this server has had none for longer than an election takes."""
-        return self._rounds_without_quorum > 1 and not self._raft.quorum
+    def is_lost(self) -> bool:
+        """Whether this server has had no quorum for longer than an election takes, or has one that is of no use."""
+        raft = self._raft
+        if raft.quorum:
+            # Only a server that has caught up with a sealed log knows all the writes of its cluster.
+            return self._may_rejoin and raft.sealed and raft.caught_up and raft.configuration_committed
+        return self._rounds_without_quorum > 1
+
+    @property
+    def _may_rejoin(self) -> bool:
+        return self._auto_recovers and self._state is State.REPLACED
 
     def observation_failed(self, why: str = "") -> None:
         """No server gives up its cluster on an old answer."""

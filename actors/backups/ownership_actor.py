@@ -37,6 +37,7 @@ from actors.backups.ownership import STALE_S, TICK_S, Ownership, Request
 from actors.backups.restorable import why_not_restorable
 from actors.backups.spool import scratch_in
 from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLease
+from actors.raft.apply.changes import LastWrite
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict, Succession, VerdictRequest
@@ -138,16 +139,16 @@ class OwnershipActor(Actor):
 
     @handles(ProspectRequest)
     async def _on_prospect_request(self, msg: ProspectRequest, sender: Sender) -> Prospect:
-        if not (sender.is_local and self._core.has_lost_quorum):
+        if not (sender.is_local and self._core.is_lost):
             return Prospect()
         if msg.tries_restore and (why := await self._try_restore()):
             return Prospect(is_lost=True, why_needed=why, is_blocked=True)
         try:
-            revision = await self._revision()
+            store = (await self.context.ref("raft").ask(StoreRequest(), timeout_s=RAFT_TIMEOUT_S)).value
             await self._ask_raft()
         except AskError as error:
             return Prospect(is_lost=True, why_needed=str(error), is_blocked=True)
-        return self._core.prospect(revision or 0, self._now())
+        return self._core.prospect(store["last_write"] if store else LastWrite(), self._now())
 
     @handles(Hold)
     async def _on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -309,7 +310,7 @@ class OwnershipActor(Actor):
             reading, backups = await self._lease.peek(), await recent_backups(self._target)
             self._target.check_key()
             self._core.dry_run(self._as_founder(), cluster_id, reading, backups)
-            is_latest = raft.serves and not self._core.prospect(revision, self._now()).has_successor
+            is_latest = raft.serves and not self._core.prospect(LastWrite(), self._now()).has_successor
             why_not = await why_not_restorable(
                 self._target,
                 scratch_in(self._config.data_dir),

@@ -1,8 +1,9 @@
 """How far a server without a quorum has brought its data to the backup target. This is a pure core.
 
-Every such server ships what it has applied. It does not ship entries that it has only stored, because they may never
-have been committed. Until the target has everything, the server writes heartbeats into the ownership lease, which hold
-founders back. The outcome is a `Prospect`, on which --auto-recover decides (auto_recovery.py).
+Every such server ships what it has applied. Entries that it has only stored may never have been committed, so they wait
+until the server steps aside (uncommitted.py). Until the target has what is applied, the server writes heartbeats into
+the ownership lease, which hold founders back. The outcome is a `Prospect`, on which --auto-recover decides
+(auto_recovery.py). The servers of a replaced cluster get a `Prospect` too, even if they have a quorum.
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ from typing import TYPE_CHECKING, Final
 
 from actors.backups.lease import NAME, Claimant, OwnershipLease, are_apart, recovers_owner
 from actors.backups.lease_messages import Prospect
-from storage.backup.segments import SHIPS_FROM_LEVEL
+from actors.backups.uncommitted import SUCCESSOR_LACKS, is_restored
+from storage.backup.segments import SHIPS_FROM_LEVEL, Uncommitted
 
 if TYPE_CHECKING:
     from actors.backups.messages import Tail
+    from actors.raft.apply.changes import LastWrite
     from actors.raft.status import RaftStatus
 
 FRESH_S: Final = 5.0
@@ -40,6 +43,7 @@ class Remainder:
         self._may_ship = self._is_free = self._is_released = False
         self._restored: int | None = None
         """The revision of this cluster from which a successor has gone on."""
+        self._uncommitted: Uncommitted | None = None
         self._shipped_index = -1
         self._ship_error, self._ships_at = "", -inf
         self._trial_error, self._retrial_at = "", inf
@@ -61,6 +65,7 @@ class Remainder:
             self._why_unfit = "the backup target belongs to another cluster"
         else:
             self._restored = found.previous_owners[me.cluster_id]
+            self._uncommitted = (found.uncommitted or {}).get(me.cluster_id)
 
     def observation_failed(self, why: str) -> None:
         """Take a failure of that read."""
@@ -68,8 +73,8 @@ class Remainder:
 
     def must_ship(self, raft: RaftStatus, now: float) -> bool:
         """Whether to ship now."""
-        is_due = raft.applied_index != self._shipped_index and now >= max(self._ships_at, self._began_at + ELECTION_S)
-        return is_due and self._may_ship and self._is_fresh(now)
+        is_due = raft.applied_index > self._shipped_index and now >= max(self._ships_at, self._began_at + ELECTION_S)
+        return is_due and not raft.quorum and self._may_ship and self._is_fresh(now)
 
     def shipped(self, raft: RaftStatus, tail: Tail, now: float) -> None:
         """Take the shipper's answer.  raft: from before the question."""
@@ -109,22 +114,33 @@ class Remainder:
         """Whether founders need not wait for this server."""
         has_fault = _doubt(raft) or self._why_unfit or self._trial_error or self._ship_error
         is_first_try = self._has_answer and not has_fault and self._observed_at < self._began_at + FIRST_TRY_S
-        return is_first_try or not self._why_needed(raft)
+        is_reloading = not has_fault and raft.applied_index < raft.commit_index <= self._shipped_index
+        return is_first_try or is_reloading or not self._why_needed(raft)
 
-    def prospect(self, raft: RaftStatus, revision: int, now: float, silent_s: float = 0.0) -> Prospect:
-        """Whether the target can stand in for this server, whose store is at this revision."""
+    def prospect(self, raft: RaftStatus, write: LastWrite, now: float, silent_s: float = 0.0) -> Prospect:
+        """Whether the target can stand in for this server, whose store has this last write."""
         why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
         is_blocked = bool(self._fault(raft))
-        if not why and self._successor_lacks(revision):
-            why, is_blocked = "the successor is missing writes of this cluster", True
-        return Prospect(True, why, self._is_free, self._restored is not None, is_blocked, silent_s)
+        if not why and self._successor_lacks(write):
+            why, is_blocked = SUCCESSOR_LACKS, True
+        return Prospect(
+            is_lost=True,
+            why_needed=why,
+            is_free=self._is_free,
+            has_successor=self._restored is not None,
+            is_blocked=is_blocked,
+            silent_s=silent_s,
+            is_released=self._is_released,
+            restored=self._restored,
+            uncommitted=self._uncommitted,
+        )
 
     def _is_shipped(self, raft: RaftStatus) -> bool:
         is_loaded = raft.applied_index >= raft.commit_index
-        return is_loaded and (raft.applied_index == self._shipped_index or self._restored is not None)
+        return is_loaded and (raft.applied_index <= self._shipped_index or self._restored is not None)
 
-    def _successor_lacks(self, revision: int) -> bool:
-        return self._restored is not None and self._restored < revision
+    def _successor_lacks(self, write: LastWrite) -> bool:
+        return self._restored is not None and not is_restored(write, self._restored, self._uncommitted)
 
     def _is_fresh(self, now: float) -> bool:
         return now - self._observed_at < FRESH_S

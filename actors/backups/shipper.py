@@ -15,13 +15,14 @@ from msgspec.structs import replace
 
 from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
 from actors.backups.lease_messages import Hold, Permit
-from actors.backups.messages import Based, IsOutrun, Mistrust, ShipTail, Tail, TailRequest
+from actors.backups.messages import Based, HandOverLog, IsOutrun, Mistrust, ShipTail, Tail, TailRequest
 from actors.backups.reach import NOT_COMPARABLE, reach_of
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
+from actors.backups.uncommitted import SUCCESSOR_LACKS, is_restored, next_segment
 from actors.config import NodeConfig
 from actors.identity import Identity
-from actors.raft.apply.changes import Cut, CutNow, CutRequest
+from actors.raft.apply.changes import Cut, CutNow, CutRequest, Preview, PreviewRequest
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import listing_hints, recent_backups
@@ -61,6 +62,8 @@ class ShipperActor(Actor):
         """Those who wait for the tail, each with the revision that it ends at."""
         self._answer_s, self._is_slow = ANSWER_S, False
         self._just_stored: End | None = None
+        self._preview: Preview | None = None
+        """It is kept for the next attempt, because each preview may cost a restart of Raft."""
         self._is_failing = False
 
     async def on_start(self) -> None:
@@ -78,6 +81,8 @@ class ShipperActor(Actor):
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
         self._leader = msg
+        if msg.leader:
+            self._preview = None
         self._cut_is_due.set()
 
     @handles(CutNow)
@@ -127,6 +132,39 @@ class ShipperActor(Actor):
             return Json(str(error))
         is_outrun = self._core.is_outrun(reach, msg.last_term, msg.last_index)
         return Json(NOT_COMPARABLE if is_outrun is None else is_outrun)
+
+    @handles(HandOverLog)
+    async def _on_hand_over_log(self, msg: HandOverLog, sender: Sender) -> Json:
+        if not sender.is_local:
+            return Json("only this server's own actors can ask for that")
+        try:
+            if not (preview := await self._preview_of(msg)):
+                return Json("this server has not finished applying its log")
+            if msg.restored is not None:
+                return Json("" if is_restored(preview.last_write, msg.restored, msg.uncommitted) else SUCCESSOR_LACKS)
+            return Json(None if preview.frames and await self._ship_uncommitted(preview) else "")
+        except (BackupError, QuorateError, AskError) as error:
+            return Json(f"the last entries of this server's log have not been shipped yet: {error}")
+
+    async def _preview_of(self, log: HandOverLog) -> Preview | None:
+        def is_current(one: Preview | None) -> bool:
+            wanted = self._identity.cluster_id, log.last_term, log.last_index
+            return one is not None and (one.cluster_id, one.last_term, one.last_index) == wanted
+
+        if not is_current(self._preview):
+            request = PreviewRequest(self._core.backlog.segment_bytes)
+            self._preview = (await self.context.ref("raft").ask(request, timeout_s=ASK_TIMEOUT_S)).value
+        return self._preview if is_current(self._preview) else None
+
+    async def _ship_uncommitted(self, preview: Preview) -> str:
+        """Each segment is read back, because the survivor is about to give up the only other copy."""
+        number = 0
+        while isinstance(step := next_segment(await self._find(number, None), preview), Segment):
+            number, data = step.number, step.encode()
+            with suppress(LostRaceError):
+                async with self._patience(len(data)):
+                    await self._folder.put(part_name(number), data, replaces=None)
+        return step
 
     # --- the store's side ---
 

@@ -9,6 +9,7 @@ This is a pure core. `step` says what to do next, and the other methods take wha
 2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
    a lost answer, a former leader and a successor need no rules of their own.
 3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
+   The one exception is a log that ends with a survivor's uncommitted entries (uncommitted.py).
 4. All else is a gap, which only a base repairs. It takes a leader that has confirmed its quorum and the ownership lease
    after it has read the log's end. Segments flow meanwhile, and tell the next leader which base is awaited.
 5. A copy in doubt ships nothing. A gap follows once copies have differed, since the damage may have been shipped.
@@ -27,7 +28,7 @@ from msgspec.structs import replace
 
 from actors.backups.messages import Tail
 from actors.raft.apply.changes import Cut, size_of
-from storage.backup.segments import Frame, Segment
+from storage.backup.segments import Frame, Segment, Uncommitted
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
 BACKLOG_BYTES_MIN: Final = 16 << 20
@@ -87,12 +88,14 @@ class End(NamedTuple):
     awaits_base: int = 0
     entry: int = 0
     at: float = 0.0
+    uncommitted: Uncommitted | None = None
 
     @classmethod
     def of(cls, last: Segment) -> End:
         """The end of a log with this last segment."""
         revision, at = (last.frames[-1].revision, last.frames[-1].at) if last.frames else (-1, 0.0)
-        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index, at)
+        uncommitted = last.frames[-1].uncommitted if last.frames else None
+        return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index, at, uncommitted)
 
 
 @frozen
@@ -328,6 +331,8 @@ class Shipping:
             return "its last segment does not belong to this cluster"
         if server.leads and (end.term > server.term or end.revision > min(self._led_from, server.revision)):
             return "it has changes that this cluster does not have"
+        if (tail := end.uncommitted) and server.revision > tail.after and server.last_write.term != tail.term:
+            return "it ends with changes that this cluster may not have committed"
         return self._mistrust if server.leads else ""
 
     def found(self, now: float, end: End) -> None:

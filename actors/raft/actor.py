@@ -28,7 +28,7 @@ from actors.gateway.admission.calls import ClientCalls
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
-from actors.raft.apply.changes import CutRequest
+from actors.raft.apply.changes import CutRequest, PreviewRequest
 from actors.raft.apply.comparison import Comparison
 from actors.raft.apply.differences import CompareReplicas, CompareWanted, Digests, Keep, ResyncWanted, Verdict, Verify
 from actors.raft.apply.loading import Loading
@@ -541,6 +541,10 @@ class RaftActor(Actor):
     @handles(BackupRequest, CutRequest, StoreRequest)
     def _on_backup(self, msg: BackupRequest | CutRequest | StoreRequest, sender: Sender) -> Json:
         return self._backups.answer(msg, sender, is_loading=self._loading is not None)
+
+    @handles(PreviewRequest)
+    def _on_preview(self, msg: PreviewRequest, sender: Sender) -> None:
+        self._backups.preview(msg, sender)
 
     def _keyspace(self) -> Keyspace | None:
         """The state of the key-value store; None for another state machine."""

@@ -4,19 +4,23 @@ The raft actor owns the state machine, so it passes these requests on between tw
 """
 
 from collections.abc import Callable
+from sys import maxsize
 
 from actors.app import STORE
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier
 from actors.raft.apply.backups import Views
-from actors.raft.apply.changes import Cut, CutNow, CutRequest, Tap
+from actors.raft.apply.changes import Cut, CutNow, CutRequest, LastWrite, Preview, PreviewRequest, Tap
 from actors.raft.apply.comparison import Comparison
+from actors.raft.apply.replays import StateLostError
 from actors.raft.core.core import RaftCore
+from actors.raft.core.entries import decode_commands
 from actors.raft.core.messages import BackupRequest, StoreRequest
 from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import SnapshotRestorer
-from actors.runtime.actor import Context, Sender
-from storage.backup.segments import SHIPS_FROM_LEVEL
+from actors.runtime.actor import Context, Sender, StartAnew
+from storage.backup.segments import SHIPS_FROM_LEVEL, Frame
+from storage.disk.log_table import Entry
 from storage.kv.state.keyspace import Keyspace
 from transport.wire import Json
 
@@ -36,7 +40,7 @@ class BackupSource:
         restoring: Restoring,
         restorer: SnapshotRestorer,
     ) -> None:
-        self._now, self._identity = context.now, identity
+        self._now, self._reply, self._identity = context.now, context.reply, identity
         self._core, self._applier, self._keyspace = core, applier, keyspace
         self._comparison, self._restoring, self._restorer = comparison, restoring, restorer
         self._views = Views()
@@ -49,7 +53,45 @@ class BackupSource:
         if isinstance(msg, CutRequest):
             return Json(self._cut(msg, sender, is_loading=is_loading))
         keys = self._keyspace()
-        return Json(None if keys is None else {"revision": keys.revision, "leases": [one.id for one in keys.leases]})
+        if keys is None:
+            return Json(None)
+        leases = [one.id for one in keys.leases]
+        return Json({"revision": keys.revision, "leases": leases, "last_write": self._last_write()})
+
+    def preview(self, msg: PreviewRequest, sender: Sender) -> None:
+        """Answer with a `Preview`, or with None while the state is loading or a leader is adding to it.
+
+        There may be no memory for a second store, so this applies the uncommitted entries to the real store. It then
+        raises StartAnew, which drops that state before a client or a snapshot can see it.
+        """
+        state, applier, keys = self._core.state, self._applier, self._keyspace()
+        journal = state.journal
+        entries = journal.entries(applier.applied + 1, journal.last_index)
+        while entries and not decode_commands(entries[-1][0]):
+            entries.pop()
+        is_loading = applier.holds_reads or applier.applied < state.engine.commit
+        if not sender.is_local or keys is None or is_loading or (entries and state.leader):
+            self._reply(sender, Json(None))
+            return
+        try:
+            frames = self._changes_of(entries, keys, msg.frame_bytes) if entries else []
+            write = self._last_write()
+        except StateLostError:  # No target and no successor has this revision, so the server keeps its log.
+            frames, write = [Frame(0.0, keys.revision, maxsize, kind="break")], LastWrite(journal.last_term, maxsize)
+        preview = Preview(self._identity.cluster_id, journal.last_term, journal.last_index, write, frames)
+        self._reply(sender, Json(preview))
+        if entries:
+            raise StartAnew("it has read the uncommitted end of its log for --auto-recover")
+
+    def _changes_of(self, entries: list[Entry], keys: Keyspace, frame_bytes: int) -> list[Frame]:
+        request = CutRequest(keys.revision, frame_bytes, maxsize)
+        self._tap.cut(keys, request)  # From here on, the history holds every change.
+        self._applier.apply(entries)
+        return self._tap.cut(self._keyspace() or keys, request)
+
+    def _last_write(self) -> LastWrite:
+        journal, (index, revision) = self._core.state.journal, self._applier.last_command
+        return LastWrite(journal.term_at(max(index, journal.anchor_index)) or 0, revision)
 
     def tick(self) -> None:
         """Drop the views of abandoned backups."""
@@ -93,4 +135,5 @@ class BackupSource:
             is_loading=is_loading or bool(state.loads_until),
             lag_s=self._now() - self._core.leader.fresh_at(),
             is_in_term=is_in_term,
+            last_write=self._last_write(),
         )

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -228,6 +229,10 @@ class Evidence(Struct, frozen=True):
     """Further addresses at which the survivor itself has answered."""
     given: dict[str, list[str]] = {}
     """For --auto-recover: the addresses to which each --peer of these servers leads."""
+    unresolved: frozenset[str] = frozenset()
+    """The peers for which DNS has failed. A name that DNS reports as deleted is not among them."""
+    listed_s_ago: float = inf
+    """How long ago the survivor last saw a quorum of the voters in DNS."""
 
 
 def why_not_recover(evidence: Evidence) -> str:

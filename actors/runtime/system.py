@@ -22,7 +22,19 @@ from attrs import frozen
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.runtime.actor import TIMER_DUE, Actor, ActorDied, Asks, Context, Died, Ref, Sender, Timer, TimerDue
+from actors.runtime.actor import (
+    TIMER_DUE,
+    Actor,
+    ActorDied,
+    Asks,
+    Context,
+    Died,
+    Ref,
+    Sender,
+    StartAnew,
+    Timer,
+    TimerDue,
+)
 from actors.runtime.frames import PREFIX_BYTES, FrameHead, Route, origin_of, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.links.sockets import IO_THREADS
@@ -582,7 +594,9 @@ class Cell:
 
     def _crash_at(self, error: BaseException, delivery: _Delivery) -> None:
         kind = delivery.kind
-        if delivery.frame is self.inbox.retried:
+        if isinstance(error, StartAnew) and delivery.sender.ask:
+            pass  # The handler has asked for the restart, so there is nothing wrong with the message.
+        elif delivery.frame is self.inbox.retried:
             log.error(
                 "%s: %s crashed its handler twice, so it is treated as poison and dead-lettered", self.label, kind
             )

@@ -17,24 +17,29 @@ Other servers are asked as a client would: links carry nothing between two clust
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import chain
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
-from actors.backups.auto_recovery import RESTART_S, way_out, why_never, why_stay
+from actors.backups.auto_recovery import RESTART_S, is_quorum_listed, objection, way_out, why_never, why_stay
 from actors.backups.lease_io import FILE_NAME as WATCHED
 from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
-from actors.backups.messages import IsOutrun
+from actors.backups.messages import HandOverLog, IsOutrun
 from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_ON
 from actors.backups.remainder import NOT_ASKED, RETRIAL_S
+from actors.backups.uncommitted import DOES_NOT_FIT
 from actors.gossip.member import Status
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.entries import configuration_of, is_configuration
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
 from actors.raft.status import RaftStatus
@@ -69,6 +74,7 @@ ORPHANED_S: Final = 5.0
 """How long it stays in a cluster that seems to be over: the others may be starting."""
 TARGET_TIMEOUT_S: Final = 10.0
 TRIAL_TIMEOUT_S: Final = 3_600.0
+_NO_SUCH_NAME: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 _log = logger("quorate.node")
 
@@ -109,6 +115,8 @@ class Survivor:
         self.warnings: list[str] = []
         """For `health`: why --auto-recover does not act."""
         self._is_held_back = False
+        self._objection = self._log_fault = ""
+        self._listed_at = -inf
         self._peers_of_others: set[str] = set()
         self._following: asyncio.Task[None] | None = None
 
@@ -239,11 +247,12 @@ class Survivor:
             await asyncio.sleep(FOLLOW_S)
 
     async def _look(self) -> str:
-        """Step aside if that is due.  Returns what stands against it, if the quorum is lost."""
+        """Step aside if that is due.  Returns what stands against it, if the cluster is lost or replaced."""
         host = self._host
         raft: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
-        if raft.quorum:
+        if raft.quorum and not (raft.sealed and (await self._prospect()).has_successor):
             self.auto_fault, self.is_auto_blocked, self._is_held_back = Prospect().why_needed, False, False
+            self._objection = self._log_fault = ""
             return ""
         if not convert(await host._ask("status"), Standing).is_survivor:
             dry_run: DryRun = await self._ask_actor("mark", DryRunRequest(), TARGET_TIMEOUT_S)
@@ -257,8 +266,11 @@ class Survivor:
         prospect = await self._prospect()
         if prospect.why_needed and not prospect.is_blocked:
             return prospect.why_needed if prospect.is_lost else ""
+        # A trial downloads the whole store, so there is no further trial while the last step keeps failing.
+        if why := await self._why_stay() or (self._log_fault and await self._why_log_needed(raft)):
+            return why
         # The trial takes its time, so all are asked again after it.
-        if why := await self._why_stay() or await self._why_trial_fails() or await self._why_stay():
+        if why := await self._why_trial_fails() or await self._why_stay() or await self._why_log_needed(raft):
             return why
         if not self.is_recovering:
             await self._step_aside(raft, has_successor=prospect.has_successor)
@@ -266,8 +278,23 @@ class Survivor:
 
     async def _prospect(self) -> Prospect:
         prospect: Prospect = await self._ask_actor("mark", ProspectRequest())
-        self.auto_fault, self.is_auto_blocked = prospect.why_needed, prospect.is_blocked
+        self.auto_fault, self.is_auto_blocked = prospect.why_needed or self._objection, prospect.is_blocked
         return prospect
+
+    async def _why_log_needed(self, raft: RaftStatus) -> str:
+        """Have the log's uncommitted writes shipped. Returns why the target or the successor lacks them, or ""."""
+        prospect = await self._prospect()
+        has_ended = prospect.is_released and not prospect.has_successor
+        is_all_committed = raft.quorum and raft.sealed and raft.configuration_committed
+        if prospect.why_needed or has_ended or is_all_committed or self.is_recovering or not raft.serves:
+            return prospect.why_needed
+        question = HandOverLog(raft.last_term, raft.last_index, prospect.restored, prospect.uncommitted)
+        why: str | None = (await self._ask_actor("shipper", question, TRIAL_TIMEOUT_S)).value
+        if why is None:
+            why = f"{DOES_NOT_FIT}. To keep them, run `recover --address {self._host.identity.address}`"
+            self._is_held_back = True
+        self._log_fault = why
+        return self._log_fault
 
     async def _why_trial_fails(self) -> str:
         prospect: Prospect = await self._ask_actor("mark", ProspectRequest(tries_restore=True), TRIAL_TIMEOUT_S)
@@ -277,27 +304,35 @@ class Survivor:
         config = self._host.config
         # A sealed server lets no replacement into its gossip, so only DNS may know them.
         peers = sorted({*config.peers, *self._peers_of_others})
-        given = dict(zip(peers, await asyncio.gather(*map(self._addresses_of, peers)), strict=True))
-        evidence = replace(await self._evidence([*chain(*given.values())]), given=given)
+        found = dict(zip(peers, await asyncio.gather(*map(self._addresses_of, peers)), strict=True))
+        given = {peer: addresses or [] for peer, addresses in found.items()}
+        unresolved = frozenset(peer for peer in peers if found[peer] is None)
+        evidence = replace(await self._evidence([*chain(*given.values())]), given=given, unresolved=unresolved)
+        now = asyncio.get_running_loop().time()
+        if is_quorum_listed(evidence):
+            self._listed_at = now
+        evidence = replace(evidence, listed_s_ago=now - self._listed_at)
         ours = (one for one in evidence.answers.values() if one.cluster_id in ("", evidence.own.cluster_id))
         self._peers_of_others = {peer for one in ours for peer in one.peer_options}
         facts = await self._prospect(), evidence, RESTART_S[config.timing_profile]
         why, command = why_stay(*facts), way_out(*facts)
-        self._is_held_back = bool(command)
+        self._is_held_back, self._objection = bool(command), objection(*facts[:2])
         return f"{why}. If you cannot change that, and the missing voters are lost, run `{command}`" if command else why
 
-    async def _addresses_of(self, peer: str) -> list[str]:
-        with suppress(OSError, ValueError):
+    async def _addresses_of(self, peer: str) -> list[str] | None:
+        """None if DNS fails to answer."""
+        try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 return [*map(str, await servers_of(parse_address(peer), parse_address(self._host.config.bind)))]
-        return []
+        except (OSError, ValueError) as error:
+            return [] if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME else None
 
     async def _step_aside(self, raft: RaftStatus, *, has_successor: bool) -> None:
         host, left = self._host, self._host.identity.cluster_id
 
         def empty(path: Path) -> None:
             stopped = read_sound(path)
-            if _has_gone_on(raft, stopped.raft):
+            if _has_gone_on(raft, stopped.raft, is_replaced=has_successor):
                 raise RecoveryError("it has voted or stored entries in the meantime")
             self.copy = str(stopped.back_up_once().absolute())
             if has_successor:
@@ -316,9 +351,10 @@ class Survivor:
                 await asyncio.sleep(RETRIAL_S)
             return
         _log.warning(
-            "cluster %s has lost its majority, and the backup target has everything that this server had applied. "
-            "Restarting this server as a new, empty one; its old files are kept in %s",
+            "cluster %s %s, and the backup target has all the writes of this server. Restarting this server as a new, "
+            "empty one; its old files are kept in %s",
             left,
+            "was replaced" if has_successor else "has lost its majority",
             self.copy,
         )
         self._audit("recover.auto", left, OK)
@@ -476,8 +512,12 @@ def _ask(address: str, key: ClusterKey | None) -> tuple[bool, Standing | None]:
         return True, None
 
 
-def _has_gone_on(before: RaftStatus, stored: RaftLoaded) -> bool:
+def _has_gone_on(before: RaftStatus, stored: RaftLoaded, *, is_replaced: bool) -> bool:
     """Whether a server has heard from a candidate or a leader since it had this status."""
+    if is_replaced and before.sealed and before.quorum:
+        # Such a cluster still holds elections and records the time. It must lift its seal before it takes a write.
+        added = (data for data, index, _ in stored.entries if index > before.commit_index)
+        return stored.anchor_index > before.commit_index or any(map(_lifts_seal, added))
     state, last_index = stored.hard_state, stored.anchor_index + len(stored.entries)
     last_term = stored.entries[-1][2] if stored.entries else stored.anchor_term
     return (
@@ -485,6 +525,10 @@ def _has_gone_on(before: RaftStatus, stored: RaftLoaded) -> bool:
         or (last_term, last_index) != (before.last_term, before.last_index)
         or stored.commit > before.applied_index
     )
+
+
+def _lifts_seal(entry: bytes) -> bool:
+    return is_configuration(entry) and not Configuration.decode(configuration_of(entry)).seal
 
 
 def _empty(own: Standing, path: Path) -> None:

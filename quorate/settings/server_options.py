@@ -379,7 +379,8 @@ _OPTIONS: Final[list[click.Parameter]] = [
     _option(
         "--auto-recover",
         is_flag=True,
-        help="Restore the cluster from --backup-to automatically when its majority is lost and at least "
+        help="Restore the cluster from --backup-to automatically when a lost majority has been replaced or has "
+        "left the DNS name in --peer, and at least "
         "--bootstrap-expect servers are running. This has a risk: the old majority may still be running, cut "
         "off from both the backup target and these servers. Both clusters then serve clients until the old "
         "majority reaches the target or these servers again.",

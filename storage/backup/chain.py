@@ -20,7 +20,7 @@ from typing import Final
 
 from storage.backup.catalog import Backup
 from storage.backup.file_format import Head
-from storage.backup.segments import Frame, Part
+from storage.backup.segments import Frame, Part, Uncommitted
 from storage.kv.state.keyspace import Sweep
 
 NOTHING: Final = Head(0, "", 0.0, "")
@@ -36,6 +36,8 @@ class Walk:
         """When the store was as it is here."""
         self.sweeps: list[Sweep] = []
         """The large deletes that are in progress here."""
+        self.uncommitted: Uncommitted | None = None
+        """The mark of the last frame that was taken."""
         self.has_moved = False
         self.next_at: float | None = None
         """The time of the first frame that is too late. The walk has ended if it is set."""
@@ -65,6 +67,7 @@ class Walk:
         if is_successor or (is_own and frame.kind == "changes" and frame.after <= self.revision):
             self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)
             self.has_moved, self._is_cut, self.sweeps = True, False, frame.sweeps
+            self.uncommitted = frame.uncommitted
             self.broken_at = self.other_base = None
             return True
         self._is_cut |= is_own and frame.kind == "break"

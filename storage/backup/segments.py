@@ -38,6 +38,19 @@ class LogError(BackupError):
     """A part of the log is missing or damaged."""
 
 
+class Uncommitted(msgspec.Struct, array_like=True, frozen=True):
+    """Revisions that come from a survivor's log, and that its cluster may never have committed.
+
+    after, revision: the last revision that is known to be committed, and the last of those that follow it.
+    term: that of the last write in the survivor's log. A term has only one leader, so a server whose last write has
+        the same term means the same changes by these revisions.
+    """
+
+    after: int
+    revision: int
+    term: int
+
+
 class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """A step of the store from the revision `after` to `revision`. A restore takes all of it or nothing.
 
@@ -52,6 +65,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
         got to `revision`. Without a parent they began with an empty store.
     is_undated: the times of its changes were lost, so they may be much older than `at`.
     since: the changes of an undated frame are no older than this; 0 if that is not known.
+    uncommitted: see actors/backups/uncommitted.py. Releases before 0.8.0 ignore this field, and restore the changes.
     """
 
     at: float
@@ -66,6 +80,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     base: str = ""
     is_undated: bool = False
     since: float = 0.0
+    uncommitted: Uncommitted | None = None
 
 
 class Segment(msgspec.Struct, array_like=True, frozen=True):

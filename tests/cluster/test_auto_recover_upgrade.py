@@ -14,8 +14,8 @@ def kill_the_old_half(cluster, previous, folder, old_survivors):
     """Returns the killed replicas, the survivors, and the id of their cluster."""
     folder.mkdir()
     options = "--bootstrap-expect=3", "--auto-recover", f"--backup-to={folder}"
-    servers = [cluster.add() for _ in range(6)]
-    blue, green = servers[:3], servers[3:]
+    servers = [cluster.add() for _ in range(8)]  # The last two are replacements, which a test may start.
+    blue, green = servers[:3], servers[3:6]
     for server in servers:
         server.program = previous if server in servers[: 3 + old_survivors] else PROGRAM
         server.options = (*(f"--peer={one.address}" for one in (blue if server in blue else servers)), *options)
@@ -34,6 +34,8 @@ def kill_the_old_half(cluster, previous, folder, old_survivors):
 
 def test_new_survivors_serve_every_write_and_the_old_half_does_not_serve_again(cluster, previous, tmp_path):
     blue, green, old_id = kill_the_old_half(cluster, previous, tmp_path / "backups", 0)
+    for server in cluster.servers[6:]:
+        server.start()
 
     def has_successor():
         ids = {(server.look() or {}).get("cluster_id") for server in green}
@@ -49,14 +51,15 @@ def test_new_survivors_serve_every_write_and_the_old_half_does_not_serve_again(c
 
 
 def test_new_survivors_keep_their_data_beside_an_old_one_and_name_the_way_out(cluster, previous, tmp_path):
-    """The old survivor would wait for replacements, and hold back the founders for ever."""
+    """Nothing shows that the voters are lost. A survivor of 0.7.0 would give them up, unless another one objects."""
     _, green, _ = kill_the_old_half(cluster, previous, tmp_path / "backups", 1)
 
     advice = wait_until(
         "health names a command",
-        lambda: re.search(r"earlier release.*(recover --address [\d.:]+)", green[1].cli("health").out),
+        lambda: re.search(r"or cut off.*(recover --address [\d.:]+)", green[1].cli("health").out),
         400,
     )
+    wait_until("the old survivor waits too", lambda: "or cut off" in green[0].cli("health").out)
 
     assert not [folder for server in green for folder in server.data_dir.glob("before-recovery-*")]
     (chosen,) = (server for server in green if advice[1].endswith(server.address))

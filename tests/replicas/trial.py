@@ -209,7 +209,7 @@ class Trial:
         return self.kill()
 
     def two_of_three(self):
-        """A majority with the leader is killed, and its disks are deleted.  All that a survivor has applied is kept."""
+        """A majority with the leader is killed, and its disks are deleted.  All that a survivor has is kept."""
         return self._lose_majority(3)
 
     def three_of_five(self):
@@ -217,7 +217,7 @@ class Trial:
         return self._lose_majority(5)
 
     def blue_green_killed(self):
-        """Three new replicas are ready, and the three old ones are killed. Nothing replaces those."""
+        """Three new replicas are ready, and the three old ones are killed. They leave DNS, and are not replaced."""
         return self._lose_majority(3, green=3)
 
     def _lose_majority(self, replicas, green=0):

@@ -12,34 +12,26 @@ from actors.backups.ownership import STALE_S
 from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import put
 from tests.simulation.life.service import cluster_of, until
-from tests.simulation.life.steps import come_back, lose, serve, start, stay_out
+from tests.simulation.life.steps import (
+    AUTO,
+    come_back,
+    copies,
+    grow_to_five,
+    grow_to_six,
+    lose,
+    serve,
+    start,
+    stay_out,
+    stays,
+    write_unshipped,
+)
 from tests.simulation.life.story import Story, refuse, story
 
 pytestmark = pytest.mark.slow
 
-AUTO = {"auto_recover": True}
-BEYOND_RETURN_S = 35.0
-
-
-def copies(server):
-    return [*server.host.config.data_dir.glob("before-recovery-*")]
-
-
-async def stays(server, why):
-    assert not await until(lambda: copies(server), BEYOND_RETURN_S)
-    assert why in str((await server.ask("health"))["warnings"])
-
 
 async def advises_recover(server):
     return "`recover --address" in str(await server.ask("health"))
-
-
-async def write_unshipped(world, servers):
-    """One more write, which all apply and these servers cannot ship."""
-    for server in servers:
-        server.host.reaches_bucket = False
-    await world.write(f"unshipped at {world.now}")
-    assert not await world.is_shipped_after(1)
 
 
 async def lose_two(world, **settings):
@@ -47,14 +39,6 @@ async def lose_two(world, **settings):
     await write_unshipped(world, lost)
     lose(world, lost)
     return survivor
-
-
-async def grow_to_five(world):
-    await serve(world, **AUTO)
-    world.servers += start(world, 2, **AUTO)
-    assert await until(lambda: len(world.leader.raft.state.configuration.voters) == 5, 60)
-    await asyncio.sleep(1)
-    return sorted(world.servers, key=lambda server: server is not world.leader)
 
 
 @story
@@ -94,10 +78,12 @@ async def test_no_server_advises_recover_while_the_option_can_act(world):
 
 
 @story
-async def test_an_entry_that_is_only_stored_is_not_shipped(world):
+async def test_an_entry_that_is_only_stored_is_shipped_only_when_the_survivor_steps_aside(world):
     leader, *lost = await serve(world, **AUTO)
     lose(world, lost)
     assert not await leader.call(lambda node: node.propose(put("never committed", b"x")), 10)
+    assert await world.is_shipped_after(30)
+    world.written["never committed"] = b"x"
     await come_back(world, [leader, *start(world, 2, **AUTO)])
 
 
@@ -135,22 +121,20 @@ async def test_servers_that_restart_slowly_find_their_cluster_despite_a_surge(wo
     assert cluster_of(survivor.host) == cluster
 
 
-async def grow_to_six(world):
-    """Returns three voters, and the other servers."""
-    servers = [*await grow_to_five(world), *start(world, 1, **AUTO)]
-    await come_back(world, servers)
-    voters = [one for one in servers if one.raft.state.is_voter][:3]
-    return voters, [one for one in servers if one not in voters]
-
-
 @story
 async def test_a_majority_that_reboots_gets_its_data_back_although_enough_others_run(world):
     down, others = await grow_to_six(world)
     cluster = cluster_of(others[0].host)
     for server in down:
         server.host.switch_off()
-    for _ in range(3):
-        await stays(others[0], "they have 125 s to return")
+    for _ in range(5):
+        await stays(others[0], "may only be restarting or cut off")
+    assert await advises_recover(others[0])
+    for server in down:  # For a moment, DNS lacks them.
+        server.host.listed_until = world.now
+    await asyncio.sleep(15)
+    for server in down:
+        server.host.listed_until = inf
     await come_back(world, [*others, *(server.host.start() for server in down)])
     assert {cluster_of(server.host) for server in world.servers} == {cluster}
 

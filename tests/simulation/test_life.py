@@ -73,6 +73,13 @@ def test_the_new_half_of_a_blue_green_deploy_serves_when_the_old_half_is_killed(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+def test_no_absence_of_a_listed_majority_leads_to_a_second_cluster(seed):
+    away = faults.a_majority_is_away_for_long
+    live(away, faults.dns_is_stale_or_hangs, seed=seed, auto_recover=True, has_list=seed == 2)
+
+
+@pytest.mark.slow
 def test_a_seed_repeats_itself():
     assert run_seed(2, scenario="life") == run_seed(2, scenario="life")
 

@@ -46,8 +46,8 @@ _ADVICE: Final = (
     "--address`"
 )
 _ADVICE_TO_WAIT: Final = (
-    "--auto-recover will restore the cluster unless the missing servers return with their data; after a few seconds, "
-    "`health` shows what the recovery is waiting for"
+    "--auto-recover will restore the cluster if the missing servers are replaced or leave the DNS name; after a few "
+    "seconds, `health` shows what the recovery is waiting for"
 )
 _ADVICE_BESIDE_ANOTHER: Final = (
     "this server has met another cluster, which `health` shows. If that cluster was recovered from this cluster and "

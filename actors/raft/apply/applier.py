@@ -138,6 +138,8 @@ class Applier:
         self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
         """When, by the log's time, something in the state machine ends next."""
         self.applied = 0
+        self.last_command = 0, 0
+        """The index of the last entry that may have had commands, and the store's revision after that entry."""
         self.bytes_since_snapshot = 0
         self.answers: list[Answer] = []
 
@@ -172,6 +174,7 @@ class Applier:
             self._resolve(self._pending.popleft()[2], UNKNOWN)
         self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
         self.applied = self.timed_index = index
+        self.last_command = index, 0 if self.store is None else self.store.keyspace.revision
         self.bytes_since_snapshot = 0
         self._answer_copies()
         self._answer_reads()
@@ -191,12 +194,14 @@ class Applier:
                             self.answers.append(answer)
                     elif self._forwarded:
                         self._answer_forwarded(command, result)
-                position = None
+                has_commands, position = position is not None, None
                 self.checksums.add(checksum)
                 if self._timed is not None:
                     self.next_end_ms = self._timed.next_end_ms
                 if self._sessions is not None:
                     self._look_at_store(index)
+                if has_commands and self.store is not None:
+                    self.last_command = index, self.store.keyspace.revision
             except BaseException as error:
                 # Also at an exit or an interrupt: the program may yet stop its node, which makes a snapshot.
                 self._use(_DROPPED)

@@ -44,6 +44,36 @@ class CutRequest(Struct, frozen=True):
     until: int = 0
 
 
+@message("raft.preview", retry=False)
+class PreviewRequest(Struct, frozen=True):
+    """Ask Raft what the store would be if its whole log were committed. The answer is a Json with a Preview.
+
+    If that means applying uncommitted commands, Raft restarts afterwards, and loads its state again.
+    """
+
+    frame_bytes: int
+
+
+class LastWrite(Struct, frozen=True):
+    """The term of a store's last command, and the revision after that command.
+
+    The store's own revision may be higher, because leases expire even in a cluster that refuses all commands.
+    """
+
+    term: int = 0
+    revision: int = 0
+
+
+class Preview(Struct, frozen=True):
+    """What a Raft log with this last entry leads to. frames: the changes of the entries that were not applied."""
+
+    cluster_id: str
+    last_term: int
+    last_index: int
+    last_write: LastWrite
+    frames: list[Frame]
+
+
 class Cut(Struct, frozen=True):
     """The latest changes of a server's store, and how that server stood at the same moment.
 
@@ -71,6 +101,7 @@ class Cut(Struct, frozen=True):
     is_loading: bool = False
     lag_s: float = 0.0
     is_in_term: bool = False
+    last_write: LastWrite = LastWrite()
 
 
 class Tap:

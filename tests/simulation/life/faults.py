@@ -15,6 +15,8 @@ ROLLOUT_S = 40.0
 """A rollout waits so long for a new replica to be ready, and then goes back."""
 DESPITE_OUTAGE_S = 30.0
 WATCH_S = 10.0
+LONG_ABSENCES_S = (130.0, 130.0, 400.0)
+"""Each is several times as long as any wait of the profile."""
 
 FAULTS = []
 
@@ -199,8 +201,7 @@ async def _replace_for_a_while(life, hosts):
         await life.after_steps(life.rng.randrange(all_are_lost.steps), limit_s=25.0)
     else:
         await until(lambda: life.judge.latest != before, 25.0)
-    # A list does not lead the returning hosts to the new replicas, so the operator has to put them on it.
-    if life.rng.random() < 0.7 or life.habits.has_list:
+    if life.rng.random() < 0.7:
         for host in hosts:
             host.listed_until = inf
 
@@ -314,6 +315,38 @@ async def links_are_cut_in_one_direction(life):
         host.hears_bucket = True
 
 
+@_fault(steps=30)
+async def a_majority_is_away_for_long(life):
+    """It reboots, or it serves on without its uplink. The platform replaces none, and DNS lists them all the time.
+
+    The service first grows to six replicas, so that the others would be enough to found a cluster.
+    """
+    app = life.app
+    if life.first is a_majority_is_away_for_long and app.wanted < 6 and life.habits.auto_recover:
+        with life.no_steps():
+            await _grow(life, 6 - app.wanted)
+            await asyncio.sleep(5.0)
+    voters = [host for host in app.replicas if has_data(host) and host.process.raft.state.is_voter] or app.replicas
+    hosts, is_reboot = life.rng.sample(voters, len(voters) // 2 + 1), life.rng.random() < 0.5
+    rest = [host for host in app.hosts if host not in hosts]
+    life.count(f"a majority {'reboots' if is_reboot else 'is cut off'} for long")
+    for host in hosts:
+        host.reaches_bucket = False
+        if is_reboot:
+            app.held_down.add(host)
+            if host.process:
+                host.process.kill()
+    with _cut([*product(hosts, rest), *product(rest, hosts)]):
+        await asyncio.sleep(30.0)
+        await until(lambda: not life.judge.must_stay_one_cluster, life.rng.choice(LONG_ABSENCES_S))
+    for host in hosts:
+        host.reaches_bucket = True
+        if host.process:
+            host.process.runs_since = life.now
+    if is_reboot:
+        await _return(life, hosts)
+
+
 # --- the bucket and DNS ---
 
 
@@ -361,10 +394,25 @@ async def staging_copies_the_settings(life):
         life.deploy(STAGING)
     elif life.first is staging_copies_the_settings:
         life.deploy(STAGING)
-        await life.without_steps(WATCH_S)
+        with life.no_steps():
+            await asyncio.sleep(WATCH_S)
     else:
         await until(lambda: life.first in life.ended)
         await life.settle()
         await until(lambda: life.now > life.unanswered_at + PATIENCE_S)  # Production may wait for a lost answer.
         life.deploy(STAGING)
         await asyncio.sleep(WATCH_S)
+
+
+PASSING = (
+    all_crash_and_return,
+    a_majority_restarts_slowly,
+    a_majority_is_away_for_long,
+    processes_pause,
+    links_are_cut_in_one_direction,
+    the_bucket_is_away,
+    the_bucket_is_unreliable,
+    dns_is_stale_or_hangs,
+    dns_keeps_a_dead_address,
+)
+"""The faults in which no server leaves, is added or is replaced."""

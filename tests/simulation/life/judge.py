@@ -9,6 +9,8 @@
    or a successor has restored.  With `--auto-recover` they may, unless that voter leads; then all that it has
    applied is kept.
 6. In the end the target restores to exactly what the cluster serves.
+7. While every server is still listed and none is replaced, no partition or reboot leads to a second cluster, however
+   long it lasts. By rule 4, no write is lost then.
 """
 
 import asyncio
@@ -17,6 +19,7 @@ from collections import defaultdict
 from functools import cached_property
 from io import BytesIO
 from itertools import count
+from math import inf
 
 from attrs import frozen
 
@@ -78,6 +81,7 @@ class Judge:
         self.owner, self.at_target = "", set()
         """The cluster of the ownership lease, and the keys in any segment or base."""
         self._last_segment = (0, "")
+        self.has_only_passing_faults = True
         self._could_meet_since = {}
         """By a process of a replaced cluster: since when its peers have led it to a server of the successor."""
 
@@ -108,6 +112,11 @@ class Judge:
     def latest(self):
         """The last cluster that has begun to serve."""
         return next(reversed(self.served_from), "")
+
+    @property
+    def must_stay_one_cluster(self):
+        """Whether rule 7 applies."""
+        return self.has_only_passing_faults and all(one.listed_until == inf for one in self._world.hosts.values())
 
     def may_have_latest_data(self, cluster):
         return cluster == self.latest or cluster not in self.served_from
@@ -162,6 +171,8 @@ class Judge:
         if cluster in self._clusters:
             return
         self._clusters.add(cluster)
+        if cluster and self.latest and self.must_stay_one_cluster:
+            violated(Invariant.ONE_CLUSTER, f"{process.host.name} is in a second cluster, but no server was replaced")
         for one in self._of(self.latest) if write.cluster_id and self.latest != self._ended else ():
             has_data = one.raft and one.raft.state.is_voter and not one.raft.state.configuration.restoring
             if not (has_data and one.has_bucket_for(SHOWS_LIFE_S)):
@@ -228,7 +239,7 @@ class Judge:
         if lost := shipped - keys:
             violated(Invariant.NO_WRITE_LOST, f"{min(lost)} was shipped, and is lost")
         if lost := min(self._applied.keys() - keys, default=""):
-            violated(Invariant.NO_WRITE_LOST, f"the survivor {self._applied[lost]} had applied {lost}, which is lost")
+            violated(Invariant.NO_WRITE_LOST, f"the survivor {self._applied[lost]} had {lost}, which is lost")
         for key, write in writes.items():
             may_be_lost = write.cluster in self._may_lose or key in self._beside_successor
             if key not in keys and (write.cluster == self.latest or not may_be_lost):

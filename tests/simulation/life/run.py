@@ -8,19 +8,18 @@ import asyncio
 import random
 import re
 from collections import Counter
-from contextlib import suppress
-from math import inf
+from contextlib import contextmanager, suppress
 from zlib import crc32
 
 from attrs import evolve
 
-from actors.backups.auto_recovery import LISTED_FACTOR, RESTART_S
+from actors.backups.auto_recovery import RESTART_S
 from actors.backups.ownership import STALE_S
 from actors.raft.core.entries import CONFIGURATION
 from actors.server.survivor import FOLLOW_S
 from storage.backup.target import PATIENCE_S
 from tests.simulation.invariants import Invariant, violated
-from tests.simulation.life.faults import FAULTS
+from tests.simulation.life.faults import FAULTS, PASSING
 from tests.simulation.life.judge import PRODUCTION, Judge
 from tests.simulation.life.service import Habits, Service, cluster_of, is_ready, leads, until
 from tests.simulation.life.world import World
@@ -133,6 +132,7 @@ class LifeRun(World):
 
     async def _inject(self, fault):
         self.count(f"fault: {fault.__name__.replace('_', ' ')}")
+        self.judge.has_only_passing_faults &= fault in PASSING
         await fault(self)
         self.ended.append(fault)
 
@@ -152,17 +152,13 @@ class LifeRun(World):
 
     async def settle(self):
         """Wait until one cluster serves, all replicas are ready in it, and no server of another is ready."""
-        since, doubted_at = self.now, -inf
+        since = self.now
         while not (self.serves_since(since) and await self._is_at_rest(since)):
             if self.now > since + SETTLE_S + self._longer_wait_s():
                 violated(Invariant.READINESS, f"the replicas are not one ready cluster: {await self.why_not_ready()}")
             # For a server, an outage lasts until its lost request has timed out.
             limit_s = RETURN_S + self._longer_wait_s()
             is_late = self.now > max(since, self.unanswered_at + PATIENCE_S) + limit_s
-            # The simulated gossip probes seldom, and may need a minute to find most of a dozen members dead.
-            warnings = [host.process.node.survivor.warnings for host in self.app.replicas if cluster_of(host)]
-            doubted_at = self.now if self.has_shrunk and "gossip still takes" in str(warnings) else doubted_at
-            is_late &= self.now > doubted_at + RETURN_S - STALE_S["local"]
             if self.habits.auto_recover and is_late and not self.serves_since(since):
                 violated(Invariant.AVAILABILITY, f"nobody serves after {limit_s:g} s: {await self.why_not_ready()}")
             await asyncio.sleep(0.5)
@@ -172,7 +168,7 @@ class LifeRun(World):
         if not self.habits.auto_recover:
             return 0.0
         if self.habits.has_list:  # The operator may have to wait for the advice, too.
-            return (LISTED_FACTOR if self.has_shrunk else 1) * RESTART_S["local"]
+            return RESTART_S["local"]
         return RESTART_S["local"] - STALE_S["local"] if self.has_shrunk else 0.0
 
     async def _is_at_rest(self, since):
@@ -213,10 +209,11 @@ class LifeRun(World):
             async with asyncio.timeout(limit_s):
                 await reached
 
-    async def without_steps(self, seconds):
+    @contextmanager
+    def no_steps(self):
         """Keep the second fault back."""
         self._counts_steps = False
-        await asyncio.sleep(seconds)
+        yield
         self._counts_steps = True
 
     def _take_step(self, *what):

@@ -3,7 +3,8 @@
 - The platform restarts what ends.  Some replace a replica that is not ready for long.
 - The application writes from its first moment.  Some crash if that call fails.
 - The operator acts only if a majority is lost for good, and runs `recover` only where `health` names it.
-  With `--auto-recover` the operator leaves that to the servers, unless a replica runs with an outdated list of peers.
+  With `--auto-recover` the operator leaves that to the servers, unless the peers are a list that is outdated or has
+  replicas that were killed and not replaced.
 """
 
 import asyncio
@@ -196,16 +197,31 @@ class Service:
             await asyncio.sleep(self.world.rng.uniform(4.0, 10.0))
             # After `recover`, the log at the target has a gap until the next base, which rules the option out.
             needs_help = self._has_recovered or not self.habits.auto_recover
-            may_act = needs_help or any(map(self.has_outdated_list, self.hosts))
+            # A list cannot show that killed replicas are gone for good, so the manual leaves that case to the operator.
+            lacks_evidence = self.habits.has_list and self.world.has_shrunk
+            may_act = needs_help or lacks_evidence or any(map(self.has_outdated_list, self.hosts))
             for host in filter(self._is_survivor, self.hosts) if may_act else ():
                 await self._recover(host.process)
             for host in filter(self._has_served_beside_successor, [*self.replicas]):
                 await self._replace_if_advised(host, "a replica with writes that the successor lacks")
             for host in filter(self._is_late_survivor, [*self.replicas]) if needs_help else ():
                 await self._replace_if_advised(host, "a survivor that has returned too late")
-            for host in filter(self._is_replaced_with_quorum, [*self.replicas]) if self.habits.has_list else ():
-                await self._replace_if_advised(host, "a replica of a replaced cluster")
+            await self._list_the_owner_if_advised()
             await self._renew_lists_if_advised()
+
+    async def _list_the_owner_if_advised(self):
+        """Old hosts have returned before a successor was founded, and still serve with all the data.
+
+        Their list does not have the new replicas, nor the other way round, so no server can find the others. The new
+        replicas must not found a second cluster, and can only tell the operator what to change.
+        """
+        owners = [host for host in self.strays if cluster_of(host) == self.world.judge.owner]
+        if self.habits.has_list and any(map(leads, owners)) and any(host.listed_until < inf for host in owners):
+            healths = [await host.process.ask("health") for host in [*self.replicas] if host.process]
+            if "let this server reach it" in str(healths):
+                self.world.count("the operator adds the hosts of a running cluster to the list")
+                for host in owners:
+                    host.listed_until = inf
 
     async def _renew_lists_if_advised(self):
         founders = [host for host in self.replicas if host.process and not cluster_of(host)]
@@ -231,11 +247,6 @@ class Service:
         judge, cluster = self.world.judge, cluster_of(host)
         is_former = has_data(host) and not judge.may_have_latest_data(cluster)
         return is_former and judge.served_at[cluster] > judge.served_from[judge.latest]
-
-    def _is_replaced_with_quorum(self, host):
-        """Its whole cluster has returned to find a successor. `--auto-recover` never ends a cluster with a leader."""
-        is_former = has_data(host) and not self.world.judge.may_have_latest_data(cluster_of(host))
-        return is_former and bool(host.process.raft.state.leader)
 
     def _is_survivor(self, host):
         if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):

@@ -22,6 +22,7 @@ from actors.config import RaftTiming
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gossip.config import LOCAL
 from actors.raft.recovery import Standing
+from actors.runtime.actor import StartAnew
 from actors.runtime.system import Cell, OperatorKill, System, SystemLimits
 from actors.server.wiring import import_rest
 from storage.disk.raft_db import RaftDb
@@ -123,7 +124,7 @@ def _log(_logger, _level, text, arguments, exc_info=None, **_):
 
 def _crash(cell, error, crash=Cell.crash):
     """No fault here excuses the crash of an actor, and its supervisor would hide it.  A test may kill one."""
-    if isinstance(error, OperatorKill):
+    if isinstance(error, OperatorKill) or (isinstance(error, StartAnew) and "--auto-recover" in str(error)):
         crash(cell, error)
     else:
         _process().world.fail(error)

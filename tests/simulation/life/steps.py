@@ -6,6 +6,8 @@ import pytest
 
 from tests.simulation.life.service import cluster_of, is_ready, until
 
+AUTO = {"auto_recover": True}
+BEYOND_RETURN_S = 35.0
 BEYOND_STALE_S = 30.0
 
 
@@ -52,3 +54,36 @@ async def come_back(world, servers):
 
 async def stay_out(servers):
     assert not await until(lambda: any(cluster_of(server.host) for server in servers), BEYOND_STALE_S)
+
+
+def copies(server):
+    return [*server.host.config.data_dir.glob("before-recovery-*")]
+
+
+async def stays(server, why):
+    assert not await until(lambda: copies(server), BEYOND_RETURN_S)
+    assert why in str((await server.ask("health"))["warnings"])
+
+
+async def write_unshipped(world, servers):
+    """One more write, which all apply and these servers cannot ship."""
+    for server in servers:
+        server.host.reaches_bucket = False
+    await world.write(f"unshipped at {world.now}")
+    assert not await world.is_shipped_after(1)
+
+
+async def grow_to_five(world):
+    await serve(world, **AUTO)
+    world.servers += start(world, 2, **AUTO)
+    assert await until(lambda: len(world.leader.raft.state.configuration.voters) == 5, 60)
+    await asyncio.sleep(1)
+    return sorted(world.servers, key=lambda server: server is not world.leader)
+
+
+async def grow_to_six(world):
+    """Returns three voters, and the other servers."""
+    servers = [*await grow_to_five(world), *start(world, 1, **AUTO)]
+    await come_back(world, servers)
+    voters = [one for one in servers if one.raft.state.is_voter][:3]
+    return voters, [one for one in servers if one not in voters]

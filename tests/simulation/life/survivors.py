@@ -1,11 +1,13 @@
 """What must hold for a voter without a leader.  This looks into the servers, since no client sees what they apply.
 
 1. It ships what it has applied within `SHIP_S`, if the target answers and the log there can be continued.
-2. It gives its copy up only with `--auto-recover`, and then nothing that it had applied is lost.
+2. It gives its copy up only with `--auto-recover`, and then nothing that it had applied is lost. Neither is an
+   acknowledged write that it had only stored.
 3. It keeps its copy while a majority of the voters reaches the bucket or itself, or merely restarts.
 """
 
 import asyncio
+import re
 from itertools import combinations
 
 from attrs import define, field
@@ -19,6 +21,11 @@ REACT_S = 6.0
 """A majority that has just returned needs this long to elect a leader and to be noticed."""
 
 
+def _unapplied_keys(raft):
+    entries = raft.state.journal.entries(raft.applied_index + 1, raft.state.journal.last_index)
+    return frozenset(key.decode() for data, _, _ in entries for key in re.findall(rb"write-\d{4}", data))
+
+
 @define
 class Copy:
     """What a voter's disk has."""
@@ -28,6 +35,7 @@ class Copy:
     voters: frozenset = frozenset()
     revision: int = -1
     keys: frozenset = frozenset()
+    unapplied: frozenset = frozenset()
     could_ship_since: float = 0.0
     reasons_to_stay: dict = field(factory=dict)
     """Each with the time since which it holds."""
@@ -62,6 +70,7 @@ class Survivors:
         if (store := process.store).revision != copy.revision:
             copy.revision = store.revision
             copy.keys = frozenset(item.key for item in decode_result(store.read(list_keys())).items)
+        copy.unapplied = _unapplied_keys(process.raft)
         reasons = ["it has a leader"] if state.leader else self._reasons_to_stay(host, copy)
         copy.reasons_to_stay = {why: copy.reasons_to_stay.get(why, now) for why in reasons}
         if state.leader or not (self._judge.can_ship(copy.cluster) and process.has_bucket_for(0.0)):
@@ -92,6 +101,11 @@ class Survivors:
             violated(Invariant.GOOD_COPY, f"{host.name} gives its copy up without --auto-recover")
         self._world.count("a survivor steps aside")
         self._judge.must_keep(copy.keys, host)
+        if acknowledged := copy.unapplied & self._judge.writes.keys():
+            self._world.count("a survivor steps aside with an acknowledged write that it has not applied")
+            self._judge.must_keep(acknowledged, host)
+        if self._judge.must_stay_one_cluster:
+            violated(Invariant.ONE_CLUSTER, f"{host.name} steps aside, but no server was replaced")
         for why, since in copy.reasons_to_stay.items():
             if self._world.now - since > REACT_S and self._judge.owner == copy.cluster:
                 violated(Invariant.ONE_CLUSTER, f"{host.name} steps aside, although {why}")

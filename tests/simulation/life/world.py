@@ -12,6 +12,7 @@ world.run(story)
 import asyncio
 import gc
 import random
+import socket
 import tempfile
 from contextlib import suppress
 from math import inf
@@ -93,8 +94,9 @@ class World:
         addresses = self.addresses_of(str(name))
         if self.dns_hangs:
             await asyncio.sleep(DNS_TIMEOUT_S)
+            raise socket.gaierror(socket.EAI_AGAIN, "DNS does not answer")
         if not addresses:
-            raise OSError("DNS gives no address")
+            raise socket.gaierror(socket.EAI_NONAME, "DNS gives no address")
         return addresses
 
     def on_raft_write(self, process, write):

@@ -10,11 +10,13 @@ from actors.backups.ownership import Ownership
 from actors.backups.remainder import Remainder
 from actors.config import NodeConfig
 from actors.server.survivor import Survivor
+from storage.backup.segments import Frame
 from storage.disk.recovery import Stopped
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
 UNIT = "actors/backups/test_auto_recovery.py"
+LOGS = "../simulation/test_auto_recover_logs.py"
 
 
 def _fails(story, file="../simulation/test_auto_recover.py"):
@@ -121,6 +123,35 @@ def only_replacements_end_the_wait() -> Patch:
 def listed_voters_count_as_given_up() -> Patch:
     """voters that DNS still lists get no more time than those that have left it"""
     return patch.object(auto_recovery, "_have_left_the_name", return_value=True)
+
+
+@_fails("no_absence_of_a_listed_majority_leads_to_a_second_cluster[1]", "../simulation/test_life.py")
+def listed_voters_are_given_up_after_ten_minutes() -> Patch:
+    """time alone stands in for replacements, as in 0.7.0"""
+    rule = auto_recovery._why_too_early
+
+    def why_too_early(prospect, evidence, restart_s):
+        return "" if prospect.silent_s >= 5 * restart_s else rule(prospect, evidence, restart_s)
+
+    return patch.object(auto_recovery, "_why_too_early", why_too_early)
+
+
+@_fails("a_survivor_that_restarts_before_it_ships_keeps_its_last_write", LOGS)
+def only_applied_writes_are_kept() -> Patch:
+    """a survivor gives up the entries that it has only stored"""
+    return patch.object(Survivor, "_why_log_needed", return_value="")
+
+
+@_fails("a_returning_majority_keeps_another_write_with_the_same_revision", LOGS)
+def uncommitted_revisions_count_as_committed() -> Patch:
+    """founders do not record which of the restored revisions were uncommitted"""
+    return patch.object(Frame, "uncommitted", None)
+
+
+@_fails("a_whole_cluster_rejoins_although_its_leases_expire_meanwhile", LOGS)
+def a_replaced_majority_stays_out() -> Patch:
+    """only a server without a quorum joins its successor"""
+    return patch.object(Ownership, "_may_rejoin", False)
 
 
 @_fails("the_wait_for_missing_voters_adds_up_in_a_crash_loop")

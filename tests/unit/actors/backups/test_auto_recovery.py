@@ -4,12 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.auto_recovery import way_out, why_never, why_stay
+from actors.backups.auto_recovery import objection, way_out, why_never, why_stay
 from actors.backups.lease import Claimant, OwnershipLease
 from actors.backups.lease_messages import Prospect
 from actors.backups.messages import Tail
 from actors.backups.remainder import FRESH_S, Remainder
 from actors.config import NodeConfig
+from actors.raft.apply.changes import LastWrite
 from actors.raft.recovery import Evidence, Peer, Standing
 from actors.raft.status import RaftStatus
 
@@ -52,7 +53,7 @@ def shipped():
     remainder, lease = Remainder(), OwnershipLease("old", 2, (), (), STORE, fences=True)
     remainder.observed(Claimant("old", 2, (), (), STORE, ships=True), lease, 0.0, is_free=True)
     remainder.shipped(RAFT, Tail(ships=True), 0.0)
-    assert not remainder.prospect(RAFT, 7, 1.0).why_needed
+    assert not remainder.prospect(RAFT, LastWrite(2, 7), 1.0).why_needed
     return remainder
 
 
@@ -141,30 +142,60 @@ def test_too_few_survivors_name_the_one_with_the_latest_log():
     assert way_out(after(RESTART_S), evidence, RESTART_S) == "recover --address b"
 
 
-@pytest.mark.parametrize(
-    ("peers", "given", "wait_s"),
-    [
-        ("N", {"N": "abs"}, RESTART_S),
-        ("N", {"N": "abcs"}, 5 * RESTART_S),
-        ("N", {"N": "bs"}, 5 * RESTART_S),
-        ("abs", {}, 5 * RESTART_S),
-    ],
-    ids=["they have left the name", "a quorum is listed", "the name does not list the survivor", "a list says nothing"],
-)
-def test_voters_that_nobody_has_replaced_get_time_to_restart(peers, given, wait_s):
-    evidence = among(dict.fromkeys("abs", peers), given, voters="abcde")
+def three_of_six(peers, given, **fields):
+    return replace(among(dict.fromkeys("abs", peers), given, voters="abcde"), **fields)
 
-    assert f"they have {wait_s:g} s" in why_stay(after(wait_s - 1), evidence, RESTART_S)
-    assert not why_stay(after(wait_s), evidence, RESTART_S)
+
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        three_of_six("N", {"N": "abs"}),
+        three_of_six("BG", {"B": "", "G": "abs"}),
+        three_of_six("N", {"N": "1bs"}, own_addresses=frozenset("1")),
+    ],
+    ids=["one name", "the old half's name was deleted", "the servers advertise host names"],
+)
+def test_voters_that_have_left_the_name_get_time_to_restart(evidence):
+    assert "they have 100 s" in why_stay(after(RESTART_S - 1), evidence, RESTART_S)
+    assert "they have 100 s" in why_stay(after(1e9), replace(evidence, listed_s_ago=RESTART_S - 1), RESTART_S)
+    assert not why_stay(after(RESTART_S), evidence, RESTART_S)
+    assert not way_out(after(RESTART_S), evidence, RESTART_S)
+    assert not objection(after(0), evidence)
+
+
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        three_of_six("N", {"N": "abcs"}),
+        three_of_six("N", {"N": "bs"}),
+        three_of_six("abs", {}),
+        three_of_six("absH", {"H": "12"}),
+        three_of_six("BG", {"B": "", "G": "abs"}, unresolved=frozenset("B")),
+        three_of_six("N", {"N": "1bs3"}, own_addresses=frozenset("1")),
+    ],
+    ids=[
+        "a quorum is listed",
+        "the name does not list the survivor",
+        "a list says nothing",
+        "a list has a host with two addresses",
+        "the lookup of one name fails",
+        "a silent address may be that of a voter with a host name",
+    ],
+)
+def test_time_alone_gives_no_voter_up(evidence):
+    assert "restarting or cut off" in why_stay(after(1e9), evidence, RESTART_S)
+    assert not way_out(after(RESTART_S - 1), evidence, RESTART_S)
+    assert way_out(after(RESTART_S), evidence, RESTART_S) == "recover --address s"
+    assert objection(after(0), evidence), "the other survivors run 0.7.0"
 
 
 def test_a_read_from_before_a_freeze_proves_nothing():
-    assert shipped().prospect(RAFT, 7, FRESH_S).why_needed
+    assert shipped().prospect(RAFT, LastWrite(2, 7), FRESH_S).why_needed
 
 
 @pytest.mark.parametrize("applied", [9, 10])
 def test_a_later_commit_has_to_be_shipped_too(applied):
-    assert shipped().prospect(replace(RAFT, commit_index=10, applied_index=applied), 8, 1.0).why_needed
+    assert shipped().prospect(replace(RAFT, commit_index=10, applied_index=applied), LastWrite(2, 8), 1.0).why_needed
 
 
 def test_a_programs_own_state_machine_needs_a_person(tmp_path):

@@ -1,0 +1,106 @@
+"""--auto-recover keeps the writes that survivors have only stored, and old servers rejoin only if nothing is lost."""
+
+import asyncio
+from math import inf
+
+import pytest
+
+from actors.server.survivor import Survivor
+from storage.kv.messages.protocol import decode_result, grant, put
+from tests.simulation.life.service import cluster_of, until
+from tests.simulation.life.steps import AUTO, come_back, copies, grow_to_six, lose, serve, start, stays, write_unshipped
+from tests.simulation.life.story import story
+
+pytestmark = pytest.mark.slow
+
+
+def bring_back(servers):
+    for server in servers:
+        server.host.listed_until, server.host.island, server.host.reaches_bucket = inf, 0, True
+    return [server.host.process or server.host.start() for server in servers]
+
+
+@story
+async def test_a_write_that_one_survivor_has_only_stored_is_kept_and_the_old_majority_rejoins(world):
+    lost, (*behind, ahead) = await grow_to_six(world)
+    for server in behind:
+        server.host.island = 1
+    await world.write("acknowledged at the last moment")
+    lose(world, lost)
+    await asyncio.sleep(1)
+    assert ahead.raft.applied_index < ahead.raft.state.journal.last_index
+    await come_back(world, [*bring_back(behind), ahead])
+    await come_back(world, [*world.servers, *bring_back(lost)])
+    assert len({cluster_of(server.host) for server in world.servers}) == 1
+
+
+@story
+async def test_a_survivor_that_restarts_before_it_ships_keeps_its_last_write(world):
+    *lost, survivor = await serve(world, **AUTO)
+    await world.write("acknowledged at the last moment")
+    lose(world, [*lost, survivor])
+    await come_back(world, [*bring_back([survivor]), *start(world, 2, **AUTO)])
+
+
+@story
+async def test_a_whole_cluster_rejoins_although_its_leases_expire_meanwhile(world):
+    old = await serve(world, **AUTO)
+    lease = decode_result(await world.propose(grant(4000)))
+    await world.propose(put("leased", b"x", lease.lease))
+    await asyncio.sleep(2)
+    revision = old[0].store.revision
+    lose(world, old)
+    await come_back(world, start(world, **AUTO))
+    for server in (old := bring_back(old)):
+        server.host.island = 1
+    await stays(old[0], "no server of the successor answers")
+    assert old[0].store.revision > revision
+    await come_back(world, [*world.servers, *bring_back(old)])
+
+
+@story
+async def test_old_servers_keep_a_write_that_the_successor_lacks_alone_and_together(world):
+    leader, follower, behind = old = await serve(world, **AUTO)
+    behind.host.island = 1
+    await world.propose(put("acknowledged at the last moment", b"x"))
+    lose(world, old)
+    await come_back(world, start(world, **AUTO))
+    (leader,) = bring_back([leader])
+    await stays(leader, "the successor is missing writes")
+    assert leader.raft.applied_index < leader.raft.state.journal.last_index
+    await stays(bring_back([follower, behind])[1], "the successor is missing writes")
+    assert not any(map(copies, old))
+
+
+async def diverge(world):
+    """The old leader stores one write, and the lost majority commits another with the same revision."""
+    survivor, *majority = await serve(world, **AUTO)
+    for server in majority:
+        server.host.island, server.host.reaches_bucket = 1, False
+    assert not await survivor.call(lambda node: node.propose(put("never committed", b"x"), timeout_s=1), 10)
+    world.servers = majority
+    await write_unshipped(world, majority)
+    lose(world, majority)
+    return survivor, majority
+
+
+@story
+async def test_a_returning_majority_keeps_another_write_with_the_same_revision(world):
+    survivor, majority = await diverge(world)
+    world.written.popitem()
+    world.written["never committed"] = b"x"
+    await come_back(world, [survivor, *start(world, 2, **AUTO)])
+    await stays(bring_back(majority)[0], "the successor is missing writes")
+
+
+@story
+async def test_a_majority_that_returns_at_the_last_moment_takes_the_uncommitted_write_back(world):
+    survivor, majority = await diverge(world)
+    is_due = []
+    world.patch(Survivor, "_step_aside", lambda *_, **__: asyncio.sleep(0, is_due.append(True)))
+    new = start(world, 2, **AUTO)
+    assert await until(lambda: is_due, 40)
+    assert "never committed" in await world.at_target()
+    lose(world, new)
+    await come_back(world, [survivor, *bring_back(majority)])
+    assert len({server.store.revision for server in world.servers}) == 1

@@ -128,12 +128,13 @@ def listed_voters_count_as_given_up() -> Patch:
 @_fails("no_absence_of_a_listed_majority_leads_to_a_second_cluster[1]", "../simulation/test_life.py")
 def listed_voters_are_given_up_after_ten_minutes() -> Patch:
     """time alone stands in for replacements, as in 0.7.0"""
-    rule = auto_recovery._why_too_early
 
-    def why_too_early(prospect, evidence, restart_s):
-        return "" if prospect.silent_s >= 5 * restart_s else rule(prospect, evidence, restart_s)
+    def until_then(rule):
+        return lambda prospect, facts, wait_s: "" if prospect.silent_s >= 5 * wait_s else rule(prospect, facts, wait_s)
 
-    return patch.object(auto_recovery, "_why_too_early", why_too_early)
+    return patch.multiple(
+        "actors.server.survivor", why_stay=until_then(auto_recovery.why_stay), way_out=until_then(auto_recovery.way_out)
+    )
 
 
 @_fails("a_survivor_that_restarts_before_it_ships_keeps_its_last_write", LOGS)
@@ -184,7 +185,7 @@ def a_vote_cancels_nothing() -> Patch:
     return patch("actors.server.survivor._has_gone_on", return_value=False)
 
 
-@_fails("a_late_survivor_keeps_writes_that_the_successor_lacks")
+@_fails("a_returning_majority_keeps_another_write_with_the_same_revision", LOGS)
 def any_successor_will_do() -> Patch:
     """a late survivor gives up writes that were not restored"""
     return patch.object(Remainder, "_successor_lacks", return_value=False)

@@ -61,10 +61,12 @@ class _Moves:
         self._used, self._peers, self._can_move = [host], peers, can_move
         self._wildcard = Address("::" if ":" in host else "0.0.0.0", port)
         self._at_start = {*own_hosts(self._wildcard)}
-        """These replace nothing.  The set is never renewed, since DHCP may add an address before it removes the old."""
+        """These replace nothing.  The set never grows, since DHCP may add an address before it removes the old."""
         self._interface = self._interfaces().get(host, "")
         self._is_guess = can_move
         """Whether no route to a peer has confirmed the first address yet."""
+        self._back_at: dict[str, float] = {}
+        """Since when the host has had each earlier address again."""
 
     @property
     def has_moved(self) -> bool:
@@ -79,6 +81,7 @@ class _Moves:
         elif self.has_moved and _is_here(self._used[-1]):
             self._used.pop()  # That address was a wrong choice, so the server must not move back to it.
         self._used.append(host)
+        self._at_start &= {*own_hosts(self._wildcard)}
         self._is_guess = False
 
     async def first_route(self) -> str:
@@ -97,7 +100,11 @@ class _Moves:
     async def way_back(self) -> str:
         """An earlier address that has returned, unless the peers answer only through the present address."""
         *earlier, present = self._used
-        for host in filter(_is_here, earlier):
+        now = asyncio.get_running_loop().time()
+        self._back_at = {host: self._back_at.get(host, now) for host in earlier if _is_here(host, in_doubt=False)}
+        for host, since in self._back_at.items():
+            if now - since < GONE_S and _is_here(present):
+                continue  # Otherwise each flap of a bad link would take the server off an address that works.
             targets = await self._targets()
             if await _reaches(host, targets) or not await _reaches(present, targets):
                 return host
@@ -119,7 +126,7 @@ class _Moves:
             return ""
         found = on_interface & routed
         if self._can_move:
-            found = found or on_interface & gained or (set() if targets else routed)
+            found = found or on_interface & gained or (set() if targets or _is_here(present) else routed)
         return found.pop() if len(found) == 1 else ""
 
     def _gained(self) -> set[str]:
@@ -162,13 +169,13 @@ async def _connects(host: str, target: Address) -> bool:
     return True
 
 
-def _is_here(host: str) -> bool:
-    """Whether this host has the address. Any other failure, such as a lack of descriptors, proves nothing."""
+def _is_here(host: str, *, in_doubt: bool = True) -> bool:
+    """Whether this host has the address. Any other failure, such as a lack of descriptors, gives `in_doubt`."""
     try:
         with net.socket(_family(host), net.SOCK_DGRAM) as probe:
             probe.bind((host, 0))
     except OSError as error:
-        return error.errno != EADDRNOTAVAIL
+        return in_doubt and error.errno != EADDRNOTAVAIL
     return True
 
 

@@ -162,3 +162,10 @@ async def test_a_conflict_is_a_lost_race_only_if_another_version_is_there(bucket
     for replaces in None, '"0"':
         with pytest.raises(LostRaceError):
             await target.put("mark", b"2", replaces=replaces)
+
+
+@pytest.mark.parametrize("service", ["amazon"])
+async def test_an_upload_without_a_condition_is_repeated_after_a_conflict(bucket, target):
+    refuse_puts(bucket, 2)
+    await target.upload("file", BytesIO(b"rows"))
+    assert (await target.read("file")).data == b"rows"

@@ -5,6 +5,8 @@ from collections.abc import Callable, Mapping
 
 from attrs import define, field
 
+from transport.system.memory import MemoryMeter
+
 
 @define
 class Identity:
@@ -21,6 +23,7 @@ class Identity:
     is_ending: whether this server has begun a stop that may lead to a final backup.
     cluster_name: as gossip knows it, given, stored or learned; "" for none.
     time_of_day: tells the cluster's time in seconds since 1970, by which backups and shipped changes are dated.
+    memory: reads the memory, so that Raft and the node's warnings share their readings.
     """
 
     id: str
@@ -35,6 +38,7 @@ class Identity:
     is_ending: bool = False
     cluster_name: str = ""
     time_of_day: Callable[[], float] = field(factory=lambda: time.time, eq=False, repr=False)
+    memory: MemoryMeter = field(factory=MemoryMeter, eq=False, repr=False)
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""

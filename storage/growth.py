@@ -7,25 +7,22 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
-from itertools import islice
 from typing import Final, NamedTuple
 
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit, appended_key
-from storage.kv.messages.index_entries import Definition, definition_in, table_of
-from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.messages.keys import key_bytes
 from storage.kv.state.deadlines import is_claim
-from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, DEFINITION_MARK, sampled_rows
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.leases import LEASE_BYTES
 from storage.kv.state.pages import LARGE_BYTES
 from storage.kv.state.records import is_lock, value_of
 
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10
-_ENTRY_OVERHEAD_BYTES: Final = 10
-_LEASE_BYTES: Final = 500
-_LEASED_KEY_BYTES: Final = 200
+_LEASED_KEY_BYTES_AT_LEVEL_7: Final = 200
+_SWEEP_BYTES: Final = 200
 _COMPARED_BYTES: Final = 64 << 10
 """So much of the old and of the new values is compressed, to see whether the new ones take more memory."""
 _NOISE_BYTES: Final = 32
@@ -41,6 +38,8 @@ class Growth(NamedTuple):
     written: int
     is_work: bool = False
     """Whether a job sends it, or all its keys end with a lease."""
+    adds_to_leases: bool = False
+    """Whether it grants a lease, or gives a lease to a key that has none. `added` does not show that memory."""
 
 
 class _Write(NamedTuple):
@@ -56,8 +55,18 @@ def size_of(keys: Keyspace) -> int:
 
 
 def memory_of(keys: Keyspace) -> int:
-    """The memory of a store's data: its packed records, deadlines, indexes and leases."""
-    leases = _LEASE_BYTES * len(keys.leases) + _LEASED_KEY_BYTES * len(keys.leases.of_key)
+    """The memory of a store's data: its packed records, deadlines, indexes, leases and large deletes in progress.
+
+    Queues, claims and reservations are records. The history has its own size, and the sessions count themselves.
+    """
+    sweeps = sum(_SWEEP_BYTES + len(one.start) + len(one.end) for one in keys.sweeps)
+    indexes = keys.indexes.memory() + keys.indexes.long_name_bytes()
+    return keys.records.memory() + indexes + keys.leases.memory() + sweeps
+
+
+def memory_at_level_7(keys: Keyspace) -> int:
+    """The same as servers of 0.7.0 count it. They leave out the lengths of the keys that are held outside of pages."""
+    leases = LEASE_BYTES * len(keys.leases) + _LEASED_KEY_BYTES_AT_LEVEL_7 * len(keys.leases.of_key)
     return keys.records.memory() + keys.indexes.memory() + leases
 
 
@@ -66,44 +75,18 @@ def growth_of(command: object, keys: Keyspace) -> Growth:
     branches = _branches(command)
     puts = [write for writes in branches for write in writes if write.value is not None]
     if not puts:
-        return Growth(0, 0)
+        return Growth(0, 0, adds_to_leases=isinstance(command, kv.Grant | etcd.LeaseGrantRequest))
     added = max(sum(_added(write, keys) for write in set(writes)) for writes in branches)
     written = sum(len(write.value) for write in puts if isinstance(write.value, bytes))
     if added <= 0:
         added = _added_when_packed(puts, keys) or added
-    return Growth(added, written, _is_of_job(command) or all(write.lease for write in puts))
+    adds_to_leases = any(write.lease and write.key not in keys.leases.of_key for write in puts)
+    return Growth(added, written, _is_of_job(command) or all(write.lease for write in puts), adds_to_leases)
 
 
-def new_index_bytes(command: object, keys: Keyspace) -> int:
-    """The memory of the indexes that a decoded command defines. Those of small tables are not worth an estimate."""
-    total = 0
-    for key, value, _ in {write for writes in _branches(command) for write in writes if DEFINITION_MARK in write.key}:
-        table = key_bytes(table_of(key_text(key) + "/"))
-        is_new = table and not keys.indexes.get(key) and keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS
-        if is_new and isinstance(value, bytes) and (definition := definition_in(value)):
-            total += _index_bytes(keys, definition, table, table)
-    return total
-
-
-def unbuilt_index_bytes(keys: Keyspace) -> int:
-    """The memory that the builds in progress have yet to take."""
-    building = islice(keys.indexes.building.values(), COUNTED_BUILDS)
-    return sum(_index_bytes(keys, one.definition, one.table, one.next_row or one.table) for one in building)
-
-
-def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, start: bytes) -> int:
-    """The memory of the entries from a row on, by a sample."""
-    span = start, prefix_span(table)[1]
-    rows = sampled_rows(keys.records, span)
-    entries = sorted(
-        entry.encode() + key[len(table) :]
-        for key, record in rows.items()
-        for entry in definition.entries(value_of(record)) or ()
-    )
-    if not entries:
-        return 0
-    sample_bytes = len(zlib.compress(b"".join(entries))) + _ENTRY_OVERHEAD_BYTES * len(entries)
-    return sample_bytes * keys.records.count(*span) // len(rows)
+def puts_of(command: object) -> Iterator[tuple[bytes, bytes]]:
+    """The keys and values that a decoded command may write."""
+    return ((key, value) for writes in _branches(command) for key, value, _ in writes if isinstance(value, bytes))
 
 
 def _added_when_packed(puts: list[_Write], keys: Keyspace) -> int:

@@ -33,6 +33,9 @@ LEVEL: Final = 8
 HOW_TO_RAISE: Final = "upgrade every server, and lift --max-level (QUORATE_MAX_LEVEL) if you have set it"
 """The advice in each error about a feature that needs a higher level."""
 
+PIECES_LEVEL: Final = 8
+"""From this level on, snapshots hold all of the state in pieces, and the memory budget counts all of it."""
+
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
     3: (
@@ -76,7 +79,10 @@ NEW_AT: Final = {
         "restores that give no id out twice",
         "indexes that treat composed and decomposed letters as equal when they ignore case",
     ),
-    8: ("snapshots that hold leases and sessions in pieces",),
+    8: (
+        "a memory budget that counts leased keys and sessions",
+        "snapshots that hold leases and sessions in pieces",
+    ),
 }
 """What users gain with each level, as `status` says it."""
 

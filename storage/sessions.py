@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from math import ceil
 from struct import Struct
 from typing import Final
@@ -31,6 +31,7 @@ from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, OWNER_BYTES, RAW, S
 from storage.errors import BadSnapshotError
 from storage.kv.messages.protocol import asks_much, is_long
 from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
+from storage.levels import PIECES_LEVEL
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Levelled,
@@ -62,7 +63,7 @@ from transport.util.decoding import UNDECODABLE, Decode, decoder
 #
 # Layout: magic, the last session's number and the log's time; for each session, the least recently used first, its
 # length and its record; a length of 0; a CRC-32 of all before it. The application's own snapshot begins with the next
-# chunk.
+# chunk. From level 8 on, a session with large results has several records in a row.
 
 Record = tuple[bytes, int, dict[int, bytes | Failure]]
 """A session's id, its first unacknowledged sequence, and what became of those from there on."""
@@ -70,6 +71,7 @@ Record = tuple[bytes, int, dict[int, bytes | Failure]]
 _MAGIC: Final = b"QSM2"
 _HEADER: Final = Struct(">4sQQ")
 _NUMBER: Final = Struct(">I")
+_RECORD_BYTES: Final = 256 << 10
 _encode = msgspec.msgpack.Encoder().encode
 _decode: Decode[Record] = decoder(Record)
 # Not wrapped by `decoder`, since every server decodes every write.
@@ -90,6 +92,19 @@ def _pieces(last_number: int, time_ms: int, records: Iterable[Record]) -> Iterat
     yield _NUMBER.pack(0)
 
 
+def _short_records(records: Iterable[Record]) -> Iterator[Record]:
+    for name, below, outcomes in records:
+        some: dict[int, bytes | Failure] = {}
+        size = 0
+        for sequence, outcome in outcomes.items():
+            if size >= _RECORD_BYTES:
+                yield name, below, some
+                some, size = {}, 0
+            some[sequence] = outcome
+            size += _cost(outcome)
+        yield name, below, some
+
+
 def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iterator[bytes]]:
     """The last session's number, the log's time, the sessions, and the chunks after them. Raises BadSnapshotError."""
     stream = ChunkStream(chunks)
@@ -104,7 +119,10 @@ def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iter
             raise BadSnapshotError(f"a session of the snapshot does not decode: {error}") from error
         if len(record[0]) != SESSION_ID_BYTES:
             raise BadSnapshotError("a session of the snapshot has no proper id")
-        records.append(record)
+        if records and records[-1][0] == record[0]:
+            records[-1][2].update(record[2])
+        else:
+            records.append(record)
     stream.check("what the snapshot holds of sessions")
     if not stream.is_between_chunks():
         raise BadSnapshotError("there is more data after the end of the sessions")
@@ -116,6 +134,8 @@ def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iter
 _NUMBER_BYTES: Final = SESSION_ID_BYTES - NONCE_BYTES
 _RESULT_OVERHEAD_BYTES: Final = 64
 """About what a kept result takes beside its bytes."""
+_SESSION_BYTES: Final = 400
+"""About what a session takes beside its results."""
 _TOGETHER_FROM: Final = 8
 """Fewer puts are applied quicker one by one."""
 
@@ -221,6 +241,11 @@ class SessionMachine(StateMachine):
     def session_count(self) -> int:
         """How many sessions there are."""
         return len(self._sessions)
+
+    @property
+    def session_memory(self) -> int:
+        """About how many bytes the sessions take, with the results that they remember."""
+        return _SESSION_BYTES * len(self._sessions) + self._size
 
     def advance(self, time_ms: int) -> None:
         """Set the log's time for the commands that follow."""
@@ -390,14 +415,18 @@ class SessionMachine(StateMachine):
         return chain(self._written(records), compared_state_of(self._inner))
 
     def _written(self, records: Iterable[Record]) -> Iterator[bytes]:
+        if self._level >= PIECES_LEVEL:
+            records = _short_records(records)
         return write_sessions(self._last_number, self.time_ms, records)
 
     def _records(self) -> Iterator[Record]:
-        # The server stands still here. Of tens of thousands of sessions only a few have outcomes to copy.
+        # The server stands still here. Flat lists take a tenth of the memory that a copy of each dict would.
         names, known = list(self._sessions), self._sessions.values()
         acknowledged = [one.acknowledged for one in known]
-        outcomes = {name: one.outcomes.copy() for name, one in self._sessions.items() if one.outcomes}
-        return ((name, below, outcomes.get(name, {})) for name, below in zip(names, acknowledged, strict=True))
+        kept = [one.outcomes for one in known]
+        pairs = zip([*chain.from_iterable(kept)], [*chain.from_iterable(map(dict.values, kept))], strict=True)
+        rows = zip(names, acknowledged, [*map(len, kept)], strict=True)
+        return ((name, below, dict(islice(pairs, count))) for name, below, count in rows)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError, with everything as before."""

@@ -1,10 +1,8 @@
-"""Consensus: Raft among the actors of a server. Imports run downwards: these files, then apply/, then core/.
+"""Consensus: Raft among the actors of a server. Imports run downwards: these files and memory/, apply/, then core/.
 
 - actor.py: the actor; turn.py: what it does after each batch of messages
 - wall_clock.py: real time in the log, by which keys expire
 - proposals.py: what clients propose; local_reads.py: the reads that come by the local socket
-- memory_guard.py: refusing growth before memory runs out; memory_budget.py: its rules
-- headroom.py: how near this server is to its memory limit; snapshot_fit.py: refusing a snapshot that does not fit
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns
 - recovery.py: when a majority is lost for good
@@ -12,6 +10,7 @@
 - bootstrap.py: a new cluster's id and first configuration
 - restoring.py: refusing clients until founders have restored their backup
 - status.py: what people see
+- memory/: staying within the memory limits
 - apply/: from committed entries to the state machine
 - core/: the algorithm
 """

@@ -37,7 +37,6 @@ from actors.raft.apply.replays import Replays, StateLostError
 from actors.raft.backup_source import BackupSource
 from actors.raft.bootstrap import adopt_cluster, bootstrap, bootstrap_alone
 from actors.raft.core.core import RaftCore
-from actors.raft.core.intake import must_pause
 from actors.raft.core.messages import (
     Append,
     AppendReply,
@@ -81,10 +80,11 @@ from actors.raft.core.messages import (
     WhoLeads,
 )
 from actors.raft.disk import RETRY_S, Disk
-from actors.raft.headroom import Headroom
 from actors.raft.local_reads import LocalReads
-from actors.raft.memory_budget import MemoryReport
-from actors.raft.memory_guard import MemoryGuard
+from actors.raft.memory.budget import MemoryReport
+from actors.raft.memory.guard import MemoryGuard
+from actors.raft.memory.headroom import Headroom
+from actors.raft.memory.intake import must_pause
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Packer, Preloader, SnapshotMaker, SnapshotRestorer
@@ -93,7 +93,6 @@ from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expec
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from actors.verdict import OwnershipVerdict
-from storage.backup.restorable_store import RestorableStore
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
     DiskErrorReport,
@@ -247,7 +246,7 @@ class RaftActor(Actor):
         self._core.changes.wall_us = lambda: time.time_ns() // 1000
         if self._has_target:
             self._core.state.may_serve = self._may_serve
-        self._headroom = Headroom(is_on=self._config.memory_guard)
+        self._headroom = Headroom(self._identity.memory if self._config.memory_guard else None)
         self._snapshots = SnapshotMaker(
             self.context, self._core, self._applier, self._timing, self._keyspace, self._headroom
         )
@@ -280,7 +279,13 @@ class RaftActor(Actor):
         self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
         self._guard = MemoryGuard(
-            self._core, self._config, self._loaded_keyspace, self._send, self.context.now, self._restored_memory
+            self._core,
+            self._config,
+            self._loaded_keyspace,
+            self._send,
+            self.context.now,
+            machine=lambda: self._applier.machine,
+            meter=self._identity.memory,
         )
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now, self._guard)
         self._turn = Turn(
@@ -536,7 +541,7 @@ class RaftActor(Actor):
             app=self._identity.app,
         )
         keys = self._keyspace()
-        return status if keys is None else self._guard.report(with_store(status, keys, self._quota))
+        return status if keys is None else replace(with_store(status, keys, self._quota), **self._guard.status_fields())
 
     @handles(BackupRequest, CutRequest, StoreRequest)
     def _on_backup(self, msg: BackupRequest | CutRequest | StoreRequest, sender: Sender) -> Json:
@@ -554,10 +559,6 @@ class RaftActor(Actor):
 
     def _loaded_keyspace(self) -> Keyspace | None:
         return None if self._loading or self._restorer.is_under_way else self._keyspace()
-
-    def _restored_memory(self) -> int:
-        machine = self._applier.machine
-        return machine.restored_memory() if isinstance(machine, RestorableStore) else 0
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:
@@ -619,6 +620,7 @@ class RaftActor(Actor):
         core, headroom = self._core, self._headroom
         loading_bytes = self._restorer.bytes_left if self._restorer.is_under_way else 0
         journal = core.state.journal
+        headroom.log_bytes_max = self._guard.log_bytes_max
         headroom.look(self.context.now(), loading_bytes, journal.bytes_after(self._applier.applied))
         core.follower.is_paused = headroom.is_short and must_pause(
             core.state, headroom.allowance_bytes, self._snapshots.in_progress

@@ -14,8 +14,8 @@ from msgspec import Struct
 from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
-from actors.raft.memory_budget import SMALL_WRITE_BYTES
-from actors.raft.memory_guard import MemoryGuard
+from actors.raft.memory.budget import SMALL_WRITE_BYTES
+from actors.raft.memory.guard import MemoryGuard
 from actors.raft.turn import LogClock
 from transport.protocol import Numbers
 
@@ -223,9 +223,9 @@ class Proposals:
     def _append_write(self) -> None:
         """Append what one write takes, as far as the guard's window allows."""
         journal = self._core.state.journal
-        guard = self._guard if self._guard and self._guard.window < inf else None
+        guard = self._guard if self._guard and self._guard.is_screening else None
         bytes_max: float = WRITE_BYTES
-        if guard:
+        if guard and guard.window < inf:
             unapplied = journal.entries(self._applier.applied + 1, journal.last_index)
             bytes_max = min(bytes_max, guard.window - sum(len(data) for data, _, _ in unapplied))
             if bytes_max <= 0 or guard.is_pausing:

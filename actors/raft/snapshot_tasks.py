@@ -20,8 +20,8 @@ from actors.raft.core.messages import (
     SnapshotChunk,
     Tick,
 )
-from actors.raft.headroom import Headroom
-from actors.raft.snapshot_fit import SnapshotTooLargeError, while_they_fit
+from actors.raft.memory.headroom import Headroom
+from actors.raft.memory.snapshot_fit import SnapshotTooLargeError, while_they_fit
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
 from storage.backup.restorable_store import RestorableStore
@@ -246,7 +246,7 @@ class SnapshotMaker:
         self._core = core
         self._applier = applier
         self._timing = timing
-        self._headroom = headroom or Headroom(is_on=False)
+        self._headroom = headroom or Headroom()
         self.in_progress: int | None = None
         """The index of the snapshot that is being made."""
         self._not_before = -inf
@@ -287,7 +287,7 @@ class SnapshotMaker:
         size = self._applier.bytes_since_snapshot
         now = self._context.now()
         if now < self._old_at:
-            if entries < timing.snapshot_entries and size < timing.snapshot_bytes:
+            if entries < timing.snapshot_entries and size < self._log_bytes:
                 return
             log_bytes, due = size + entries * ENTRY_OVERHEAD_BYTES, self._log_bytes_due(last.size if last else 0)
             if log_bytes < (min(due, headroom.log_bytes) if headroom.is_short else due):
@@ -304,15 +304,20 @@ class SnapshotMaker:
             return True
         return unapplied > self._timing.snapshot_entries and not self._headroom.is_short
 
+    @property
+    def _log_bytes(self) -> int:
+        return min(self._timing.snapshot_bytes, self._headroom.log_bytes_max)
+
     def _log_bytes_due(self, snapshot_bytes: int) -> int:
         """Half of the state. A large store takes about as much memory as its snapshot, and allows a quarter of that."""
         half = max(snapshot_bytes, self._saved_bytes) // 2
-        return min(half, max(self._timing.snapshot_bytes, snapshot_bytes // 4)) if self._saved_bytes else half
+        return min(half, max(self._log_bytes, snapshot_bytes // 4)) if self._saved_bytes else half
 
     def _is_mostly_staged(self, log_bytes: int) -> bool:
         """Whether a snapshot would mostly copy the parts of a restore from the log, and so can wait for its end."""
         machine = self._applier.machine
-        if isinstance(machine, RestorableStore) and log_bytes > self._staged_bytes_max:
+        staged_bytes_max = min(self._staged_bytes_max, 4 * self._headroom.log_bytes_max)
+        if isinstance(machine, RestorableStore) and log_bytes > staged_bytes_max:
             return False  # The store keeps no parts, so only the log holds their memory.
         return isinstance(machine, StagingMachine) and machine.staged_bytes > log_bytes // 2
 
@@ -462,7 +467,7 @@ class SnapshotMaker:
         journal, headroom = self._core.state.journal, self._headroom
         # Half of this size is kept for slow peers. Sending them another snapshot is better than being killed.
         size = made.size if headroom.margin > 0 else min(made.size, 2 * headroom.log_bytes)
-        keep_from = self._core.sender.keep_from(made.index, size, self._timing.tail_entries)
+        keep_from = self._core.sender.keep_from(made.index, size, self._timing.tail_entries, self._log_bytes)
         keep_from_term = journal.term_at(keep_from)
         if keep_from_term is None:
             raise AssertionError(f"the log has lost entry {keep_from}, which is applied and not compacted")

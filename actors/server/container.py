@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from transport.system.memory import MemoryUse, memory_use, resident_bytes
+from transport.system.memory import MemoryMeter, MemoryReading, MemoryUse, resident_bytes
 from transport.system.processes import shell_that_drops_sigterm
 from transport.telemetry.logs import logger
 
@@ -25,15 +25,12 @@ _log = logger("quorate.node")
 class ContainerWatch:
     """Logs each danger when it begins, and keeps its line for `health` while it lasts."""
 
-    def __init__(
-        self,
-        read_shell: Callable[[], str] = shell_that_drops_sigterm,
-        read_memory: Callable[[], MemoryUse | None] = memory_use,
-    ) -> None:
+    def __init__(self, read_shell: Callable[[], str] = shell_that_drops_sigterm) -> None:
+        self.meter = MemoryMeter()
         self.memory: MemoryUse | None = None
         """At the latest look; None without a limit."""
         self._read_shell = read_shell
-        self._read_memory = read_memory
+        self._reading: MemoryReading | None = None
         self._of_shell = self._of_memory = ""
         self._has_logged_shell = False
         self._logged_share = 0.0
@@ -56,7 +53,8 @@ class ContainerWatch:
     def look(self) -> None:
         """Read both anew: a script may set its trap, or call exec, after it has started the server."""
         self._note_shell(self._read_shell())
-        self.memory = self._read_memory()
+        self._reading = self.meter.newer_than(self._reading)
+        self.memory = self._reading.fullest
         if self.memory and self.memory.is_machine and (own := resident_bytes()) < _OWN_SHARE * self.memory.limit:
             self.memory = self.memory._replace(used=own)
         self._note_memory(self.memory)

@@ -270,6 +270,7 @@ class Node:
         config = self.config
         known = self._data_dir.identify(config.name or _default_name(config, self._finds_address), self._app)
         self.identity = self._identify(known)
+        self.identity.memory = self._container.meter
         self.remembered = [member.address for member in known.members]
         self._keyring = Keyring(self._choose_ring(key) if key else None)
         # A server that knows others looks for them.  A crash in the first start may have left a cluster id and nothing

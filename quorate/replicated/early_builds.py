@@ -22,6 +22,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from quorate.client import Client
+from quorate.errors import StoreFull
 from quorate.internals import async_client, finish_before_close, may_write, plain_store, spawn
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.calls.index_builds import has_changing_default
@@ -215,14 +216,20 @@ async def _build_together(client: Client, indexes: list[StoredIndex], lacking: l
 
 
 async def _define(client: Client, index: StoredIndex) -> bool:
-    """Returns False if another process was first, or the table's first row has gone, as in a deleted instance."""
+    """Returns False if another process was first, the table's first row has gone, or the index would crowd the store.
+
+    The leader tells from the form of this commit that no call needs the index yet (storage/index_growth.py).
+    """
     answer = await _fetch(client, Fetch([], [(index.table, prefix_end(index.table), False, 1)], []))
     if not (rows := answer.pages[0][0]):
         return False
     first = rows[0][0]
     commit = Commit(answer.revision, absent=[index.key], writes={index.key: index.definition.value})
     commit.counts.append((first, first + "\0", 1))
-    return isinstance(decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry), Changed)
+    try:
+        return isinstance(decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry), Changed)
+    except StoreFull:
+        return False  # The table's other indexes may still fit.
 
 
 async def _becomes_ready(client: Client, index: StoredIndex) -> bool:

@@ -196,14 +196,15 @@ def _in_earlier_format(keys: Keyspace) -> Iterator[None]:
 
     The first lacks the wall time and the history, which may have expired keys. A restore drops both anyway.
     """
-    kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages
+    kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages, keys.level
     keys.records, keys.saves_pages = keys.records.for_backup(keys.time_ms), False
+    keys.level = min(keys.level, DEADLINES_LEVEL)
     if keys.wall_ms and not (keys.records.timed_count or keys.indexes.of_table):
         keys.wall_ms, keys.history, keys.loaded_bytes = 0, History(keys.revision), keys.size
     try:
         yield
     finally:
-        keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages = kept
+        keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages, keys.level = kept
 
 
 def _load(instance: StateMachine, upload: Upload) -> StateMachine | str:

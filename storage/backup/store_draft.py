@@ -35,7 +35,7 @@ from storage.kv.messages.keys import KEY_BYTES_MAX, prefix_span
 from storage.kv.state.history import History
 from storage.kv.state.indexes import DEFINITION_MARK, INDEXES_MAX, Indexes, steps_for, work_ahead
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.leases import LEASES_MAX
+from storage.kv.state.leases import LEASE_BYTES, LEASED_KEY_BYTES, LEASES_MAX
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import (
     are_whole,
@@ -47,7 +47,7 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
-from storage.levels import LEVEL
+from storage.levels import LEVEL, PIECES_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder
 
@@ -108,6 +108,7 @@ class Draft:
         self._ttls_ms: dict[int, int] = {}
         self._lease_ids: dict[bytes, int] = {}
         """The lease ids of the leased keys in the backup."""
+        self._leased_key_bytes = 0
         self._attached: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
         """The backup's leased keys that are restored, by lease."""
         self._detached: set[bytes] = set()
@@ -127,7 +128,9 @@ class Draft:
 
     def memory(self) -> int:
         """About how much memory the store's data will take after the restore, as far as it has arrived."""
-        return self._records.memory() + self._indexes.memory()
+        leases = LEASE_BYTES * len(self._ttls_ms) + self._leased_key_bytes
+        unpacked = leases + self._indexes.long_name_bytes() if self._store.level >= PIECES_LEVEL else 0
+        return self._records.memory() + self._indexes.memory() + unpacked
 
     def parts(self, level: int) -> Iterator[bytes]:
         """The parts as of now, each made when it is taken."""
@@ -152,6 +155,7 @@ class Draft:
         keys, self._last_key = part.keys, part.keys[-1]
         self._ttls_ms |= part.ttls_ms
         self._lease_ids |= leased
+        self._leased_key_bytes += LEASED_KEY_BYTES * len(leased) + sum(map(len, leased))
         if self._backup is not self._records:
             self._backup.update(keys, part.records)
         self.size += self._records.update(keys, part.records)

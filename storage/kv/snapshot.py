@@ -17,15 +17,20 @@ which has each key as its text (messages/keys.py), and no compaction.
 
 Level 6 writes QKV7 while a store has pages or a ready index. It is QKV6 with maps (state/map_snapshot.py) in place of
 the keys: that of the records, a frame with the key and size of each ready index, and the maps of their entries.
+
+Level 8 writes QKV8 while a store has leases, large deletes or indexes. After the magic come five lists in small frames
+(list_snapshot.py): the leases, their owners, the deletes, the rows of the indexes, and the sizes of the ready indexes.
+Then follows a snapshot of level 6 in which all of these are empty. One checksum at the end covers both parts.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import chain, compress
+from itertools import chain, compress, repeat
 from operator import not_
 from struct import Struct
+from typing import NamedTuple
 
 from msgspec.msgpack import encode
 from msgspec.structs import astuple
@@ -34,6 +39,7 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from storage.kv.etcd.etcd_commands import STEP_KEYS_MIN
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
+from storage.kv.list_snapshot import list_pieces, read_list, short_rows
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import all_key_bytes, key_bytes, key_text
 from storage.kv.state.history import History, KeyChange, block_of
@@ -47,12 +53,14 @@ from storage.kv.state.overdue import Cutoffs
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import is_whole, revision_of
 from storage.kv.state.tombstones import Tombstones
+from storage.levels import PIECES_LEVEL
 from transport.util.decoding import Decode, decoder
 
 _MAGIC = b"QKV4"
 _THIRD_MAGIC = b"QKV5"
 _TIMED_MAGIC = b"QKV6"
 _PAGED_MAGIC = b"QKV7"
+_LISTS_MAGIC = b"QKV8"
 _FIRST_MAGIC = b"QKV3"
 _PAGED_LEVEL = 6
 _HEADER = Struct(">4sQQI")
@@ -71,6 +79,22 @@ _decode_third_rest: Decode[_ThirdRest] = decoder(_ThirdRest)
 _decode_timed_rest: Decode[tuple[_ThirdRest, _Times]] = decoder(tuple[_ThirdRest, _Times])
 _decode_sizes: Decode[dict[bytes, int]] = decoder(dict[bytes, int])
 _decode_first_rest: Decode[_FirstRest] = decoder(_FirstRest)
+_decode_leases: Decode[list[LeaseRow]] = decoder(list[LeaseRow])
+_decode_owners: Decode[list[OwnerRow]] = decoder(list[OwnerRow])
+_decode_sweeps: Decode[list[Sweep]] = decoder(list[Sweep])
+_decode_indexes: Decode[list[IndexRow]] = decoder(list[IndexRow])
+_decode_numbers: Decode[list[int]] = decoder(list[int])
+
+
+class _Lists(NamedTuple):
+    """What QKV8 begins with."""
+
+    leases: list[LeaseRow]
+    owners: list[OwnerRow]
+    sweeps: list[Sweep]
+    indexes: list[IndexRow]
+    sizes: list[int]
+    """Of the first indexes, which are the ready ones."""
 
 
 def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[bytes]:
@@ -84,9 +108,11 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
         past = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
         ready, building = keys.indexes.frozen()
         cutoffs = keys.cutoffs.after(past.floor) if with_history else []
+        has_lists = keys.level >= PIECES_LEVEL and any((keys.leases, keys.sweeps, ready, building))
         if keys.saves_pages and with_history and (ready or keys.records.has_pages()):
             magic = _PAGED_MAGIC
-            body: Iterator[bytes] = chain(map_pieces(keys.records), _sizes(ready), ready.pieces())
+            index_sizes = _framed({}) if has_lists else _sizes(ready)
+            body: Iterator[bytes] = chain(map_pieces(keys.records), index_sizes, ready.pieces())
         else:
             is_timed = keys.records.timed_count or cutoffs or ready or building
             magic, body = _TIMED_MAGIC if is_timed else _THIRD_MAGIC, _pairs(records)
@@ -98,6 +124,16 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
             third = rest, sweeps, (past.floor, past.tombstones), owners
             yield from _framed(third) if magic == _THIRD_MAGIC else _rest_with_indexes(third, times, ready, building)
 
+        def rest_without_lists() -> Iterator[bytes]:
+            third = (*rest[:2], (), rest[3]), (), (past.floor, past.tombstones), ()
+            yield frame_of(third if magic == _THIRD_MAGIC else (third, (*times, ())))
+
+        if has_lists:
+            indexes = chain(zip(ready.keys(), repeat(None)), building)
+            lists = map(
+                list_pieces, (short_rows(rest[2]), owners, sweeps, indexes, (size for _, size in ready.sizes()))
+            )
+            return chunks_of(chain([_LISTS_MAGIC], *lists, [header], body, past.pieces(), rest_without_lists()))
         return chunks_of(chain([header], body, past.pieces(), whole_rest()))
     changes = keys.history.tail() if with_history else []
     sizes = keys.revision, len(keys.records), len(changes)
@@ -119,7 +155,8 @@ def compared_chunks(keys: Keyspace) -> Iterator[bytes]:
 def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     """The state in a snapshot of any format. Raises BadSnapshotError when the chunks are not a whole snapshot."""
     stream = ChunkStream(chunks)
-    magic, revision, count, past = _HEADER.unpack(stream.take(_HEADER.size))
+    lists, header = _beginning(stream)
+    magic, revision, count, past = _HEADER.unpack(header)
     if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC, _TIMED_MAGIC, _PAGED_MAGIC):
         raise BadSnapshotError("a snapshot of the key-value store does not begin like this")
     is_first = magic == _FIRST_MAGIC
@@ -131,6 +168,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
         elif magic == _PAGED_MAGIC:
             keys.records, keys.saves_pages = read_map(stream, RecordMap), True
             saved = SavedIndexes(IndexMaps(), read_frame(stream, _decode_sizes))
+            saved.sizes.update(zip((key for key, _ in lists.indexes), lists.sizes, strict=False))
             for key in saved.sizes:
                 saved.maps.add(key, read_map(stream, Entries))
         else:
@@ -147,6 +185,8 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
         raise BadSnapshotError("there is more data after the end of the snapshot")
     third, (keys.wall_ms, keys.overdue_ms, cutoffs, indexes) = _rest(rest, magic)
     (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
+    keys.sweeps += lists.sweeps
+    indexes += lists.indexes
     keys.cutoffs = Cutoffs(cutoffs)
     if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
         keys.indexes = Indexes.loaded(keys.records, indexes, saved=saved, lowest=_PAGED_LEVEL if saved else 4)
@@ -156,8 +196,22 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     if keys.finishes_steps:
         keys.swept.extend(_possible_steps(blocks, keys.history.floor))
     keys.loaded_bytes = keys.records.size()
-    keys.leases = Leases(last_id, rows, owners)
+    keys.leases = Leases(last_id, rows or lists.leases, owners or lists.owners)
     return keys
+
+
+def _beginning(stream: ChunkStream) -> tuple[_Lists, bytes]:
+    """The lists, which are empty in formats before QKV8, and the header."""
+    if (magic := stream.take(len(_LISTS_MAGIC))) != _LISTS_MAGIC:
+        return _Lists([], [], [], [], []), magic + stream.take(_HEADER.size - len(magic))
+    lists = _Lists(
+        [*read_list(stream, _decode_leases)],
+        [*read_list(stream, _decode_owners)],
+        [*read_list(stream, _decode_sweeps)],
+        [*read_list(stream, _decode_indexes)],
+        [*read_list(stream, _decode_numbers)],
+    )
+    return lists, stream.take(_HEADER.size)
 
 
 def _possible_steps(blocks: list[HistoryBlock], floor: int) -> list[tuple[Sweep, int]]:

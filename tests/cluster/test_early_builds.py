@@ -136,3 +136,20 @@ def test_a_reader_is_told_why_it_scans(
     with SyncClient(keyed.leader().address, key=key, timeout_s=60) as reader:
         assert release("report", index=["age"]).on(reader).ask(found, "age", 7) == [7]
     assert "because the servers do not maintain the index" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_deploy_does_not_fill_the_quota(cluster: Cluster) -> None:
+    """The rows take 60% of the quota. An index of the emails fits only just, and then none of the notes does."""
+    server = cluster.add("--quota=450kB")
+    server.start()
+    cluster.agree()
+    with SyncClient(server.address, timeout_s=60) as client:
+        release("tight").on(client).change(fill, {row: User(f"{row:0200}", note=f"{row:0200}") for row in range(500)})
+        site = release("tight", index=["email", "note", "age"]).on(client)
+        wait_until("the small index is defined", lambda: defined(client, "tight") == 1)
+        server.wait_log("would leave little room within the quota")
+
+        assert site.ask(found, "email", f"{7:0200}") == site.ask(found, "note", f"{7:0200}") == [7]
+        assert defined(client, "tight") == 2
+        site.change(put, -1, User("new"))

@@ -1,4 +1,4 @@
-"""The memory guard on a real kernel with cgroups v2: python -m tests.kernel [memory.max] [memory.high] [none]
+"""The memory guard on a real kernel with cgroups v2: python -m tests.kernel [memory.max] [memory.high] [none] [shared]
 
 Each limit gets a new machine (machine.py), in which a store is filled, relieved and restarted (full_store.py).
 """
@@ -9,8 +9,8 @@ from bench.needs import require
 from tests.kernel.machine import run_in_machine
 
 LIMIT_MIB = 256
-MACHINES_MIB = {"memory.max": 1024, "memory.high": 1024, "none": 384}
-"""Without a cgroup's limit, the small machine itself is the limit."""
+MACHINES_MIB = {"memory.max": 1024, "memory.high": 1024, "none": 384, "shared": 1024}
+"""Without a cgroup's limit, the small machine itself is the limit. A shared limit has a large application in it."""
 
 
 def main(kinds):

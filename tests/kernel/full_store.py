@@ -1,10 +1,11 @@
-"""The life of a full store, run inside the machine: python -m tests.kernel.full_store memory.max|memory.high|none MIB
+"""The life of a full store, run inside the machine: python -m tests.kernel.full_store LIMIT MIB
 
 It fills a server until writes are refused, deletes a tenth, writes again, and kills and restarts the server. Then it
 empties the store and fills it a second time. The values do not compress.
 """
 
 import re
+import subprocess
 import sys
 import time
 from contextlib import closing
@@ -17,10 +18,12 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import DEADLINE_S, pass_time, wait_until
 
 GROUP = Path("/sys/fs/cgroup/server")
+IN_GROUP = "sh", "-c", 'echo 0 >"$0/cgroup.procs" && exec "$@"', GROUP
 BATCH_KEYS, VALUE_BYTES = 128, 8 << 10
 """A batch is one MiB."""
 RELIEF_S = 10
 STAYS_FULL_S = 15
+APPLICATION_MIB = 512
 
 
 def batch(number):
@@ -86,13 +89,22 @@ def story(server, client):
     server.check_running()
 
 
+def start_application():
+    """Start a process that only holds memory in the server's cgroup. It ends with the machine."""
+    code = f"import signal; held = b'x' * ({APPLICATION_MIB} << 20); print(flush=True); signal.pause()"
+    subprocess.Popen([*IN_GROUP, sys.executable, "-c", code], stdout=subprocess.PIPE).stdout.readline()
+
+
 def main(kind, mib):
     GROUP.mkdir()
-    if kind != "none":
+    if kind == "shared":
+        (GROUP / "memory.max").write_text(f"{int(mib) + APPLICATION_MIB}M")
+        start_application()
+    elif kind != "none":
         (GROUP / kind).write_text(f"{mib}M")
     with TemporaryDirectory() as folder, closing(Cluster(Path(folder))) as cluster:
         server = cluster.add("--profile=wan")
-        server.program = ["sh", "-c", 'echo 0 >"$0/cgroup.procs" && exec "$@"', GROUP, *server.program]
+        server.program = [*IN_GROUP, *server.program]
         server.start()
         try:
             with SyncClient(server.address, timeout_s=DEADLINE_S) as client:

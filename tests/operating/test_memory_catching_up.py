@@ -26,8 +26,8 @@ def kill_at_the_limit():
         time.sleep(0.005)
     os.kill(os.getpid(), 9)
 
-memory.memory_use, memory.memory_limit = lambda: memory.MemoryUse(memory.anonymous_bytes(), limit), lambda: limit
-from actors.raft import snapshot_fit
+memory._limits = lambda _: [memory.MemoryUse(memory.anonymous_bytes(), limit)]
+from actors.raft.memory import snapshot_fit
 snapshot_fit.free_swap_bytes = int
 threading.Thread(target=kill_at_the_limit, daemon=True).start()
 runpy.run_module("quorate", run_name="__main__")

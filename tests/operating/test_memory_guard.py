@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bench.harness.usage import peak_rss_mb
-from quorate import Client, Queue, Replicated, StoreFull, SyncClient, Table, command, consume, query
+from quorate import Client, Put, Queue, Replicated, StoreFull, SyncClient, Table, command, consume, query
 from tests.support.other_ports import etcdctl, http
 from tests.support.releases import LEVEL_5, program_of
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -26,7 +26,7 @@ def use(file=Path(sys.argv.pop(1))):
     limit, used = map(int, file.read_text().split())
     return memory.MemoryUse(used << 20 or memory.anonymous_bytes(), limit << 20)
 
-memory.memory_use, memory.memory_limit = use, lambda: use().limit
+memory._limits = lambda _: [use()]
 runpy.run_module("quorate", run_name="__main__")
 """
 
@@ -203,6 +203,27 @@ def test_an_upgraded_cluster_over_its_budget_takes_writes_until_near_the_kill(cl
         server.put(f"start/{start}", "")
     limit(server, 300, used=272)
     wait_full(server)
+
+
+@pytest.mark.parametrize("is_full", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_the_stricter_count_of_level_8_keeps_a_store_of_level_7_as_writable_as_it_was(
+    cluster, limit, tmp_path, is_full
+):
+    """The budget is 13 MiB. The leased keys take 15 MiB, of which level 7 counts a tenth."""
+    server = cluster.add()
+    server.program = program_of(tmp_path / "old", "0.7.0")
+    server.start()
+    cluster.agree()
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        lease = client.kv.grant(3_600)
+        for first in range(0, 7_500, 100):
+            client.kv.txn([], [Put(f"{first + number:x<2000}", b"", lease) for number in range(100)])
+    burst(server, 14 * is_full)
+    for start in range(2):
+        server.kill()
+        limit(server, 120, used=60).start()
+        server.wait_status("it has an alarm", lambda now: now.get("store_full" if is_full else "store_over_budget"))
+        assert server.cli("kv", "put", f"start/{start}", "1").code == (6 if is_full else 0)
 
 
 @pytest.mark.parametrize("option", ["--no-memory-guard", "--quota=1GiB"])

@@ -8,13 +8,13 @@ import pytest
 from attrs import evolve
 
 from actors import config
-from actors.raft.headroom import SHORT_SHARE
-from actors.raft.memory_budget import RESERVE_SHARE
+from actors.raft.memory.budget import RESERVE_SHARE
+from actors.raft.memory.headroom import SHORT_SHARE, Headroom
 from actors.raft.snapshot_tasks import PAUSE_AFTER_FAILURE_S, SnapshotMaker, SnapshotRestorer, _Replaced
 from storage.disk.raft_messages import SnapshotRead
 from tests.simulation.life.stand_ins import RAFT
 from tests.simulation.life.story import story
-from transport.system.memory import MemoryUse
+from transport.system.memory import MemoryReading, MemoryUse
 
 MIB = 1 << 20
 LIMIT = 8 * MIB
@@ -40,17 +40,19 @@ class SmallServer:
         self.host = next(one.host for one in world.servers if (one is world.leader) == leads)
         self.held_two_stores = self.was_sent_a_snapshot = False
         self._numbers = count()
-        world.patch("actors.raft.headroom.memory_use", self._use)
-        world.patch("actors.raft.memory_budget.RESERVE_BYTES", 0)
-        world.patch("actors.raft.headroom.trim_heap", lambda: None)
+        world.patch("actors.raft.actor.Headroom", lambda _: Headroom(self))
+        raft_of(self.host.process)._headroom._meter = self
+        world.patch("actors.raft.memory.budget.RESERVE_BYTES", 0)
+        world.patch("actors.raft.memory.headroom.trim_heap", lambda: None)
         world.patch("actors.raft.core.leader.WINDOW_BYTES", 2 * ROW_BYTES)
         world.patch("actors.raft.core.leader.BATCH_BYTES", ROW_BYTES)
 
     def _is_running_now(self):
         return asyncio.get_running_loop().owner is self.host.process
 
-    def _use(self):
-        return MemoryUse(SHORT_AT - self.free + self.taken(), LIMIT) if self._is_running_now() else None
+    def read(self):
+        """Stand in for the meter of the headroom alone, so that the budget refuses no write."""
+        return MemoryReading((MemoryUse(SHORT_AT - self.free + self.taken(), LIMIT),) if self._is_running_now() else ())
 
     def taken(self):
         raft = raft_of(self.host.process)

@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest import mock
 
-from actors.raft import memory_guard
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import Continue, RaftStatusRequest
 from storage.kv.messages.protocol import delete, put
+from storage.kv.state.sorted_map import HOT_BUDGET
 from tests.simulation.life.story import story
 from transport.system.memory import MemoryUse
 
@@ -18,15 +18,17 @@ LIMIT = 140 * MIB
 
 
 @contextmanager
-def container():
-    memory = SimpleNamespace(mib=50)
+def container(limit=LIMIT):
+    memory = SimpleNamespace(mib=50, others=0)
     with mock.patch.multiple(
-        memory_guard,
-        memory_use=lambda: MemoryUse(memory.mib * MIB, LIMIT),
-        memory_limit=lambda: LIMIT,
+        "transport.system.memory",
+        _limits=lambda _: [MemoryUse((memory.mib + memory.others) * MIB, limit)],
         anonymous_bytes=lambda: memory.mib * MIB,
     ):
-        yield memory
+        try:
+            yield memory
+        finally:
+            HOT_BUDGET.withhold(0)
 
 
 async def status(world):
@@ -76,3 +78,25 @@ async def test_status_shows_the_budget_of_an_empty_store(world):
     with container():
         await world.found(1, backup_to="")
         assert 0 < (await status(world))["store_budget_ratio"] < 0.01
+
+
+@story
+async def test_the_peak_of_another_program_leaves_no_trace(world):
+    with container(256 * MIB) as memory:
+        await world.found(1, backup_to="", history_size=None)
+        for number in range(22):
+            await world.propose(put(f"row {number % 7}", os.urandom(1_000_000)))
+        raft = world.leader.node.system._cells["raft"]._life.actor
+        history = raft._keyspace().history
+
+        async def sizes_after(seconds, others):
+            memory.others = others
+            await asyncio.sleep(seconds)
+            assert bool((await status(world))["store_full"]) == bool(others)
+            return history.retention.size, raft._snapshots._log_bytes, -HOT_BUDGET.withheld
+
+        before = await sizes_after(0, 0)
+        assert await sizes_after(3, 190) == await sizes_after(0, 0) == before
+        assert history.floor == 0
+        assert all(now < then for now, then in zip(await sizes_after(12, 190), before, strict=True))
+        assert await sizes_after(0, 0) == before

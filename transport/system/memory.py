@@ -22,6 +22,7 @@ _LIMITS_V1: Final = ("memory.limit_in_bytes",)
 _LIMITS_V2: Final = ("memory.max", "memory.high")
 """Above `memory.high` the kernel kills nothing, but it slows the process until it no longer answers."""
 _MEMINFO_ROW: Final = re.compile(rb"^(MemTotal|MemAvailable): *(\d+) kB", re.MULTILINE)
+_ARC_ROW: Final = re.compile(rb"^(size|c_min|memory_all_bytes) +\d+ +(\d+)", re.MULTILINE)
 _HELD_V1: Final = ("total_rss", "total_shmem")
 _HELD_V2: Final = ("anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable")
 """The rows of memory.stat that the kernel cannot drop.  It drops caches before it kills, but no files of a tmpfs."""
@@ -82,9 +83,38 @@ class MemoryUse(NamedTuple):
         return self.used / self.limit
 
 
+class MemoryReading(NamedTuple):
+    """The use of each limit around this process, and the bytes that this process holds. Only Linux has limits."""
+
+    uses: tuple[MemoryUse, ...] = ()
+    own: int = 0
+
+    @property
+    def fullest(self) -> MemoryUse | None:
+        """The limit with the highest share in use. Another limit may have fewer bytes left."""
+        return max(self.uses, key=lambda use: use.share, default=None)
+
+
+class MemoryMeter:
+    """Reads the memory for all parts of one server."""
+
+    def __init__(self) -> None:
+        self._latest: MemoryReading | None = None
+
+    def read(self) -> MemoryReading:
+        """A new reading."""
+        uses = tuple(_limits(Path("/")))
+        self._latest = MemoryReading(uses, anonymous_bytes() if uses else 0)
+        return self._latest
+
+    def newer_than(self, seen: MemoryReading | None) -> MemoryReading:
+        """The latest reading, or a new one if the caller has seen the latest."""
+        return self.read() if self._latest is None or self._latest is seen else self._latest
+
+
 def memory_use(root: Path = Path("/")) -> MemoryUse | None:
-    """The limit that this process is nearest to; None on other systems than Linux."""
-    return max(_limits(root), key=lambda use: use.share, default=None)
+    """The limit with the fewest bytes left; None on other systems than Linux."""
+    return min(_limits(root), key=lambda use: use.limit - use.used, default=None)
 
 
 def memory_limit(root: Path = Path("/")) -> int | None:
@@ -120,7 +150,29 @@ def _machine(root: Path) -> MemoryUse | None:
         total, available = int(rows[b"MemTotal"]) << 10, int(rows[b"MemAvailable"]) << 10
     except (OSError, KeyError):
         return None
-    return MemoryUse(total - available, total, is_machine=True) if total else None
+    used = max(0, total - available - _zfs_cache_bytes(root, total))
+    return MemoryUse(used, total, is_machine=True) if total else None
+
+
+def _zfs_cache_bytes(root: Path, total: int) -> int:
+    """How much of its cache ZFS frees on demand. The kernel does not count that as available.
+
+    In an LXC container, meminfo describes the container but ZFS describes the host, so its cache is left out there.
+    """
+    try:
+        rows = dict(_ARC_ROW.findall((root / "proc/spl/kstat/zfs/arcstats").read_bytes()))
+        size, least = int(rows[b"size"]), int(rows[b"c_min"])
+    except (OSError, KeyError):
+        return 0
+    is_of_host = max(size, int(rows.get(b"memory_all_bytes", 0))) > total or _has_lxcfs(root)
+    return 0 if is_of_host else max(0, size - least)
+
+
+@cache
+def _has_lxcfs(root: Path) -> bool:
+    with suppress(OSError):
+        return bool(re.search(rb" /proc/meminfo .*lxcfs", (root / "proc/self/mountinfo").read_bytes()))
+    return False
 
 
 def _numbers_in(files: Iterable[Path]) -> Iterator[int]:

@@ -4,7 +4,6 @@
 - state.py, messages.py: what the parts share, and what servers say
 - election.py: who leads; transfer.py: handing leadership over
 - leader.py, follower.py: the two sides of the log
-- intake.py: when a follower that is short of memory takes no further entries
 - follower_commit.py: a follower commits what it and the leader have synced
 - entries.py, journal.py: what an entry is; the log in memory
 - reads.py: linearizable reads by ReadIndex

@@ -15,7 +15,7 @@ and only what is new or in conflict goes into the journal. Rules:
 5. Nothing more is taken of a leader that would replace what is committed here (state.py).
 6. Nothing is taken of a log whose level is not known here: it would be applied otherwise than elsewhere
    (storage/levels.py).
-7. The log does not grow while this server pauses for lack of memory (intake.py).
+7. The log does not grow while this server pauses for lack of memory (actors/raft/memory/intake.py).
 """
 
 from math import inf
@@ -37,7 +37,7 @@ class Follower:
         self._clocks = clocks
         self.is_paused = False
         self.room_bytes = inf
-        """How much of the log this follower takes before the next measurement. The driver sets both (intake.py)."""
+        """How much of the log this follower takes before the next measurement. The driver sets both."""
         self._foreign_level = 0
         self._said_loading = False
         self._heard_commit = 0, 0

@@ -136,7 +136,7 @@ class Progress:
     is_in_quarantine: bool = False
     is_loading: bool = False
     is_paused: bool = False
-    """It takes no entries for lack of memory (intake.py)."""
+    """It takes no entries for lack of memory (actors/raft/memory/intake.py)."""
     must_compare: bool = False
     """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
     lag: Lag = field(factory=Lag)

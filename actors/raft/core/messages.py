@@ -148,7 +148,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     wants_commits: whether clients there have made local reads lately; releases before 0.4.0 serve none.
     is_loading: whether it still loads its state; releases before 0.6.0 do not say.
     unapplied: how many entries up to ``verified`` it has yet to apply; releases before 0.7.0 do not say.
-    is_paused: whether it takes no entries for lack of memory (intake.py); releases before 0.7.0 never pause.
+    is_paused: whether it takes no entries for lack of memory; releases before 0.7.0 never pause.
     """
 
     term: int

@@ -87,10 +87,13 @@ class SnapshotSender:
         """Indexes of the snapshots that are being sent."""
         return {outgoing.snapshot.index for outgoing in self.outgoing.values()}
 
-    def keep_from(self, index: int, size: int, tail_entries: int) -> int:
-        """The index after which the log is kept, for a new snapshot of this index and size (rule 9)."""
+    def keep_from(self, index: int, size: int, tail_entries: int, log_bytes: int = 0) -> int:
+        """The index after which the log is kept, for a new snapshot of this index and size (rule 9).
+
+        log_bytes: replaces the timing's `snapshot_bytes`, for a server that has less memory for its log.
+        """
         state = self._state
-        tail = state.journal.before_tail(index, tail_entries, state.timing.snapshot_bytes // 4)
+        tail = state.journal.before_tail(index, tail_entries, (log_bytes or state.timing.snapshot_bytes) // 4)
         peers = self._leader.working_peers() if state.engine.is_leader else ()
         needed = [one for one in (*self.in_use, *(state.engine.match_index[peer] for peer in peers)) if one < tail]
         for one in sorted(needed):

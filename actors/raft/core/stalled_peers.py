@@ -10,7 +10,7 @@ release sends. Rules:
 4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. The first chunk gets no extra time if the
    log has merely moved on while the peer stored nothing.
 5. A peer stays stalled until it keeps up again. One acknowledgement now and then does not make it sound.
-6. A pause for lack of memory (intake.py) may take ``CHUNK_S`` too.
+6. A pause for lack of memory (actors/raft/memory/intake.py) may take ``CHUNK_S`` too.
 """
 
 from math import inf

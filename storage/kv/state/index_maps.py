@@ -104,7 +104,7 @@ class IndexMaps:
         self._changed: dict[bytes, Entries] = {}
         self._recent: OrderedDict[bytes, Entries] = OrderedDict()
         """The most recently used index comes last."""
-        self._key_bytes = 0
+        self.key_bytes = 0
 
     def to_read(self, key: bytes) -> Entries:
         """The entries of an index, which the caller must not change."""
@@ -128,13 +128,13 @@ class IndexMaps:
         """Take over an index that has become ready."""
         self._closed.put(key, b"")
         self._changed[key] = entries
-        self._key_bytes += _encoded_bytes(key)
+        self.key_bytes += _encoded_bytes(key)
         self._keep_open(key, entries)
 
     def remove(self, key: bytes) -> None:
         """Drop an index if it is here. None of its pages is unpacked."""
         if self._closed.delete(key) is not None:
-            self._key_bytes -= _encoded_bytes(key)
+            self.key_bytes -= _encoded_bytes(key)
             self._changed.pop(key, None)
             self._recent.pop(key, None)
 
@@ -145,7 +145,7 @@ class IndexMaps:
     def frozen(self) -> FrozenMaps:
         """All indexes as of now. Only the open ones that have changed are copied."""
         changed = {key: entries.copy() for key, entries in self._changed.items()}
-        return FrozenMaps(self._closed.copy(), changed, self._key_bytes)
+        return FrozenMaps(self._closed.copy(), changed, self.key_bytes)
 
     def _keep_open(self, key: bytes, entries: Entries) -> None:
         self._recent[key] = entries

@@ -68,6 +68,7 @@ _DECODED_ROWS: Final = 256
 _DECODED_BYTES: Final = 4 << 20
 _INDEX_BYTES: Final = 350
 """The memory of an index beside its entries."""
+_USUAL_KEY_BYTES: Final = 80
 _SAMPLED_ROWS: Final = 64
 _ANY_DIGEST: Final = b"0" * 16
 _MANY_ROWS: Final = 8
@@ -132,6 +133,10 @@ class Indexes:
         """About how many bytes the indexes take. If very many are being built, only the first of them count."""
         built = (index.entries.memory() for index in islice(self.building.values(), COUNTED_BUILDS))
         return self._maps.memory() + sum(built) + _INDEX_BYTES * len(self._by_key)
+
+    def long_name_bytes(self) -> int:
+        """What long names add to `memory`. An index holds its own key and the prefix of its table uncompressed."""
+        return 2 * max(0, self._maps.key_bytes - _USUAL_KEY_BYTES * len(self._by_key)) + self._waiting.memory()
 
     def items_in(self, key: bytes, value: bytes) -> int:
         """How many items of lists a row with this value gives to all indexes of its table."""
@@ -530,7 +535,7 @@ def _defined(key: bytes, record: bytes | None) -> Definition | None:
     return definition if definition and key.endswith(b"/" + definition.digest.encode()) else None
 
 
-def sampled_rows(records: SortedMap, span: Span) -> dict[bytes, bytes]:
+def _sampled_rows(records: SortedMap, span: Span) -> dict[bytes, bytes]:
     """Some rows from both ends of a span: old rows may lack a new field."""
     first, last = (dict(islice(records.pairs(*span, reverse=reverse), _SAMPLED_ROWS)) for reverse in (False, True))
     return first | last
@@ -538,7 +543,7 @@ def sampled_rows(records: SortedMap, span: Span) -> dict[bytes, bytes]:
 
 def _estimated_items(records: SortedMap, index: TableIndex) -> int:
     """Twice what a sample suggests. A spare step costs little, and a missing one delays the restore's commit."""
-    rows = sampled_rows(records, span := prefix_span(index.table))
+    rows = _sampled_rows(records, span := prefix_span(index.table))
     return 2 * sum(map(index.weight, rows.values())) * records.count(*span) // max(len(rows), 1)
 
 

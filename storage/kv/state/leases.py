@@ -8,6 +8,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import islice
 
@@ -26,6 +27,10 @@ ENDED_KEYS_MAX = 4_096
 _FIRST_IDS = range(1 << 44, (1 << 52) - (1 << 44))
 """Where the ids of an epoch may begin: above those of earlier releases, which count from 1, and so far below 2**52
 that they stay exact in JavaScript after etcd's API has added 2**52."""
+
+LEASE_BYTES = 500
+LEASED_KEY_BYTES = 130
+"""The memory of a lease, and what each of its keys takes beside the key's own bytes."""
 
 _FEW_KEYS = 32
 
@@ -79,11 +84,13 @@ class Leases:
         """The lease of each leased key."""
         self.held: Counter[str] = Counter()
         """How many leases each client owns."""
+        self._key_bytes = 0
         self._leases: dict[int, Lease] = {}
         self._ends: list[tuple[int, int]] = []
         """A heap of (expiry time, id).  Renewals leave stale items in it."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
-            self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
+            if lease_id not in self._leases:  # A lease with many keys has several rows.
+                self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
             for key in keys:
                 self.attach(key, lease_id)
         for owner, ids in owners:
@@ -95,6 +102,10 @@ class Leases:
 
     def __iter__(self) -> Iterator[Lease]:
         return iter(self._leases.values())
+
+    def memory(self) -> int:
+        """About how many bytes the leases take. They hold their keys uncompressed."""
+        return LEASE_BYTES * len(self) + LEASED_KEY_BYTES * len(self.of_key) + self._key_bytes
 
     def get(self, lease_id: int) -> Lease | None:
         """A lease that has not ended."""
@@ -118,7 +129,7 @@ class Leases:
 
     def set_owner(self, lease_id: int, owner: Rights) -> None:
         """Note the client that a new lease was granted to."""
-        self._leases[lease_id].owner = owner
+        self._leases[lease_id].owner = _shared(owner)
         self.held[owner.client] += 1
 
     def renew(self, lease: Lease, now_ms: int) -> None:
@@ -143,6 +154,7 @@ class Leases:
         """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys have no other lease."""
         lease = self._add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
         self.of_key.update(dict.fromkeys(lease.keys, lease))
+        self._key_bytes += sum(map(len, lease.keys))
 
     def end(self, lease: Lease, now_ms: int) -> None:
         """End a lease now; its keys are still to be taken."""
@@ -155,6 +167,7 @@ class Leases:
         keys = list(islice(keys_with_locks_last(lease) if locks_last else lease.keys, most))
         for key in keys:
             del self.of_key[key], lease.keys[key]
+        self._key_bytes -= sum(map(len, keys))
         if not lease.keys:
             del self._leases[lease.id]
             if lease.owner:
@@ -172,6 +185,7 @@ class Leases:
             lease.keys[key] = None
             lease.count(key, 1)
             self.of_key[key] = lease
+            self._key_bytes += len(key)
 
     def detach_all(self, keys: Iterable[bytes]) -> None:
         """Detach written keys from their leases."""
@@ -185,6 +199,7 @@ class Leases:
         if lease is not None:
             del lease.keys[key]
             lease.count(key, -1)
+            self._key_bytes -= len(key)
 
     def rows(self) -> list[LeaseRow]:
         """All leases, for a snapshot."""
@@ -213,6 +228,12 @@ class Leases:
                 return
             heapq.heappop(ends)
         self.next = None
+
+
+@lru_cache(maxsize=1_024)
+def _shared(owner: Rights) -> Rights:
+    """One object for equal rights. Otherwise each lease would hold its own copy of all its owner's prefixes."""
+    return owner
 
 
 def keys_with_locks_last(lease: Lease) -> Iterator[bytes]:

@@ -50,6 +50,13 @@ class Budget:
 
     left: int
     overdraft: int = 0
+    withheld: int = 0
+
+    def withhold(self, size: int) -> None:
+        """Make the budget so many bytes smaller than it was at first. The maps shrink as they are written to."""
+        if size != self.withheld:
+            self.left += self.withheld - size
+            self.withheld = size
 
 
 def hot_budget_bytes(limit: int | None) -> int:
@@ -58,6 +65,7 @@ def hot_budget_bytes(limit: int | None) -> int:
 
 
 _BUDGET_BYTES: Final = hot_budget_bytes(memory_limit())
+HOT_BUDGET: Final = Budget(_BUDGET_BYTES, min(OVERDRAFT_BYTES_MAX, _BUDGET_BYTES // 2))
 
 
 class SortedMap:
@@ -67,7 +75,7 @@ class SortedMap:
     """Smaller blocks make short ranges of hot pairs quicker."""
     PAGE_PAIRS = maxsize
     """Smaller pages make a read of one cold pair quicker, and take more memory."""
-    budget = Budget(_BUDGET_BYTES, min(OVERDRAFT_BYTES_MAX, _BUDGET_BYTES // 2))
+    budget = HOT_BUDGET
     is_postponing = False
     """Set by `LargeChange`."""
     _charged = 0
@@ -160,6 +168,14 @@ class SortedMap:
         blocks = self._blocks[self._numbers_of(start, end)]
         outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
         return sum(map(_COUNT, blocks[1:-1])) + sum(block.count_between(start, end) for block in outer)
+
+    def sample(self, start: bytes, end: bytes, places: int, each: int) -> dict[bytes, bytes]:
+        """About `places * each` pairs from all over a range, and its last pairs. They differ between servers."""
+        starts = [start, *self._firsts[self._numbers_of(start, end)][1:]]
+        starts = starts[:: 1 + len(starts) // places]
+        count = places * each // (len(starts) + 1)
+        runs = [*(self.pairs(first, end) for first in starts), self.pairs(start, end, reverse=True)]
+        return {key: value for run in runs for key, value in islice(run, count)}
 
     def keys_with(self, part: bytes, start: bytes = b"", most: int = maxsize) -> list[bytes]:
         """In order, the first keys that contain these bytes. Unless they contain NOTED_PART, each page is unpacked."""

@@ -74,7 +74,6 @@ def for_world(world):
         "actors.server.node.Node._follow_address": lambda *_: asyncio.sleep(0),
         "actors.server.node.LogTap": _Inert,
         "actors.server.container.ContainerWatch.start": _nothing,
-        "actors.raft.memory_guard.memory_use": _nothing,
         "transport.system.memory._limits": lambda _: [],
         "storage.backup.location.find_spec": bool,
         "actors.runtime.stalls.HandlerWatch.start": _nothing,

@@ -54,6 +54,7 @@ CORE_FOLDERS = {
     "actors/raft": {"actor.py", "snapshot_tasks.py"},
     "actors/raft/apply": set[str](),
     "actors/raft/core": set[str](),
+    "actors/raft/memory": set[str](),
     "actors/reconciler": {"actor.py"},
 }
 CORE_FILES = (

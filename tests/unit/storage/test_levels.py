@@ -50,7 +50,7 @@ def test_a_command_does_what_it_did(level: int, monkeypatch: pytest.MonkeyPatch)
     if level < 6:
         assert b"".join(machine.snapshot()) == snapshot
     else:  # How keys lie in pages is each server's own.
-        loaded, store_at = SessionMachine(KeyValueStore()), snapshot.index(b"QKV7")
+        loaded, store_at = SessionMachine(KeyValueStore()), snapshot.index(b"QKV7" if level < 8 else b"QKV8")
         loaded.restore([snapshot[:store_at], snapshot[store_at:]])
         loaded.at_cluster_level(level)
         assert [*machine.compared_state()] == [*loaded.compared_state()]

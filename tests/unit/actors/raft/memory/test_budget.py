@@ -2,16 +2,24 @@
 
 import pytest
 
-from actors.raft.memory_budget import LASTING_S, OVERDRAFT_SHARE, WARNING_SHARE, Gauge, MemoryBudget, Usage
+from actors.raft.memory.budget import LASTING_S, OVERDRAFT_SHARE, WARNING_SHARE, MemoryBudget, Usage
+from actors.raft.memory.gauge import Gauge, WorkingMemory
 from storage.growth import Growth
+from transport.system.memory import MemoryReading, MemoryUse
 
 MIB = 1 << 20
 
 
+def gauge_for(limit):
+    sizes = WorkingMemory.under(limit * MIB)
+    return Gauge(sizes, sizes.history)
+
+
 def server(store, *, app=50, limit=1024, spike=0, gauge=None, now=0):
     """All in MiB. store: the memory of its data. spike: what the process takes beside that."""
-    own, gauge = (48 + store + spike) * MIB, gauge or Gauge(limit * MIB // 6)
-    return gauge.read(now, store * MIB, store * MIB, own=own, used=own + app * MIB, limit=limit * MIB)
+    own, gauge = (48 + store + spike) * MIB, gauge or gauge_for(limit)
+    gauge.note(now, MemoryReading((MemoryUse(own + app * MIB, limit * MIB),), own))
+    return gauge.usage(store * MIB, store * MIB)
 
 
 def judged(*usages, budget=None, now=0.0):
@@ -29,7 +37,7 @@ def test_a_growing_store_is_warned_of_and_then_full_while_its_peak_still_fits(li
     warned = next(mib for mib in range(1, limit) if judged(server(mib, limit=limit)).usage.share >= WARNING_SHARE)
     full = next(mib for mib in range(1, limit) if judged(server(mib, limit=limit)).is_full)
     assert warned < 0.75 * full
-    assert 0.8 * limit < 48 + 50 + limit / 6 + 1.75 * full < limit
+    assert 0.8 * limit < 48 + 50 + sum(WorkingMemory.under((limit - 50) * MIB)) / MIB + 1.75 * full < limit
 
 
 def test_ten_million_rows_fit_into_5_gib():
@@ -73,7 +81,7 @@ def test_the_size_of_the_process_counts_only_near_the_kill(spike, is_full):
 
 @pytest.mark.parametrize(("after_s", "is_full"), [(LASTING_S - 1, False), (LASTING_S, True)])
 def test_another_process_counts_once_it_has_kept_its_memory(after_s, is_full):
-    server(380, gauge=(gauge := Gauge(170 * MIB)))
+    server(380, gauge=(gauge := gauge_for(1024)))
     server(380, app=200, gauge=gauge, now=0.5)
     assert judged(server(380, app=200, gauge=gauge, now=after_s)).is_full == is_full
 
@@ -124,3 +132,22 @@ def test_heavy_writes_are_slowed_while_the_spare_runs_out(store, mib, waits):
     budget = judged(server(store))
     budget.pace(0, mib * MIB)
     assert (budget.paused_until > 0) == waits
+
+
+def test_a_nearly_full_store_is_writable_again_after_the_peak_of_another_program():
+    budget = MemoryBudget()
+    assert 0.97 < server(392).share < 1
+    assert [judged(server(392, app=app), budget=budget).is_full for app in (50, 300, 50)] == [False, True, False]
+
+
+@pytest.mark.parametrize(("store", "spike", "is_admitted"), [(400, 500, True), (450, 0, True), (450, 450, False)])
+def test_new_leases_and_locks_are_refused_only_if_they_would_cause_the_kill(store, spike, is_admitted):
+    budget = judged(server(store, spike=spike), budget=judged(server(400)))
+    assert budget.admits(Growth(0, 0, adds_to_leases=True)) == is_admitted
+    assert budget.admits(Growth(0, 0))
+
+
+def test_the_pace_of_writes_follows_what_the_application_leaves():
+    budget = judged(server(40, app=1336, limit=1536, spike=30))
+    budget.pace(0, 20 * MIB)
+    assert budget.paused_until == pytest.approx(10, abs=0.5)

@@ -8,8 +8,10 @@ has enough. Rules:
    snapshot, writes a snapshot, or applies what is committed. So it always continues, however little memory it has.
 2. It first takes an allowance of entries beyond that work. So small writes continue even if a majority is short.
 3. While it pauses, it drops the appends that would extend its log, as if they were lost. The leader's window fills, so
-   the leader sends only probes. The first probe after the pause shows what is missing (leader.py, rules 4 and 5).
-4. It tells the leader of the pause, so that the leader does not take it for a hung disk (stalled_peers.py).
+   the leader sends only probes. The first probe after the pause shows what is missing
+   (actors/raft/core/leader.py, rules 4 and 5).
+4. It tells the leader of the pause, so that the leader does not take it for a hung disk
+   (actors/raft/core/stalled_peers.py).
 5. A leader's whole window can arrive in one turn, before any measurement. So each measurement also says how many bytes
    there is room for, and the follower drops further appends until it has measured again at the end of that turn.
 """

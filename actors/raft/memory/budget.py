@@ -1,19 +1,19 @@
-"""How much memory the store's data may take. This is a pure core; memory_guard.py feeds it.
+"""How much memory the store's data may take. This is a pure core; guard.py feeds it.
 
 1. The store counts the memory of its data (storage/growth.py). The count follows writes and deletes at once.
-2. A server's budget is what is left of its limit after other processes, the server itself, and the sizes of its hot
-   pairs, history and log. A part of that stays free for the store's peaks.
+2. A server's budget is what is left of its limit after other processes, the sessions, the server itself, and its
+   working memory (gauge.py). A part of that stays free for the store's peaks. Of several limits, the tightest counts.
 3. The measured use is the last safeguard: the store is also full when the limit is nearly reached, whatever the cause.
 4. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
 5. A store that is small beside the limit is never full, because refusing its writes would save no server.
-6. A cluster from before this budget is exempt until it has stayed within it. Only rule 3 applies to it.
+6. If an upgrade brings a budget, or a stricter one, the cluster is exempt until it has stayed within that budget. Only
+   rule 3 applies to it.
 7. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
    slowed while little memory is left.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Collection
 from math import inf
 from typing import Final
@@ -30,6 +30,8 @@ RESERVE_BYTES: Final = 24 << 20
 RESERVE_SHARE: Final = 1 / 32
 """These two stay free for requests and for a leader's buffers."""
 EMPTY_SERVER_BYTES: Final = 48 << 20
+LEFT_BYTES_MIN: Final = 96 << 20
+"""Sizes follow what the other processes leave, but only down to this, because the server would become too slow."""
 SMALL_SHARE: Final = 1 / 50
 LASTING_S: Final = 10.0
 """A voter's report counts for so long. The memory of other processes counts once they have had it for so long."""
@@ -46,7 +48,7 @@ _SETTLING_GROWTH: Final = 1.1
 SMALL_WRITE_BYTES: Final = 4 << 10
 TIGHT_SHARE: Final = 1 / 6
 PACE_SHARE_PER_S: Final = 0.01
-"""With a margin below the first share of the limit, the log takes the second share a second."""
+"""With a margin below the first share of what other processes leave, the log takes the second share a second."""
 _PACE_SLACK_S: Final = 0.25
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
@@ -69,6 +71,8 @@ class Usage(Struct, frozen=True):
     margin: float = inf
     """What is left of the limit above the reserve, as measured. At 0 the server is near the kill."""
     limit: int = 0
+    left: int = 0
+    """What the other processes leave of the limit. Releases before 0.8.0 do not say."""
 
     @property
     def allowed(self) -> float:
@@ -103,27 +107,6 @@ class MemoryReport(Struct, frozen=True):
     is_exempt: bool
 
 
-class Gauge:
-    """Finds one server's budget. set_aside: the sizes of its hot pairs, its history and its log together."""
-
-    def __init__(self, set_aside: int) -> None:
-        self._set_aside = set_aside
-        self._others: deque[tuple[float, int]] = deque()
-        """Recent readings of the other processes' memory. The lowest counts, so a short command refuses no write."""
-
-    def read(self, now: float, size: int, held: int, *, own: int, used: int, limit: int) -> Usage:
-        """own: the memory of this process. used: that of all processes under the limit."""
-        others = self._others
-        while others and others[-1][1] >= used - own:
-            others.pop()
-        others.append((now, max(0, used - own)))
-        while others[0][0] <= now - LASTING_S:
-            others.popleft()
-        usable = usable_bytes(limit)
-        budget = (usable - others[0][1] - EMPTY_SERVER_BYTES - self._set_aside) / PEAK_FACTOR
-        return Usage(size, held, max(0, budget), usable - used, limit)
-
-
 class MemoryBudget:
     """One server's view of the cluster's memory. Each has one, so a new leader decides at once."""
 
@@ -137,6 +120,9 @@ class MemoryBudget:
         self._within_since: tuple[float, int] | None = None
         """When an exempt store came within its budget, and its size then."""
         self._overdraft = 0.0
+        self._held_when_full = inf
+        self._allowed_before = self._least_allowed = inf
+        """What the data was allowed just before it was over its budget, and the least since then."""
         self.paused_until = -inf
 
     def hear(self, now: float, server: str, usage: Usage) -> None:
@@ -152,10 +138,22 @@ class MemoryBudget:
             return
         margin = sorted(one.margin for one in usages)[-quorum]
         self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
-        self.is_over = self.usage.share >= (CLEAR_SHARE if self.is_over else 1)
+        self._note_share()
         self.is_exempt = self.is_exempt and not self._has_settled(now)
-        if not self.is_full:
-            self._overdraft = 0
+        if self.is_full:
+            self._held_when_full = min(self._held_when_full, self.usage.held)
+        else:
+            self._overdraft, self._held_when_full = 0, inf
+
+    def _note_share(self) -> None:
+        """A store at 98% that another program's peak has filled must not need a delete once that peak is over."""
+        usage = self.usage
+        has_recovered = usage.held < self._allowed_before and self._least_allowed < CLEAR_SHARE * usage.allowed
+        self.is_over = usage.share >= (CLEAR_SHARE if self.is_over and not has_recovered else 1)
+        if self.is_over:
+            self._least_allowed = min(self._least_allowed, usage.allowed)
+        else:
+            self._allowed_before, self._least_allowed = usage.allowed, inf
 
     def _has_settled(self, now: float) -> bool:
         usage = self.usage
@@ -188,7 +186,7 @@ class MemoryBudget:
 
     def pace(self, now: float, size: int) -> None:
         """Count the bytes of a proposal. The next ones wait for `paused_until`."""
-        limit = self.usage.limit
+        limit = self.usage.left or self.usage.limit
         if self.usage.margin < TIGHT_SHARE * limit and self.usage.share >= WARNING_SHARE:
             self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / (PACE_SHARE_PER_S * limit)
 
@@ -196,6 +194,9 @@ class MemoryBudget:
         """Whether a full store takes a command."""
         if growth.written > SMALL_WRITE_BYTES and self.usage.margin < -RESERVE_BYTES / 2:
             return False  # Even a write that adds nothing takes memory for a while.
+        is_overdrawn = self.usage.held > (1 + OVERDRAFT_SHARE) * self._held_when_full
+        if is_overdrawn and self.usage.margin <= 0 and (growth.added > 0 or growth.adds_to_leases):
+            return False  # Leases and locks use no overdraft, so nothing else would stop a flood of them.
         if growth.added <= 0:
             return True
         if not growth.is_work or self._overdraft + growth.added > OVERDRAFT_SHARE * self.usage.size:

@@ -1,8 +1,8 @@
 """A follower that is short of memory: when it pauses, and what its leader does meanwhile."""
 
-from actors.raft.core.intake import must_pause
 from actors.raft.core.messages import Append
 from actors.raft.core.stalled_peers import CHUNK_S
+from actors.raft.memory.intake import must_pause
 from tests.unit.actors.raft.core_harness import Stage
 
 ALLOWANCE = 10_000

@@ -8,9 +8,8 @@ all memory, and the rest would take more than is left. Free swap counts as left,
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from actors.config import MEMORY_PER_LOG, RaftTiming, default_history_bytes
-from actors.raft.memory_budget import PEAK_FACTOR, RESERVE_BYTES, RESERVE_SHARE, SMALL_SHARE
-from storage.kv.state.sorted_map import hot_budget_bytes
+from actors.raft.memory.budget import PEAK_FACTOR, SMALL_SHARE, usable_bytes
+from actors.raft.memory.gauge import WorkingMemory
 from transport.errors import QuorateError
 from transport.system.memory import MemoryUse, anonymous_bytes, free_swap_bytes, memory_use
 from transport.telemetry.logs import logger
@@ -73,8 +72,6 @@ def _limit_for(held: float) -> int:
     """The lowest round limit that has room for so many bytes beside the reserve, hot pairs, the history and the log."""
     limit = _LIMIT_STEP_BYTES
     while True:
-        log_bytes = min(RaftTiming().snapshot_bytes, limit // MEMORY_PER_LOG)
-        set_aside = hot_budget_bytes(limit) + default_history_bytes(limit) + log_bytes
-        if held + set_aside + RESERVE_BYTES + RESERVE_SHARE * limit <= limit:
+        if held + sum(WorkingMemory.under(limit)) <= usable_bytes(limit):
             return limit
         limit += _LIMIT_STEP_BYTES

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.raft import snapshot_fit
-from actors.raft.snapshot_fit import SnapshotTooLargeError, while_they_fit
+from actors.raft.memory import snapshot_fit
+from actors.raft.memory.snapshot_fit import SnapshotTooLargeError, while_they_fit
 from transport.system.memory import MemoryUse
 
 MIB = 1 << 20

@@ -1,16 +1,17 @@
 """Measures how near this server is to its memory limit, and says what its log and its snapshots may take then.
 
-The budget (memory_budget.py) goes by a majority, so it slows nothing for one server. That server has to help itself:
-it makes its snapshots sooner and faster (snapshot_tasks.py). As a follower it pauses (core/intake.py), and as a leader
-it holds large writes back as a last resort (proposals.py).
+The budget (budget.py) goes by a majority, so it slows nothing for one server. That server has to help itself:
+it makes its snapshots sooner and faster (actors/raft/snapshot_tasks.py). As a follower it pauses (intake.py), and as a
+leader it holds large writes back as a last resort (actors/raft/proposals.py).
 """
 
 from math import inf
+from sys import maxsize
 from typing import Final
 
 from actors.config import MEMORY_PER_LOG
-from actors.raft.memory_budget import usable_bytes
-from transport.system.memory import memory_use, trim_heap
+from actors.raft.memory.budget import LEFT_BYTES_MIN, usable_bytes
+from transport.system.memory import MemoryMeter, MemoryReading, trim_heap
 
 SHORT_SHARE: Final = 1 / 32
 """A server is short of memory with a margin below this share of its limit. It stays short up to twice that margin,
@@ -30,14 +31,18 @@ _TRIM_S: Final = 1.0
 
 
 class Headroom:
-    """One server's distance from its limit. Without a limit, or if it is not on, the server is never short."""
+    """One server's distance from its limit. Without a limit, or without a meter, the server is never short."""
 
-    def __init__(self, *, is_on: bool) -> None:
+    def __init__(self, meter: MemoryMeter | None = None) -> None:
+        self._meter = meter
+        self.log_bytes_max = maxsize
+        """The log's part of the working memory, while other processes make that shrink (gauge.py)."""
         self.margin = inf
         """What is left of the limit above the reserve, as in `Usage.margin`, less what is about to be taken."""
         self.is_short = False
-        self.look_at = -inf if is_on else inf
-        self._limit = 0
+        self.look_at = -inf if meter else inf
+        self._limit = self._left = 0
+        """The limit, and what the other processes leave of it."""
         self._trim_at = -inf
 
     def look(self, now: float, loading_bytes: int, unapplied_bytes: int) -> None:
@@ -51,10 +56,13 @@ class Headroom:
         self.look_at = now + min(max(_LOOK_MIN_S, self._spare_bytes / _BYTES_PER_S), _LOOK_MAX_S)
 
     def _measure(self, promised: int) -> None:
-        if (use := memory_use()) is None:
+        uses, own = self._meter.read() if self._meter else MemoryReading()
+        if not uses:
             self.margin = inf
         else:
+            use = min(uses, key=lambda one: one.limit - one.used)
             self._limit = use.limit
+            self._left = min(use.limit, max(use.limit - use.used + own, LEFT_BYTES_MIN))
             self.margin = usable_bytes(use.limit) - use.used - promised
         self.is_short = self._spare_bytes < (SHORT_SHARE * self._limit if self.is_short else 0)
 
@@ -70,12 +78,12 @@ class Headroom:
     @property
     def allowance_bytes(self) -> int:
         """How much of the log a follower takes before it pauses."""
-        return int(_ALLOWANCE_SHARE * self._limit)
+        return int(_ALLOWANCE_SHARE * self._left)
 
     @property
     def log_bytes(self) -> int:
         """How much of the log is worth a snapshot to a server that is short of memory."""
-        return self._limit // MEMORY_PER_LOG
+        return min(self._limit // MEMORY_PER_LOG, self.log_bytes_max)
 
     @property
     def step_bytes(self) -> float:

@@ -1,4 +1,4 @@
-"""Keeps the store within its budget (memory_budget.py): it measures, reports, and screens what a leader appends.
+"""Keeps the store within its budget (budget.py): it measures, reports, and screens what a leader appends.
 
 A burst is not refused for what it might take. It waits, while the log takes a window at a time and that is measured.
 Applying never looks at memory: a refused command is replaced before the log, as under a quota (storage/quota.py).
@@ -8,23 +8,27 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
+from sys import maxsize
 from typing import Final
-
-from msgspec.structs import replace
 
 from actors.config import NodeConfig, default_history_bytes
 from actors.raft.core.core import RaftCore
-from actors.raft.memory_budget import SMALL_SHARE, WARNING_SHARE, Gauge, MemoryBudget, MemoryReport, Usage
-from actors.raft.status import RaftStatus
+from actors.raft.memory.budget import SMALL_SHARE, WARNING_SHARE, MemoryBudget, MemoryReport, Usage
+from actors.raft.memory.gauge import Gauge, WorkingMemory
+from actors.raft.memory.index_room import IndexRoom, Room
+from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import Abort, Begin, decode_step
 from storage.envelope import RESTORE
-from storage.growth import growth_of, memory_of, new_index_bytes, size_of, unbuilt_index_bytes
+from storage.growth import growth_of, memory_at_level_7, memory_of, size_of
 from storage.kv.state.indexes import DEFINITION_MARK
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.sorted_map import hot_budget_bytes
+from storage.kv.state.sorted_map import HOT_BUDGET, hot_budget_bytes
+from storage.levels import PIECES_LEVEL
 from storage.quota import without
+from storage.sessions import SessionMachine
+from storage.state_machine import StateMachine
 from transport.protocol import encode_payload
-from transport.system.memory import anonymous_bytes, memory_limit, memory_use, trim_heap
+from transport.system.memory import MemoryMeter, MemoryReading, memory_limit, trim_heap
 from transport.telemetry.logs import logger
 from transport.util.text import amount
 
@@ -39,7 +43,8 @@ _BYTES_PER_S: Final = 256 << 20
 """No server grows faster. Small entries can take much memory, as compressed parts of a restore do."""
 _TRIM_S: Final = 0.5
 _TRIM_PAUSE_FACTOR: Final = 50
-_REFUSAL_LOGGED_S: Final = 60.0
+_STRICTER_SHARE: Final = 0.01
+"""Level 8 makes a cluster exempt only if its rules cost more room than this share of the data."""
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
 _log = logger("quorate.storage")
@@ -48,7 +53,7 @@ _log = logger("quorate.storage")
 class MemoryGuard:
     """One server's guard. keyspace: gives the store; None while it loads, and for another state machine.
 
-    restored_memory: gives the memory of the result of a restore in progress.
+    machine: gives the state machine around the store, which has the sessions and a restore in progress.
     """
 
     def __init__(
@@ -58,25 +63,30 @@ class MemoryGuard:
         keyspace: Callable[[], Keyspace | None],
         send: Callable[[Iterable[tuple[str, object]]], None],
         now: Callable[[], float],
-        restored_memory: Callable[[], int] = int,
+        *,
+        machine: Callable[[], StateMachine],
+        meter: MemoryMeter,
     ) -> None:
-        self._restored_memory = restored_memory
+        self._machine, self._meter, self._quota = machine, meter, config.quota
         self._core, self._keyspace, self._send, self._now = core, keyspace, send, now
         self._is_on = config.memory_guard and not config.quota
         self._exempt_file = config.data_dir / EXEMPT_FILE
         self._has_file = self._exempt_file.exists()
         self._budget = MemoryBudget(is_exempt=self._has_file)
         limit = memory_limit()
-        self._history_bytes = config.history_bytes
-        self._least_history_bytes = min(config.history_bytes, default_history_bytes(limit))
-        self._gauge = Gauge(hot_budget_bytes(limit) + self._least_history_bytes + config.raft_timing.snapshot_bytes)
+        self._wanted = WorkingMemory(hot_budget_bytes(limit), config.history_bytes, config.raft_timing.snapshot_bytes)
+        self._gauge = Gauge(self._wanted, default_history_bytes(limit))
+        self._reading = meter.read() if self._is_on else MemoryReading()
+        self.log_bytes_max = maxsize
+        """The log's part of the working memory, if that has shrunk."""
         self._own = Usage()
-        self.window = 0 if self._is_on and not core.state.is_fresh and memory_use() else inf
+        self.window = 0 if self._is_on and not core.state.is_fresh and self._reading.uses else inf
         """How many bytes of the log may be unapplied: none before `loaded`, and any where nothing is screened."""
-        self._unmeasured = 0
-        self._look_at = self._busy_look_at = self._trim_at = self._log_refusal_at = -inf
-        self._promised = self._promised_until = 0
-        """The memory of indexes whose definitions are in the log, and the index of the last such entry."""
+        self._unmeasured = self._measured_index_bytes = 0
+        self._look_at = self._busy_look_at = self._trim_at = -inf
+        self._index_room = IndexRoom(core, now, has_quota=bool(config.quota))
+        self._has_earlier_rules = False
+        """Whether the cluster has served below level 8, and this guard has yet to change to that level's rules."""
         self._logged = False, False
         self._note_level()
 
@@ -97,7 +107,9 @@ class MemoryGuard:
         if not self._note_level() or (keys := self._keyspace()) is None:
             return
         self._own, self._unmeasured = self._measure(now, keys), 0
-        self._fit_history(keys)
+        self._measured_index_bytes = keys.indexes.memory()
+        if self._is_upgrade_due:
+            self._upgrade(now, keys)
         budget.hear(now, state.self_id, self._own)
         self._decide(now)
         self._look_at = now + (_LOOK_S if budget.has_limits else _LOOK_WITHOUT_LIMIT_S)
@@ -109,6 +121,9 @@ class MemoryGuard:
 
     def receive(self, server: str, report: MemoryReport) -> None:
         """Take another server's report."""
+        if self._is_upgrade_due:  # The report may already follow the new rules.
+            self._look_at = -inf
+            self.look()
         now = self._now()
         self._look_at = min(self._look_at, now + _LOOK_S)
         if server == self._core.state.leader:
@@ -123,21 +138,46 @@ class MemoryGuard:
         if is_large and self._own.margin < self._own.limit / 2 and now >= self._trim_at:
             trim_heap()
             self._trim_at = now + max(_TRIM_S, _TRIM_PAUSE_FACTOR * (self._now() - now))
-        if not self._is_on or (use := memory_use()) is None:
+        if self._is_on:
+            is_idle = self._own.limit and not self._unmeasured
+            self._reading = self._meter.newer_than(self._reading) if is_idle else self._meter.read()
+        if not self._reading.uses:
+            self._resize(keys, self._wanted)
             return Usage(size_of(keys))
-        size, held = size_of(keys), memory_of(keys)
-        return self._gauge.read(now, size, held, own=anonymous_bytes(), used=use.used, limit=use.limit)
+        machine, held = self._machine(), memory_of(keys)
+        self._gauge.note(now, self._reading, machine.session_memory if isinstance(machine, SessionMachine) else 0)
+        self._resize(keys, self._gauge.working_memory(held))
+        if self._core.state.cluster_level < PIECES_LEVEL:
+            return self._gauge.usage_at_level_7(size_of(keys), memory_at_level_7(keys))
+        return self._gauge.usage(size_of(keys), held)
 
-    def _fit_history(self, keys: Keyspace) -> None:
-        """A history above the default size may use the part of the budget that the data leaves free."""
-        size = min(self._history_bytes, self._least_history_bytes + max(0, self._own.budget - self._own.held))
-        keys.history.retention = keys.history.retention._replace(size=int(size))
+    def _resize(self, keys: Keyspace, sizes: WorkingMemory) -> None:
+        HOT_BUDGET.withhold(self._wanted.hot - sizes.hot)
+        keys.history.retention = keys.history.retention._replace(size=sizes.history)
+        self.log_bytes_max = sizes.log if sizes.log < self._wanted.log else maxsize
+
+    @property
+    def _is_upgrade_due(self) -> bool:
+        return self._has_earlier_rules and self._core.state.cluster_level >= PIECES_LEVEL
+
+    def _upgrade(self, now: float, keys: Keyspace) -> None:
+        """Exempt a store that was writable at level 7, if the rules of level 8 are stricter for it."""
+        self._has_earlier_rules = False
+        if not self._reading.uses:
+            return
+        state, budget, own = self._core.state, self._budget, self._own
+        earlier = self._gauge.usage_at_level_7(own.size, memory_at_level_7(keys))
+        budget.hear(now, state.self_id, earlier)
+        budget.decide(now, earlier, state.configuration.voters)
+        is_stricter = earlier.room - own.room > _STRICTER_SHARE * own.held or earlier.share < 1 <= own.share
+        budget.is_exempt |= is_stricter and not budget.is_full
 
     def _note_level(self) -> bool:
         """Whether the cluster's level has a budget. A cluster that has served before it was enforced is exempt."""
         state = self._core.state
-        if 0 < state.cluster_level < ENFORCED_FROM_LEVEL and not state.configuration.restoring:
-            self._budget.is_exempt = True
+        if 0 < state.cluster_level < PIECES_LEVEL and not state.configuration.restoring:
+            self._has_earlier_rules = True
+            self._budget.is_exempt |= state.cluster_level < ENFORCED_FROM_LEVEL
         return state.cluster_level >= BUDGET_FROM_LEVEL
 
     def _decide(self, now: float) -> None:
@@ -164,6 +204,11 @@ class MemoryGuard:
     # --- what a leader appends ----------------------------------------------------------------------------------------
 
     @property
+    def is_screening(self) -> bool:
+        """Whether proposals have to pass `screen`. Under a quota it checks only new indexes."""
+        return self.window < inf or self._quota > 0
+
+    @property
     def is_pausing(self) -> bool:
         """Whether proposals have to wait. A heartbeat brings the next turn."""
         return self._now() < self._budget.paused_until
@@ -178,30 +223,25 @@ class MemoryGuard:
         return envelope
 
     def _refuses(self, keys: Keyspace, command: object) -> bool:
-        if (needed := new_index_bytes(command, keys)) and not self._admits_index(keys, needed):
+        if not self._index_room.admits(command, keys, partial(self._room, keys)):
             return True
         return self._budget.is_full and not self._budget.admits(growth_of(command, keys))
 
-    def _admits_index(self, keys: Keyspace, needed: int) -> bool:
-        """Nothing stops a build, so all of it has to fit."""
-        if self._core.applied_index >= self._promised_until:
-            self._promised = 0
-        if needed + self._promised + unbuilt_index_bytes(keys) <= self._budget.room:
-            self._promised += needed
-            self._promised_until = self._core.state.journal.last_index + 1
-            return True
-        if self._now() >= self._log_refusal_at:
-            self._log_refusal_at = self._now() + _REFUSAL_LOGGED_S
-            _log.warning(
-                "a new index of %s does not fit in memory, so calls will scan its table instead: %s",
-                amount(needed),
-                _ADVICE,
-            )
-        return False
+    def _room(self, keys: Keyspace) -> Room:
+        if self._quota:
+            return Room(keys.charged_bytes, self._quota, self._quota - keys.charged_bytes)
+        usage = self._budget.usage
+        # A build may have advanced since the last measurement, and that part no longer counts as unbuilt.
+        built = max(0, keys.indexes.memory() - self._measured_index_bytes)
+        return Room(usage.held + built, usage.allowed, self._budget.room - built)
+
+    def _restored_memory(self) -> int:
+        machine = self._machine()
+        return machine.restored_memory() if isinstance(machine, RestorableStore) else 0
 
     def _screen_restore(self, envelope: bytes) -> bytes:
         """The restore by founders is never refused: they have no other state."""
-        if self._keyspace() is None or self._core.state.configuration.restoring:
+        if not self._is_on or self._keyspace() is None or self._core.state.configuration.restoring:
             return envelope
         with suppress(ValueError):
             step = decode_step(envelope[1:])
@@ -211,15 +251,14 @@ class MemoryGuard:
 
     # --- what people see ----------------------------------------------------------------------------------------------
 
-    def report(self, status: RaftStatus) -> RaftStatus:
-        """The status with the budget's share and alarm."""
-        budget = self._budget
+    def status_fields(self) -> dict[str, float | str]:
+        """The budget's share and alarm, as the fields of `RaftStatus` that they set."""
+        budget, fields = self._budget, dict[str, float | str]()
         if budget.usage.limit:
-            status = replace(status, store_budget_ratio=max(round(budget.usage.share, 3), 0.001))  # 0 means no budget.
-        if not budget.is_over:
-            return status
-        alarm = self._alarm()
-        return replace(status, store_full=alarm) if budget.is_full else replace(status, store_over_budget=alarm)
+            fields["store_budget_ratio"] = max(round(budget.usage.share, 3), 0.001)  # 0 means no budget.
+        if budget.is_over:
+            fields["store_full" if budget.is_full else "store_over_budget"] = self._alarm()
+        return fields
 
     def warnings(self) -> list[str]:
         """The lines for `health` before the alarm."""

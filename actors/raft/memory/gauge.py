@@ -1,0 +1,100 @@
+"""Divides one server's memory between the store's data and its working memory. This is a pure core.
+
+The budget sets aside only the working memory that suits what the other processes leave. For example, under a limit of
+512 MiB with an application of 330 MiB, it sets aside the sizes for a limit of 182 MiB. For that to be safe, the working
+memory really has to shrink. It shrinks only as far as the data needs the room, because a history that was dropped does
+not come back.
+
+Sessions count as another process does, and not as data, because no client can delete them to make room.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from actors.config import MEMORY_PER_LOG, RaftTiming, default_history_bytes
+from actors.raft.memory.budget import EMPTY_SERVER_BYTES, LASTING_S, LEFT_BYTES_MIN, PEAK_FACTOR, Usage, usable_bytes
+from storage.kv.state.sorted_map import hot_budget_bytes
+from transport.system.memory import MemoryReading
+
+
+class WorkingMemory(NamedTuple):
+    """The bytes that a server may use for hot pairs, for the history, and for the log since its last snapshot."""
+
+    hot: int
+    history: int
+    log: int
+
+    @classmethod
+    def under(cls, limit: int) -> WorkingMemory:
+        """The default sizes under a limit."""
+        log = min(RaftTiming().snapshot_bytes, limit // MEMORY_PER_LOG)
+        return cls(hot_budget_bytes(limit), default_history_bytes(limit), log)
+
+    def at_most(self, other: WorkingMemory) -> WorkingMemory:
+        """The smaller of each size."""
+        return WorkingMemory(*map(min, self, other))
+
+
+class Gauge:
+    """Finds one server's budget under each of its limits. wanted: the working memory that it was configured with."""
+
+    def __init__(self, wanted: WorkingMemory, default_history: int) -> None:
+        self._wanted = wanted
+        self._default = wanted._replace(history=min(wanted.history, default_history))
+        self._recent: deque[tuple[float, MemoryReading, int]] = deque()
+
+    def note(self, now: float, reading: MemoryReading, session_bytes: int = 0) -> None:
+        """Take a new reading. The other methods need at least one."""
+        recent = self._recent
+        recent.append((now, reading, session_bytes))
+        while recent[0][0] <= now - LASTING_S or len(recent[0][1].uses) != len(reading.uses):
+            recent.popleft()
+
+    def usage(self, size: int, held: int) -> Usage:
+        """The usage under the limit that allows the least data."""
+        return _tightest(self._usages(size, held, self._others()))
+
+    def usage_at_level_7(self, size: int, held: int) -> Usage:
+        """The same, but only the fullest limit has a budget and sessions are not counted, as in 0.7.0."""
+        reading, usages = self._recent[-1][1], self._usages(size, held, self._others(counts_sessions=False))
+        pairs = zip(usages, reading.uses, strict=True)
+        return _tightest([usage if use is reading.fullest else usage.exempt() for usage, use in pairs])
+
+    def working_memory(self, held: int) -> WorkingMemory:
+        """The sizes that fit beside so much data. A history above the default size is the first to shrink."""
+        usage = min(self._usages(0, held, self._others()), key=lambda one: one.budget)
+        least, default = self._least(usage.left), self._default
+        spare = max(0, usage.budget - held) * PEAK_FACTOR
+        missing = sum(default) - sum(least)
+        if spare >= missing:
+            history = default.history + int((spare - missing) / PEAK_FACTOR)
+            return default._replace(history=min(history, self._wanted.history))
+        return WorkingMemory(
+            *(low + int((high - low) * spare / missing) for low, high in zip(least, default, strict=True))
+        )
+
+    def _others(self, *, counts_sessions: bool = True) -> list[int]:
+        """What others take of each limit. The lowest recent use counts, so that a brief peak changes nothing."""
+        sessions = min(size for _, _, size in self._recent) if counts_sessions else 0
+        return [
+            sessions + max(0, min(one.uses[at].used - one.own for _, one, _ in self._recent))
+            for at in range(len(self._recent[-1][1].uses))
+        ]
+
+    def _usages(self, size: int, held: int, others: Sequence[int]) -> list[Usage]:
+        usages = []
+        for use, taken in zip(self._recent[-1][1].uses, others, strict=True):
+            usable, left = usable_bytes(use.limit), max(use.limit - taken, LEFT_BYTES_MIN)
+            budget = max(0, usable - taken - EMPTY_SERVER_BYTES - sum(self._least(left))) / PEAK_FACTOR
+            usages.append(Usage(size, held, budget, usable - use.used, use.limit, left))
+        return usages
+
+    def _least(self, left: int) -> WorkingMemory:
+        return WorkingMemory.under(left).at_most(self._default)
+
+
+def _tightest(usages: Sequence[Usage]) -> Usage:
+    return min(usages, key=lambda usage: usage.allowed)

@@ -1,0 +1,85 @@
+"""Estimates the size of indexes before they are built, from a sample of their rows. Only a leader asks.
+
+Each size is the index's memory or, with `for_quota`, what the index counts towards the quota.
+"""
+
+from __future__ import annotations
+
+import zlib
+from itertools import islice
+from typing import Final, NamedTuple
+
+from storage.growth import puts_of
+from storage.kv.messages.commit_protocol import Commit
+from storage.kv.messages.index_entries import Definition, definition_in, table_of
+from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, DEFINITION_MARK
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import value_of
+
+_ENTRY_OVERHEAD_BYTES: Final = 10
+_SAMPLED_PLACES: Final = 16
+_ROWS_PER_PLACE: Final = 8
+
+
+class NewIndexes(NamedTuple):
+    """The indexes that one command defines."""
+
+    size: int
+    is_optional: bool
+    """Whether no call depends on them: a program defines them ahead of their use, or an earlier index stands in."""
+    is_premature: bool
+    """Whether an earlier index stands in until the level rises. Nothing would check the room at that time."""
+
+
+def new_indexes(command: object, keys: Keyspace, *, for_quota: bool) -> NewIndexes:
+    """The indexes that a decoded command defines. A needed index of a small table is not worth an estimate."""
+    size, are_optional, is_premature = 0, True, False
+    for key, value in {put for put in puts_of(command) if DEFINITION_MARK in put[0]}:
+        table = key_bytes(table_of(key_text(key) + "/"))
+        if not table or keys.indexes.get(key) or not (definition := definition_in(value)):
+            continue
+        is_large = keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS
+        has_stand_in = _has_stand_in(keys, definition, table)
+        if is_large or has_stand_in:
+            size += _index_bytes(keys, definition, table, for_quota=for_quota)
+            are_optional &= has_stand_in or _is_early_build(command)
+            is_premature |= is_large and has_stand_in and definition.level > keys.level
+    return NewIndexes(size, are_optional, is_premature)
+
+
+def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
+    """What the builds in progress have yet to add. If there are very many, the first ones stand for all."""
+    building = keys.indexes.building
+    rests = [
+        _index_bytes(keys, one.definition, one.table, for_quota=for_quota)
+        - (one.size if for_quota else one.entries.memory())
+        for one in islice(building.values(), COUNTED_BUILDS)
+    ]
+    return sum(max(0, rest) for rest in rests) * len(building) // max(len(rests), 1)
+
+
+def _is_early_build(command: object) -> bool:
+    """A program defines an index ahead of its use with a commit of this form, whereas a lookup sends a put."""
+    return isinstance(command, Commit) and bool(command.counts) and command.absent == [*command.writes]
+
+
+def _has_stand_in(keys: Keyspace, definition: Definition, table: bytes) -> bool:
+    """Whether the table has the same index with the `ignore_case` of level 6."""
+    earlier = tuple((name, kind.replace("caseless", "folded"), default) for name, kind, default in definition.parts)
+    return any(one.definition.parts == earlier for one in keys.indexes.of_table.get(table, ()))
+
+
+def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, *, for_quota: bool) -> int:
+    span = prefix_span(table)
+    rows = keys.records.sample(*span, _SAMPLED_PLACES, _ROWS_PER_PLACE)
+    entries = sorted(
+        entry.encode() + key[len(table) :]
+        for key, record in rows.items()
+        for entry in definition.entries(value_of(record)) or ()
+    )
+    if not entries:
+        return 0
+    joined = b"".join(entries)
+    sample_bytes = len(joined if for_quota else zlib.compress(joined)) + _ENTRY_OVERHEAD_BYTES * len(entries)
+    return sample_bytes * keys.records.count(*span) // len(rows)

@@ -1,0 +1,52 @@
+"""The long lists of a snapshot from level 8 on (snapshot.py).
+
+A list is a series of small frames that ends with an empty one. As a single frame, the keys of all leases would be
+copied several times while a server writes or loads them. Where a frame ends follows from the items alone, because
+replicas compare these bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, TypeVar
+
+from msgspec import Raw
+from msgspec.msgpack import encode
+
+from storage.chunk_stream import ChunkStream
+from storage.kv.state.leases import LeaseRow
+from storage.kv.state.map_snapshot import frame_of, read_frame
+from transport.util.decoding import Decode
+
+T = TypeVar("T")
+
+_FRAME_BYTES: Final = 64 << 10
+_KEYS_PER_ROW: Final = 64
+
+
+def list_pieces(items: Iterable[object]) -> Iterator[bytes]:
+    """The frames of a list, each made when it is taken."""
+    some: list[Raw] = []
+    size = 0
+    for encoded in map(encode, items):
+        some.append(Raw(encoded))
+        size += len(encoded)
+        if size >= _FRAME_BYTES:
+            yield frame_of(some)
+            some, size = [], 0
+    if some:
+        yield frame_of(some)
+    yield frame_of([])
+
+
+def read_list(stream: ChunkStream, decode: Decode[list[T]]) -> Iterator[T]:
+    """The items of the next list. Raises BadSnapshotError."""
+    while some := read_frame(stream, decode):
+        yield from some
+
+
+def short_rows(rows: Iterable[LeaseRow]) -> Iterator[LeaseRow]:
+    """The same leases, with several rows for a lease that has many keys."""
+    for lease, ttl_ms, ends_ms, keys in rows:
+        for first in range(0, len(keys) or 1, _KEYS_PER_ROW):
+            yield lease, ttl_ms, ends_ms, keys[first : first + _KEYS_PER_ROW]

@@ -1,0 +1,63 @@
+"""How one server divides its memory."""
+
+import pytest
+
+from actors.raft.memory.budget import LASTING_S, PEAK_FACTOR
+from actors.raft.memory.gauge import Gauge, WorkingMemory
+from transport.system.memory import MemoryReading, MemoryUse
+
+MIB = 1 << 20
+OWN = 70
+
+
+def gauged(*limits, gauge=None, now=0.0, sessions=0, history=0):
+    """Each limit comes with the memory of the other processes under it. All sizes are in MiB."""
+    default = WorkingMemory.under(limits[0][0] * MIB)
+    gauge = gauge or Gauge(default._replace(history=history * MIB or default.history), default.history)
+    uses = tuple(MemoryUse((OWN + others) * MIB, limit * MIB) for limit, others in limits)
+    gauge.note(now, MemoryReading(uses, OWN * MIB), sessions * MIB)
+    return gauge
+
+
+def budget(gauge):
+    return gauge.usage(0, 0).budget
+
+
+def test_the_budget_sets_aside_only_what_suits_the_memory_that_is_left():
+    assert budget(gauged((512, 330))) == budget(gauged((512, 300), sessions=30)) == pytest.approx(35 * MIB, rel=0.02)
+
+
+@pytest.mark.parametrize(("limit", "others"), [(256, 0), (512, 330), (1024, 500), (8192, 7500)])
+@pytest.mark.parametrize("history", [0, 1024])
+def test_the_working_memory_always_fits_beside_the_peak_of_the_data(limit, others, history):
+    gauge = gauged((limit, others), history=history)
+    for tenth in range(11):
+        held = budget(gauge) * tenth // 10
+        assert PEAK_FACTOR * held + sum(gauge.working_memory(held)) <= (limit - others - 72) * MIB
+
+
+def test_nothing_shrinks_while_the_data_leaves_room():
+    assert gauged((1024, 500)).working_memory(100 * MIB) == WorkingMemory.under(1024 * MIB)
+
+
+def test_only_a_lasting_peak_shrinks_the_working_memory_and_it_grows_back():
+    gauge, whole = gauged((512, 0)), WorkingMemory.under(512 * MIB)
+    steps = [(LASTING_S - 1, 400), (LASTING_S, 400), (LASTING_S + 1, 0)]
+    sizes = [gauged((512, others), gauge=gauge, now=now).working_memory(50 * MIB) for now, others in steps]
+    assert sizes == [whole, WorkingMemory.under(112 * MIB), whole]
+
+
+def test_the_smallest_budget_counts_and_not_the_fullest_or_the_lowest_limit():
+    assert budget(gauged((256, 0), (8192, 7168))) == budget(gauged((256, 0)))
+    assert budget(gauged((512, 0), (1024, 768))) == budget(gauged((1024, 768)))
+
+
+def test_at_level_7_a_limit_that_is_not_the_fullest_counts_only_by_its_margin():
+    usage = gauged((256, 0), (8192, 7168)).usage_at_level_7(0, 100 * MIB)
+    assert usage.room == usage.margin == (256 - 32 - OWN) * MIB
+
+
+def test_a_limit_may_come_and_go():
+    gauge = gauged((512, 0))
+    assert gauged((256, 0), (512, 0), gauge=gauge).usage(0, 0).limit == 256 * MIB
+    assert gauged((512, 0), gauge=gauge).usage(0, 0).limit == 512 * MIB

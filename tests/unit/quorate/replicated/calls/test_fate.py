@@ -190,7 +190,9 @@ def test_a_caller_runs_no_method_but_its_own(client: SyncClient) -> None:
     key = uuid4().hex
 
     def call(_: int) -> tuple[int, int]:
-        return threading.get_ident(), run(client, steps(lambda tx: tx.add(key, 1), lambda _: threading.get_ident()))
+        # get_ident() will not do, because a new thread gets the same number as a thread that has just ended.
+        thread = threading.get_native_id
+        return thread(), run(client, steps(lambda tx: tx.add(key, 1), lambda _: thread()))
 
     with ThreadPoolExecutor(8) as pool:
         pairs = list(pool.map(call, range(200)))

@@ -137,7 +137,8 @@ page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (De
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes (Debian: postgresql)
 	@$(RUN) -c 'from bench.needs import postgres_programs; postgres_programs()'
-	@$(RUN) -m pytest tests/recipes -m "recipes and not long" -n $$(($$(nproc) + 1)) --dist worksteal $(ARGS)
+	@$(RUN) -m pytest tests/recipes -m "recipes and not long" -n $$(($$(nproc) + 1)) --dist worksteal $(ARGS) \
+		$(call if_short,$(addprefix --ignore=tests/recipes/,test_guide.py test_page_commands.py))
 
 etcd: $(ETCD_READY) ## etcd's API beside a real etcd, under etcdctl and the suites of its clients (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl
@@ -156,15 +157,16 @@ replicas: $(READY) $(WEED) ## Identical replicas of the example come and go unde
 	@$(RUN) -m tests.replicas --size $(SIZE) $(STAGES)
 
 operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-server, etcd-client, nghttp2-client, iproute2, nftables)
-	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 3 --dist loadfile $(ARGS)
+	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 3 --dist loadfile $(ARGS) \
+		$(call if_short,-k "test_memory_guard.py or test_limits.py or test_tls.py or test_prometheus.py")
 
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/
-	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package $(call if_short,-k "pip-wheel or source_archive",-n 2 --dist worksteal)
-	@$(RUN) -m hatchling build --clean
+	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package $(call if_short,-k pip-wheel,-n 2 --dist worksteal)
+	@$(call if_short,,$(RUN) -m hatchling build --clean)
 
 laptops: $(READY) $(WINDOWS)/.ready ## Clients in a Windows Python under Wine, and all as on macOS (micromamba; Debian: wine, wine64)
 	@$(RUN) -m bench.needs wine
-	@$(RUN) -m pytest tests/laptops -m laptops
+	@$(RUN) -m pytest $(call if_short,tests/laptops/test_clients.py,tests/laptops) -m laptops
 ifneq ($(SIZE),short)
 	@$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin actors commands quorate storage transport cli.py
 	@# Servers do not run on Windows, so only what clients import is checked for it.

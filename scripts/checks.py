@@ -36,9 +36,8 @@ class Stage(NamedTuple):
     whole: tuple[str, ...] = ()
 
 
-def _sampled(name: str) -> Stage:
-    return Stage(name, ("ARGS=--sample={commit}",), "most further cases of a test (--sample={commit})")
-
+_SAMPLE = "ARGS=--sample={commit}"
+_FURTHER_CASES = "most further cases of a test (--sample={commit})"
 
 STAGES = (
     Stage("setup"),
@@ -46,17 +45,17 @@ STAGES = (
     Stage("workflow"),
     Stage("docs"),
     Stage("test"),
-    _sampled("slow"),
-    _sampled("alone"),
+    Stage("slow", (_SAMPLE,), _FURTHER_CASES),
+    Stage("alone", (_SAMPLE,), _FURTHER_CASES),
     Stage("mutants", ("SIZE=short",), "all but five mutants"),
     Stage("page", ("SIZE=short",), "proxies, other sites, keys and the overview's details"),
-    Stage("laptops", ("SIZE=short",), "types and unit tests as on macOS and Windows"),
-    _sampled("recipes"),
+    Stage("laptops", ("SIZE=short",), "all but the clients' programs"),
+    Stage("recipes", ("SIZE=short", _SAMPLE), f"the tutorial, the pages' commands, {_FURTHER_CASES}"),
     Stage("etcd", ("SIZE=short",), "all but etcdctl, gRPC and its comparison with etcd"),
     Stage("kubernetes", ("SIZE=short", "ARGS=-k killed_leader"), "all steps but a killed leader", ("SIZE=short",)),
     Stage("buckets"),
     Stage("replicas", ("SIZE=short", "STAGES=five zero"), "all stages but five and zero", ("SIZE=short",)),
-    _sampled("operating"),
+    Stage("operating", ("SIZE=short",), "all but the memory guard, limits, TLS and Prometheus"),
     Stage("package", ("SIZE=short",), "other installers, Pythons and versions"),
 )
 

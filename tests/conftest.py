@@ -36,11 +36,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", metavar="KEY", help="run only some cases of each test; KEY decides which")
 
 
-@pytest.hookimpl(trylast=True, specname="pytest_collection_modifyitems")
-def pytest_draw_sample(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True, specname="pytest_collection_modifyitems")
+def pytest_draw_sample(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
     """Draw the sample last, from the cases that -m and -k have left."""
+    collected = [*items]
+    yield
     if key := config.getoption("--sample"):
-        kept = sample([item.nodeid for item in items], key)
+        costly = {"slow", "long"}
+        quick = [
+            item.nodeid for item in {*collected} - {*items} if costly.isdisjoint(m.name for m in item.iter_markers())
+        ]
+        kept = sample([item.nodeid for item in items], key, quick)
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
         items[:] = [item for item in items if item.nodeid in kept]
 

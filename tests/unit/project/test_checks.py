@@ -96,6 +96,7 @@ def test_a_sample_has_every_test_and_every_promise_and_the_other_cases_take_turn
         assert {case.partition("[")[0] for case in kept - promises} == tests.keys()
         assert len(kept) < len(cases) / 2
     assert set().union(*samples) == set(cases)
+    assert promises <= sample(cases, "0", quick=cases) < samples[0]
 
 
 @pytest.mark.slow

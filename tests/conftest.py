@@ -55,7 +55,8 @@ def pytest_draw_sample(config: pytest.Config, items: list[pytest.Item]) -> Gener
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """The servers that a test or its fixtures start are patient, unless the test runs alone."""
     with pytest.MonkeyPatch.context() as patch:
-        if item.nodeid.startswith(PATIENT_FOLDERS) and not item.get_closest_marker("alone"):
+        has_servers = item.nodeid.startswith(PATIENT_FOLDERS) or item.get_closest_marker("cluster")
+        if has_servers and not item.get_closest_marker("alone"):
             # It comes last, because Python imports only one sitecustomize, and `make laptops` needs its own.
             folders = os.environ.get("PYTHONPATH"), str(Path(patient.__file__).parent)
             patch.setenv("PYTHONPATH", os.pathsep.join(filter(None, folders)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -21,7 +22,8 @@ def said(program: str, folder: Path) -> str:
 
 def file_said(program: Path, folder: Path) -> str:
     """What a program prints that is run from a folder."""
-    return run(sys.executable, program, cwd=folder, env={"PYTHONPATH": str(ROOT)})
+    folders = filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])  # The second makes its servers patient.
+    return run(sys.executable, program, cwd=folder, env={"PYTHONPATH": os.pathsep.join(folders)})
 
 
 def run(*command: str | Path, cwd: Path, env: Mapping[str, str], timeout_s: float = RUN_TIMEOUT_S) -> str:

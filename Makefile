@@ -258,7 +258,7 @@ containers: LAB ?= build/container-lab
 containers: $(READY) ## The replicas' recipes under Docker's engine and kubelets; RECIPES="compose kubernetes", STEPS="drain zero" (root; micromamba; Debian: mmdebstrap, iproute2)
 	@$(RUN) -m tests.containers --folder "$(LAB)" $(addprefix --recipe=,$(RECIPES)) $(addprefix --step=,$(STEPS))
 
-kernel: $(READY) ## A full store on a real kernel with cgroups v2; LIMITS="memory.max memory.high none" (Debian: user-mode-linux, e2fsprogs, iproute2)
+kernel: $(READY) ## A full store on a real kernel with cgroups v2; LIMITS="memory.max memory.high none shared" (Debian: user-mode-linux, e2fsprogs, iproute2)
 	@$(RUN) -m tests.kernel $(LIMITS)
 
 ##@ Benchmarks, which rewrite their figures in docs/; with ROWS they only print those rows

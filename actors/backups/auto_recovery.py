@@ -87,6 +87,11 @@ def objection(prospect: Prospect, evidence: Evidence) -> str:
     return STILL_LISTED if has_earlier and not prospect.has_successor and _may_be_cut_off(evidence) else ""
 
 
+def latest_term(evidence: Evidence) -> int:
+    """The latest term in the logs of the other survivors, or 0."""
+    return max((one.last_term or 0 for one in _others(evidence) if one.is_survivor), default=0)
+
+
 def _others(evidence: Evidence) -> list[Standing]:
     """The servers that answer and belong to this cluster, or to none."""
     ours = "", evidence.own.cluster_id
@@ -96,12 +101,14 @@ def _others(evidence: Evidence) -> list[Standing]:
 def _why_not_join(evidence: Evidence) -> str:
     """Once it is empty, a late survivor would pass for the replacement of a successor's voter that only restarts.
 
-    But it does not wait if real replacements have come, and are too few without it.
+    But it does not wait if real replacements have come, and are too few without it. A late majority always waits,
+    because with just one new server it could found a cluster while the whole successor reboots.
     """
     answers, own = {one.id: one for one in evidence.answers.values()}.values(), evidence.own
     later = [one for one in answers if not (one.is_survivor and (one.is_replaced or one.cluster_id == own.cluster_id))]
     is_needed = len(later) < own.bootstrap_expect and any(one.is_newcomer or not one.has_data for one in later)
-    return "" if is_needed or any(one.quorum for one in later) else "no server of the successor answers with a quorum"
+    may_join = (is_needed and not own.quorum) or any(one.quorum for one in later)
+    return "" if may_join else "no server of the successor answers with a quorum"
 
 
 def _why_alive(evidence: Evidence) -> str:

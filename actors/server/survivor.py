@@ -30,7 +30,15 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
-from actors.backups.auto_recovery import RESTART_S, is_quorum_listed, objection, way_out, why_never, why_stay
+from actors.backups.auto_recovery import (
+    RESTART_S,
+    is_quorum_listed,
+    latest_term,
+    objection,
+    way_out,
+    why_never,
+    why_stay,
+)
 from actors.backups.lease_io import FILE_NAME as WATCHED
 from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
 from actors.backups.messages import HandOverLog, IsOutrun
@@ -117,6 +125,8 @@ class Survivor:
         self._is_held_back = False
         self._objection = self._log_fault = ""
         self._listed_at = -inf
+        self._latest_terms: dict[str, int] = {}
+        """By cluster, the latest term in another survivor's log. That survivor may have stepped aside since."""
         self._peers_of_others: set[str] = set()
         self._following: asyncio.Task[None] | None = None
 
@@ -290,7 +300,9 @@ class Survivor:
             return prospect.why_needed
         question = HandOverLog(raft.last_term, raft.last_index, prospect.restored, prospect.uncommitted)
         why: str | None = (await self._ask_actor("shipper", question, TRIAL_TIMEOUT_S)).value
-        if why is None:
+        if why is None and raft.last_term < self._latest_terms.get(self._host.identity.cluster_id, 0):
+            why = ""  # A log with a later term has every acknowledged write of this log, and it was shipped first.
+        elif why is None:
             why = f"{DOES_NOT_FIT}. To keep them, run `recover --address {self._host.identity.address}`"
             self._is_held_back = True
         self._log_fault = why
@@ -312,7 +324,9 @@ class Survivor:
         if is_quorum_listed(evidence):
             self._listed_at = now
         evidence = replace(evidence, listed_s_ago=now - self._listed_at)
-        ours = (one for one in evidence.answers.values() if one.cluster_id in ("", evidence.own.cluster_id))
+        cluster_id = evidence.own.cluster_id
+        self._latest_terms[cluster_id] = max(self._latest_terms.get(cluster_id, 0), latest_term(evidence))
+        ours = (one for one in evidence.answers.values() if one.cluster_id in ("", cluster_id))
         self._peers_of_others = {peer for one in ours for peer in one.peer_options}
         facts = await self._prospect(), evidence, RESTART_S[config.timing_profile]
         why, command = why_stay(*facts), way_out(*facts)

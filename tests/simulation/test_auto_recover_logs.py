@@ -8,7 +8,18 @@ import pytest
 from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import decode_result, grant, put
 from tests.simulation.life.service import cluster_of, until
-from tests.simulation.life.steps import AUTO, come_back, copies, grow_to_six, lose, serve, start, stays, write_unshipped
+from tests.simulation.life.steps import (
+    AUTO,
+    come_back,
+    copies,
+    grow_to_five,
+    grow_to_six,
+    lose,
+    serve,
+    start,
+    stays,
+    write_unshipped,
+)
 from tests.simulation.life.story import story
 
 pytestmark = pytest.mark.slow
@@ -104,3 +115,33 @@ async def test_a_majority_that_returns_at_the_last_moment_takes_the_uncommitted_
     lose(world, new)
     await come_back(world, [survivor, *bring_back(majority)])
     assert len({server.store.revision for server in world.servers}) == 1
+
+
+@story
+async def test_a_returning_pair_and_a_new_server_do_not_replace_a_successor_that_reboots(world):
+    *pair, survivor = await serve(world, **AUTO)
+    lose(world, pair)
+    await come_back(world, successor := [survivor, *start(world, 2, **AUTO)])
+    await write_unshipped(world, successor)
+    world.lose_all()
+    others = [*bring_back(pair), *start(world, 1, **AUTO)]
+    await stays(others[0], "no server of the successor answers")
+    await come_back(world, [*bring_back(successor), *others])
+
+
+@story
+async def test_the_overruled_writes_of_a_former_leader_do_not_block_the_recovery(world):
+    former, *world.servers = await grow_to_five(world)
+    former.host.island = 1
+    writes = (former.call(lambda node: node.propose(put("never committed", b"x"), timeout_s=1)) for _ in range(5))
+    assert not any(await asyncio.gather(*writes))
+    await world.write("in the next term")
+    await write_unshipped(world, world.servers)
+    term = world.leader.raft.state.engine.term
+    lose(world, [world.leader])
+    # The majority is lost in the middle of an election, so the survivor ships in a term that has no entries.
+    async with asyncio.timeout(10):
+        while not (voted := [one for one in world.servers if one.raft and one.raft.state.engine.term > term]):  # noqa: ASYNC110
+            await asyncio.sleep(0.0005)
+    lose(world, [one for one in world.servers if one is not voted[0]])
+    await come_back(world, [*bring_back([former, voted[0]]), *start(world, 3, **AUTO)])

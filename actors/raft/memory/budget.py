@@ -139,7 +139,7 @@ class MemoryBudget:
         margin = sorted(one.margin for one in usages)[-quorum]
         self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
         self._note_share()
-        self.is_exempt = self.is_exempt and not self._has_settled(now)
+        self.is_exempt = self.is_exempt and not self._has_settled(now, own)
         if self.is_full:
             self._held_when_full = min(self._held_when_full, self.usage.held)
         else:
@@ -155,13 +155,14 @@ class MemoryBudget:
         else:
             self._allowed_before, self._least_allowed = usage.allowed, inf
 
-    def _has_settled(self, now: float) -> bool:
+    def _has_settled(self, now: float, own: Usage) -> bool:
         usage = self.usage
         if usage.share >= CLEAR_SHARE:
             self._within_since = None
             return False
         since, size = self._within_since = self._within_since or (now, usage.size)
-        is_small = not usage.limit or usage.held < SMALL_SHARE * usage.limit
+        # Just after the level has risen, the reports of the other servers still follow the earlier rules.
+        is_small = all(not one.limit or one.held < SMALL_SHARE * one.limit for one in (usage, own))
         return is_small or now - since >= _SETTLING_S or usage.size >= _SETTLING_GROWTH * size
 
     @property

@@ -169,7 +169,9 @@ class MemoryGuard:
         earlier = self._gauge.usage_at_level_7(own.size, memory_at_level_7(keys))
         budget.hear(now, state.self_id, earlier)
         budget.decide(now, earlier, state.configuration.voters)
-        is_stricter = earlier.room - own.room > _STRICTER_SHARE * own.held or earlier.share < 1 <= own.share
+        # This server may have been over its budget all along, while the earlier rules gave a majority more room.
+        had_room = earlier.share < 1 or 0 < budget.usage.share < 1
+        is_stricter = earlier.room - own.room > _STRICTER_SHARE * own.held or (had_room and own.share >= 1)
         budget.is_exempt |= is_stricter and not budget.is_full
 
     def _note_level(self) -> bool:

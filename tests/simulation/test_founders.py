@@ -211,7 +211,7 @@ async def test_replicas_come_back_when_all_are_lost_while_one_catches_up(world):
 
 @story
 async def test_founders_pass_no_address_of_a_cluster_that_may_have_servers_of_an_older_release(world):
-    world.patch("actors.gossip.bootstrap.LEVEL", 4)
+    world.patch("actors.gossip.bootstrap.allowed_level", lambda _: 4)
     world.patch("actors.raft.actor.RaftCore", partial(RaftCore, known_level=4))
     world.patch(Ownership, "_heartbeat", lambda *_: None)
     await world.found()

@@ -34,7 +34,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 # Only the command line sets it: some systems export their host's name as NAME.
 NAME :=
-# Further arguments for pytest, such as --sample=KEY.
+# Further arguments for the pytest of slow, alone, recipes, kubernetes and operating, such as --sample=KEY.
 ARGS :=
 # With SIZE=short, a heavy suite runs only the part that scripts/checks.py describes.
 SIZE := full
@@ -121,7 +121,7 @@ CI_SUITES := slow alone mutants page recipes etcd kubernetes buckets replicas op
 .PHONY: $(CI_SUITES)
 
 # Many of these tests wait for seconds, and their patient servers do not mind a crowded machine.
-slow: $(READY) ## The tests that take too long for make test (15 minutes)
+slow: $(READY) ## The tests that take too long for make test (20 minutes)
 	@$(RUN) -m pytest -m "slow and not long and not alone" -n $$((2 * $$(nproc) + 1)) --dist worksteal $(ARGS)
 
 alone: $(READY) ## The tests of elections and failure detection, with the real timeouts, one at a time
@@ -133,7 +133,7 @@ mutants: $(READY) ## Some mutants of each kind, out of those of make mutate; SIZ
 
 page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
 	@$(RUN) -m tests.page.needs
-	@$(RUN) -m pytest tests/page -m page $(call if_short,-k "test_use.py or test_states.py or test_classes.py")
+	@$(RUN) -m pytest tests/page -m page -n 2 --dist loadfile $(call if_short,-k "test_use.py or test_states.py or test_classes.py")
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in two minutes (Debian: postgresql)
 	@$(RUN) -c 'from bench.needs import postgres_programs; postgres_programs()'

@@ -54,7 +54,7 @@ STAGES = (
     Stage("etcd", ("SIZE=short",), "all but etcdctl, gRPC and its comparison with etcd"),
     Stage("kubernetes", ("SIZE=short", "ARGS=-k killed_leader"), "all steps but a killed leader", ("SIZE=short",)),
     Stage("buckets"),
-    Stage("replicas", ("SIZE=short", "STAGES=five zero"), "all stages but five and zero", ("SIZE=short",)),
+    Stage("replicas", ("SIZE=short", "STAGES=five zero"), "all stages but five and zero", ("SIZE=short", "STAGES=")),
     Stage("operating", ("SIZE=short",), "all but the memory guard, limits, TLS and Prometheus"),
     Stage("package", ("SIZE=short",), "other installers, Pythons and versions"),
 )

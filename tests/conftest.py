@@ -81,7 +81,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 
 
 def _fail_a_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None:
-    """A green build means that every test ran."""
+    """A green build means that every selected test ran."""
     if os.environ.get("CI") and report.skipped and isinstance(report.longrepr, tuple):
         path, line, reason = report.longrepr
         report.outcome = "failed"

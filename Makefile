@@ -158,7 +158,7 @@ replicas: $(READY) $(WEED) ## Identical replicas of the example come and go unde
 
 operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-server, etcd-client, nghttp2-client, iproute2, nftables)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 3 --dist loadfile $(ARGS) \
-		$(call if_short,-k "test_memory_guard.py or test_limits.py or test_tls.py or test_prometheus.py")
+		$(call if_short,-k "slow or test_tls.py or test_prometheus.py")
 
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/
 	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package $(call if_short,-k pip-wheel,-n 2 --dist worksteal)

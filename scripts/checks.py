@@ -55,7 +55,7 @@ STAGES = (
     Stage("kubernetes", ("SIZE=short", "ARGS=-k killed_leader"), "all steps but a killed leader", ("SIZE=short",)),
     Stage("buckets"),
     Stage("replicas", ("SIZE=short", "STAGES=five zero"), "all stages but five and zero", ("SIZE=short", "STAGES=")),
-    Stage("operating", ("SIZE=short",), "all but the memory guard, limits, TLS and Prometheus"),
+    Stage("operating", ("SIZE=short",), "all but memory limits, TLS and Prometheus"),
     Stage("package", ("SIZE=short",), "other installers, Pythons and versions"),
 )
 

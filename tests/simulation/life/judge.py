@@ -2,7 +2,7 @@
 
 1. No cluster takes a write after its successor has, unless it could ask neither the bucket nor that successor.
 2. Staging takes no write on production's target.
-3. An undisturbed leader ships a write within `SHIP_S`, and a shipped write is never lost.
+3. An undisturbed leader ships a write within `SHIP_S`, and a committed write that was shipped is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, was silent, or
    took it beside its successor.
 5. Founders do not replace a cluster while one of its voters runs and reaches the bucket, unless it has ended in order
@@ -200,6 +200,9 @@ class Judge:
                     self._world.count("writes are shipped without a leader")
                 self.at_target |= keys
                 self._last_segment = max(self._last_segment, (segment.number, segment.cluster_id))
+                if any(frame.uncommitted for frame in segment.frames):
+                    # If the old majority returns in time, it may overrule the writes that nobody has acknowledged.
+                    keys &= self.writes.keys()
                 if not segment.awaits_base:
                     self._shipped |= keys
         elif name.endswith(".backup"):

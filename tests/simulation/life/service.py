@@ -237,10 +237,11 @@ class Service:
             await self.retire([host])
 
     def _is_late_survivor(self, host):
-        """Its cluster has lost the majority and has a successor.  Only `--auto-recover` gives up a voter's copy."""
+        """Its cluster has a successor. Only `--auto-recover` gives up a voter's copy, so otherwise an operator must."""
         judge = self.world.judge
         is_former = has_data(host) and not judge.may_have_latest_data(cluster_of(host))
-        return is_former and host in judge.survivors.copies and self._has_lost_majority(host)
+        is_voter = is_former and host in judge.survivors.copies
+        return is_voter and (not self.habits.auto_recover or self._has_lost_majority(host))
 
     def _has_served_beside_successor(self, host):
         """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data."""

@@ -74,6 +74,7 @@ class Restored:
     takeover: Segment | None
     source: dict[str, int | None]
     uncommitted: Uncommitted | None = None
+    term: int = 0
 
 
 class Restorer:
@@ -111,7 +112,7 @@ class Restorer:
             time_of_day=time_of_day,
         )
         restored = evolve(me, restored=backups[-1].name if backups else "")
-        await self._lease.claim(restored, lambda lease, _: with_source(lease, done.source, done.uncommitted))
+        await self._lease.claim(restored, lambda lease, _: with_source(lease, done.source, done.uncommitted, done.term))
         if me.ships and done.takeover and not await self._lease.retry(partial(self._fence, done.takeover)):
             _log.info("the log at %s grew during the restore, so the restore is starting over", self._target)
             return None
@@ -182,7 +183,8 @@ async def restore_latest(
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
     takeover = _takeover(me, found, revision_after(done.begin.plan), time_of_day()) if done.begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
-    return Restored(_status(found, checked, shown, has_ended=has_ended), takeover, source, found.walk.uncommitted)
+    status, term = _status(found, checked, shown, has_ended=has_ended), found.walk.terms.get(found.head.cluster_id, 0)
+    return Restored(status, takeover, source, found.walk.uncommitted, term)
 
 
 def how_to_repair(error: BrokenLogError) -> str:

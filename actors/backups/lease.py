@@ -80,6 +80,7 @@ class OwnershipLease(Struct, frozen=True):
         known.
     uncommitted: for some previous owners, the writes that were restored beyond that revision. A leader of 0.7.0 drops
         this field, and returning servers that have those writes then keep their data.
+    terms: for some previous owners, a Raft term such that all that was committed in earlier terms was restored.
     """
 
     cluster_id: str
@@ -105,6 +106,7 @@ class OwnershipLease(Struct, frozen=True):
     previous_owners: dict[str, int | None] = msgspec.field(default_factory=dict, name="formers")
     expiry_s: float = 0.0
     uncommitted: dict[str, Uncommitted] | UnsetType = UNSET
+    terms: dict[str, int] | UnsetType = UNSET
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
@@ -369,12 +371,17 @@ def with_previous_owners(lease: OwnershipLease, previous_owners: dict[str, int |
     )
 
 
-def with_source(lease: OwnershipLease, source: dict[str, int | None], tail: Uncommitted | None) -> OwnershipLease:
+def with_source(
+    lease: OwnershipLease, source: dict[str, int | None], tail: Uncommitted | None, term: int
+) -> OwnershipLease:
     """Record what founders have restored. source: as `previous_owners`. tail: the part of it that was uncommitted."""
     lease = with_previous_owners(lease, dict.fromkeys(source, tail.after) if tail else source)
     others = lease.previous_owners.keys() - source.keys()
-    kept = {owner: its for owner, its in (lease.uncommitted or {}).items() if owner in others}
-    return replace(lease, uncommitted=kept | (dict.fromkeys(source, tail) if tail else {}) or UNSET)
+    tails = {owner: its for owner, its in (lease.uncommitted or {}).items() if owner in others}
+    tails |= dict.fromkeys(source, tail) if tail else {}
+    terms = {owner: its for owner, its in (lease.terms or {}).items() if owner in others}
+    terms |= dict.fromkeys(source, term) if term else {}
+    return replace(lease, uncommitted=tails or UNSET, terms=terms or UNSET)
 
 
 def numbered(lease: OwnershipLease, backups: Sequence[Backup]) -> OwnershipLease:

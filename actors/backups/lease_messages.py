@@ -95,6 +95,8 @@ class Prospect(Struct, frozen=True):
     """The last committed revision of this cluster that the successor has."""
     uncommitted: Uncommitted | None = None
     """What the successor has beyond that revision."""
+    restored_term: int = 0
+    """The successor has all that this cluster committed in earlier terms than this."""
 
 
 @message("mark.news_request", retry=False)

@@ -298,6 +298,8 @@ class Survivor:
         is_all_committed = raft.quorum and raft.sealed and raft.configuration_committed
         if prospect.why_needed or has_ended or is_all_committed or self.is_recovering or not raft.serves:
             return prospect.why_needed
+        if prospect.has_successor and raft.last_term < prospect.restored_term:
+            return ""  # A later leader has committed or replaced these entries, and the successor has the outcome.
         question = HandOverLog(raft.last_term, raft.last_index, prospect.restored, prospect.uncommitted)
         why: str | None = (await self._ask_actor("shipper", question, TRIAL_TIMEOUT_S)).value
         if why is None and raft.last_term < self._latest_terms.get(self._host.identity.cluster_id, 0):

@@ -274,6 +274,7 @@ class _Replay:
                             overlay.add(frame)
                         elif walk.next_at is not None:
                             return
+                    walk.passed(segment)
                     number += 1
 
         reading: tuple[Part, float] | None = None

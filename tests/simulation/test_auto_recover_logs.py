@@ -130,6 +130,21 @@ async def test_a_returning_pair_and_a_new_server_do_not_replace_a_successor_that
 
 
 @story
+async def test_a_former_leader_with_overruled_writes_joins_the_successor(world):
+    former, *world.servers = await serve(world, **AUTO)
+    former.host.island = 1
+    writes = (former.call(lambda node: node.propose(put("never committed", b"x"), timeout_s=1)) for _ in range(5))
+    assert not any(await asyncio.gather(*writes))
+    lose(world, [former])
+    await world.write("in the next term")
+    await asyncio.sleep(2)
+    lost, survivor = world.servers
+    lose(world, [lost])
+    await come_back(world, successor := [survivor, *start(world, 2, **AUTO)])
+    await come_back(world, [*successor, *bring_back([former])])
+
+
+@story
 async def test_the_overruled_writes_of_a_former_leader_do_not_block_the_recovery(world):
     former, *world.servers = await grow_to_five(world)
     former.host.island = 1
